@@ -1,9 +1,15 @@
-//! A client of the Redis protocol and of HTTP. It checks that every request ends, and that
-//! none is slow while the director knows that all it needs is healthy.
+//! The simulator's client for the Redis protocol and for HTTP.
+//!
+//! Every request goes through this client, so it checks two promises for all of them. A running
+//! node must reply within `REPLY_TIMEOUT`. And it must reply within `MAX_WAIT` if no fault concerns
+//! the nodes that the command needs.
+//!
+//! The client sorts errors into two kinds. After `-TRYAGAIN`, for example, the command must have no
+//! effect. After a lost connection, it may or may not have one.
 
 use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
-use crate::story::{self, at, fail, mention, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{self, at, cover, fail, mention};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,8 +21,8 @@ use tombolo_world::disk::Health;
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
-/// Time within which a node must answer: several times its `ack-timeout` of 5 s.
-pub const BOUND: Duration = Duration::from_secs(30);
+/// Time within which a node must reply: several times its `ack-timeout` of 5 s.
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest time that a client may wait for something that its command does not need.
 pub const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -29,38 +35,38 @@ const CLUSTER_COMMANDS: [&str; 5] = ["TOMBOLO", "CONFIG", "ACL", "FUNCTION", "SE
 
 const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
 
-/// Beginnings of the errors that promise that nothing was done.
+/// Prefixes of the errors which promise that the command has no effect.
 const REFUSALS: [&str; 4] = ["TRYAGAIN", "LOADING", "OOM", "EXECABORT"];
 
-/// The end of a request that has no result.
+/// The failure of a request, by what it says about the request's effect.
 #[derive(Clone, Debug)]
-pub enum Miss {
-    /// Nothing was done, and nothing will be.
+pub enum RequestError {
+    /// The request had no effect, and never will have one.
     Refused(String),
-    /// The request was executed once, or will be, or never.
+    /// The request may have been executed, or may be executed later, but at most once.
     Uncertain(String),
 }
 
-impl Miss {
+impl RequestError {
     pub fn text(&self) -> &str {
-        let (Miss::Refused(text) | Miss::Uncertain(text)) = self;
+        let (RequestError::Refused(text) | RequestError::Uncertain(text)) = self;
         text
     }
 }
 
-pub type Outcome<T = Reply> = Result<T, Miss>;
+pub type Outcome<T = Reply> = Result<T, RequestError>;
 
 pub struct Client {
     cluster: &'static Cluster,
     pub node: &'static Node,
     pub process: &'static Process,
-    /// `None` after an error.
+    /// The connection. `None` after an error.
     stream: Option<Stream>,
     input: Vec<u8>,
     /// The number or name of the selected database. Empty before the first `SELECT`.
     database: String,
-    /// Time after which the client gives up, and closes the connection.
-    pub patience: Duration,
+    /// Time after which the client stops waiting for a reply, and closes the connection.
+    pub reply_timeout: Duration,
 }
 
 impl Client {
@@ -68,19 +74,28 @@ impl Client {
         let connecting = timeout(CONNECTS_WITHIN, cluster.outside.connect(node.machine.port(port)));
         let stream = connecting.await.ok().and_then(Result::ok);
         let opened = stream.zip(node.machine.process());
-        let (stream, process) = opened.ok_or_else(|| Miss::Refused("no connection".to_owned()))?;
+        let (stream, process) =
+            opened.ok_or_else(|| RequestError::Refused("no connection".to_owned()))?;
         let stream = Some(stream);
         let database = String::new();
-        Ok(Client { cluster, node, process, stream, input: Vec::new(), database, patience: BOUND })
+        Ok(Client {
+            cluster,
+            node,
+            process,
+            stream,
+            input: Vec::new(),
+            database,
+            reply_timeout: REPLY_TIMEOUT,
+        })
     }
 
     pub async fn connect(cluster: &'static Cluster, node: &'static Node) -> Outcome<Client> {
         Client::open(cluster, node, RESP).await
     }
 
-    /// Opens another connection, to any member.
+    /// Opens another connection, to a random node.
     pub async fn to_any_node(&self) -> Outcome<Client> {
-        self.to(self.cluster.any_member()).await
+        self.to(self.cluster.any_node()).await
     }
 
     /// Opens another connection.
@@ -98,14 +113,16 @@ impl Client {
         self.stream.is_some()
     }
 
-    /// Returns the process as the holder of what it has just shown.
+    /// Returns the node's process and the present time, as evidence that this process has the write
+    /// that it has just acknowledged or shown.
     pub fn holder(&self) -> Holder {
         Holder { process: self.process, time: now() }
     }
 
-    /// Waits for a message that is no reply, for `limit` at most.
+    /// Waits up to `limit` for a pushed message, such as that of a subscription. Returns `None` on
+    /// a timeout.
     pub async fn pushed(&mut self, limit: Duration) -> Outcome<Option<Reply>> {
-        let closed = || Miss::Uncertain("the connection is closed".to_owned());
+        let closed = || RequestError::Uncertain("the connection is closed".to_owned());
         let mut stream = self.stream.clone().ok_or_else(closed)?;
         timeout(limit, self.read(&mut stream)).await.ok().transpose().map_err(|_| closed())
     }
@@ -119,12 +136,12 @@ impl Client {
         }
     }
 
-    /// Sends one command, whose words are separated by spaces.
+    /// Sends one command, whose arguments are separated by spaces, and returns its reply.
     pub async fn ask(&mut self, line: &str) -> Outcome {
         self.last_of(Batch::of(line.split(' '))).await
     }
 
-    /// Sends commands that take effect by the last one, and returns its result.
+    /// Sends a pipeline, and returns the result of its last command, such as `EXEC`.
     pub async fn last_of(&mut self, batch: Batch) -> Outcome {
         self.each_of(batch).await.pop().expect("a batch has a command")
     }
@@ -135,19 +152,19 @@ impl Client {
         let began = now();
         let stretch = self.stretch();
         let mut replies = Vec::new();
-        let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
+        let ended = timeout(self.reply_timeout, self.exchange(&batch, &mut replies)).await;
         let shown = || {
             let words = show(batch.bytes());
             format!("{words} to {}/{} at {}", self.node.name(), self.database, at(began))
         };
-        if ended.is_err() && self.patience >= BOUND {
+        if ended.is_err() && self.reply_timeout >= REPLY_TIMEOUT {
             self.note_silence(stretch, &shown());
         }
         if now() - began > MAX_WAIT && self.must_be_fast(&batch, began) {
             fail(Promise::NoNeedlessWait, format!("{:.1?} for {}", now() - began, shown()));
         }
         let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
-        outcomes.resize(batch.count(), Err(Miss::Uncertain("no reply".to_owned())));
+        outcomes.resize(batch.count(), Err(RequestError::Uncertain("no reply".to_owned())));
         mention(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
         outcomes
     }
@@ -159,11 +176,13 @@ impl Client {
         let needs_followers =
             self.database != ORDERED_DATABASE || CLUSTER_COMMANDS.into_iter().any(has);
         let since = self.cluster.unaffected_since(self.node, needs_followers);
-        // One value of ballast can need seconds, because the smallest socket buffers do not grow.
+        // Runs with ballast are exempt. One large value can occupy a link for seconds, because the
+        // smallest simulated socket buffers do not grow.
         since.is_some_and(|since| since <= began) && !has("BLPOP") && !self.cluster.plan.has_ballast
     }
 
-    /// Returns [`Process::stretch`], or `None` while a hanging disk may hold up the start.
+    /// Returns [`Process::stretch`], which stays equal while the process runs without a pause.
+    /// Returns `None` while a hanging disk may delay the node's start.
     fn stretch(&self) -> Option<usize> {
         // A node opens its ports first, and serves only after it has flushed its log.
         let has_served = self.node.answered.get().is_some_and(|it| std::ptr::eq(it, self.process));
@@ -171,7 +190,8 @@ impl Client {
         self.process.stretch().filter(|_| has_served || !hangs)
     }
 
-    /// Ends the run for a request without a reply, unless its process has not run all the time.
+    /// Fails the run because a request got no reply, unless the process was frozen or has ended
+    /// meanwhile.
     fn note_silence(&self, stretch: Option<usize>, request: &str) {
         if stretch.is_some() && stretch == self.stretch() {
             fail(Promise::BoundedTime, format!("no reply to {request}"));
@@ -218,7 +238,7 @@ impl<F: Fn() -> String> std::fmt::Display for Lazy<F> {
     }
 }
 
-/// Returns the words of commands.
+/// Returns encoded commands as readable text, with long arguments shortened.
 fn show(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
@@ -233,11 +253,11 @@ fn outcome(reply: Reply) -> Outcome {
     // An error inside the reply to EXEC leaves the other commands executed.
     let is_whole = matches!(reply, Reply::Error(_));
     if is_whole && REFUSALS.iter().any(|refusal| error.starts_with(refusal)) {
-        see(if error.starts_with("OOM") { Sight::OutOfMemory } else { Sight::Refused });
-        return Err(Miss::Refused(error.to_owned()));
+        cover(if error.starts_with("OOM") { Situation::OutOfMemory } else { Situation::Refused });
+        return Err(RequestError::Refused(error.to_owned()));
     }
-    see(Sight::Uncertain);
-    Err(Miss::Uncertain(error.to_owned()))
+    cover(Situation::Uncertain);
+    Err(RequestError::Uncertain(error.to_owned()))
 }
 
 /// Sends one command on a new connection.
@@ -248,13 +268,14 @@ pub async fn ask(cluster: &'static Cluster, node: &'static Node, line: &str) -> 
 /// Returns the address of the master that the Sentinel of a node names, if it names one.
 pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'static Node> {
     let mut sentinel = Client::open(cluster, node, SENTINEL).await.ok()?;
-    sentinel.patience = CONNECTS_WITHIN;
+    sentinel.reply_timeout = CONNECTS_WITHIN;
     let reply = sentinel.ask("SENTINEL GET-MASTER-ADDR-BY-NAME tombolo").await.ok()?;
     let host = text(reply.elements().first()?);
     cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
 }
 
-/// Sends a request of HTTP. Returns the body of the answer, if its status is 200.
+/// Sends an HTTP request. Returns the body of the response if its status is 200, and an error
+/// otherwise.
 pub async fn http(
     cluster: &'static Cluster,
     node: &'static Node,
@@ -276,14 +297,14 @@ pub async fn http(
         stream.read_to_end(&mut answer).await
     };
     // A restore waits up to 30 s for the other nodes.
-    let ended = timeout(2 * BOUND, exchange).await;
+    let ended = timeout(2 * REPLY_TIMEOUT, exchange).await;
     if ended.is_err() {
         client.note_silence(stretch, &format!("{request} to {}", node.name()));
     }
     let is_whole = matches!(ended, Ok(Ok(_)));
     match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
         Some(end) if is_whole && &answer[9..12] == b"200" => Ok(answer.split_off(end + 4)),
-        _ => Err(Miss::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
+        _ => Err(RequestError::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
     }
 }
 

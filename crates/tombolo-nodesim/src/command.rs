@@ -1,7 +1,10 @@
-//! The command line: plays many seeds on all cores, or one seed with all that happens in it.
+//! The command line: plays many seeds on all cores, or one seed with its complete log.
+//!
+//! Each seed gets a child process, because the simulated world uses global state, and a failure
+//! ends the process. The child prints its report as JSON on its last line.
 
 use crate::plan::{RunKind, Scene};
-use crate::verdict::{Action, Failure, Promise, Report, Sight};
+use crate::report::{Action, Failure, Promise, Report, Situation};
 use crate::{director, story};
 use clap::{Parser, ValueEnum as _};
 use parking_lot::Mutex;
@@ -14,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 
-/// Number of seeds from which on every action and every rare event must have happened.
-const ENOUGH: u64 = 500;
+/// Number of seeds from which a run must have covered every action and every situation.
+const MIN_SEEDS_FOR_COVERAGE: u64 = 500;
 
 /// Real time for which the simulated time may stand still.
 const STUCK: Duration = Duration::from_secs(60);
@@ -23,7 +26,7 @@ const STUCK: Duration = Duration::from_secs(60);
 /// Stack of the one thread, on which all nodes run.
 const STACK: usize = 64 << 20;
 
-/// Runs whole nodes under a seed.
+/// Runs entire nodes in a deterministic simulation.
 #[derive(Parser)]
 #[command(name = "cargo xtask simulate --nodes")]
 struct Arguments {
@@ -89,10 +92,10 @@ pub fn run() -> ExitCode {
 fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
     let kind = arguments.scene.map_or(RunKind::of_seed(seed), RunKind::Scene);
     let is_control = arguments.control;
-    // A new thread has drawn no keys for its hash maps yet.
+    // Use a new thread, which has not drawn the random keys for its hash maps yet.
     let run = move || {
         tombolo_world::chance::seed(seed);
-        // This seeds the hash maps, Tokio and the handshakes.
+        // Seed the randomness of the hash maps, of Tokio and of the handshakes.
         mad_turmoil::rand::set_rng(tombolo_world::chance::fork());
         story::begin(log);
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
@@ -103,7 +106,7 @@ fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
         let before = tombolo_world::now();
         thread::sleep(STUCK);
         if tombolo_world::now() == before {
-            story::fail(Promise::Ends, "a task spins, or waits for a lock for ever");
+            story::fail(Promise::RunEnds, "a task spins, or waits for a lock for ever");
         }
     }
 }
@@ -149,7 +152,7 @@ fn show(arguments: &Arguments, seed: u64, failure: &Failure) {
     println!("replay: cargo xtask simulate --nodes {}", flags.join(" "));
 }
 
-/// The sums of many seeds.
+/// The totals of many seeds.
 #[derive(Default)]
 struct Totals {
     seeds: u64,
@@ -158,7 +161,8 @@ struct Totals {
 }
 
 fn sweep(arguments: &Arguments) -> bool {
-    // Only new seeds find new faults. 48 bits are enough for runs that never overlap.
+    // Start at a random seed, because only new seeds find new bugs. With 48 bits, two runs
+    // practically never overlap.
     let first = arguments.first.unwrap_or_else(|| rand::random::<u64>() >> 16);
     let Arguments { seeds, every, .. } = *arguments;
     println!("playing --nodes --first {first} --seeds {seeds} --every {every}");
@@ -192,7 +196,10 @@ impl Totals {
         // The sum does not depend on the order in which the seeds end.
         self.sums.digest = self.sums.digest.wrapping_add(report.digest);
         report.actions.iter().for_each(|(it, n)| *self.sums.actions.entry(*it).or_default() += n);
-        report.sights.iter().for_each(|(it, n)| *self.sums.sights.entry(*it).or_default() += n);
+        report
+            .situations
+            .iter()
+            .for_each(|(it, n)| *self.sums.situations.entry(*it).or_default() += n);
         let Some(failure) = report.failure else { return };
         // A long run may be ended before its summary. `cargo xtask mutants` parses this line.
         let Failure { promise, text, .. } = &failure;
@@ -202,18 +209,19 @@ impl Totals {
 
     /// Prints the summary. Returns true if the run has passed.
     fn conclude(self, arguments: &Arguments) -> bool {
-        let Report { seconds, requests, digest, actions, sights, .. } = &self.sums;
+        let Report { seconds, requests, digest, actions, situations, .. } = &self.sums;
         println!("{} seeds, {seconds} simulated seconds, {requests} requests", self.seeds);
         println!("digest of all bytes: {digest:016x}");
         let mut missing = counts("done", Action::ALL, actions);
-        missing.extend(counts("seen", Sight::ALL, sights));
+        missing.extend(counts("seen", Situation::ALL, situations));
         if let Some((seed, failure)) = self.failed.first_key_value() {
             show(arguments, *seed, failure);
             println!("{} violations", self.failed.len());
             return false;
         }
         // A run proves nothing about an event that never happened.
-        if self.seeds >= ENOUGH && arguments.scene.is_none() && !missing.is_empty() {
+        if self.seeds >= MIN_SEEDS_FOR_COVERAGE && arguments.scene.is_none() && !missing.is_empty()
+        {
             println!("FAILED: this never happened: {}", missing.join(", "));
             return false;
         }

@@ -1,6 +1,10 @@
-//! The story of a run, and its end.
+//! The *story* of a run: the log that explains a failure.
+//!
+//! It has each step of the director, such as "n1: power cut", and the last warnings of the nodes.
+//! [`fail`] adds it to the report and ends the process. With `--seed` the run is *loud*, and also
+//! prints every request and log line at once.
 
-use crate::verdict::{Action, Failure, Promise, Report, Sight};
+use crate::report::{Action, Failure, Promise, Report, Situation};
 use parking_lot::Mutex;
 use std::fmt::{self, Display, Write as _};
 use std::sync::LazyLock;
@@ -16,22 +20,22 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 /// Number of the nodes' last warnings that the story of a failure has.
 const WARNINGS: usize = 12;
 
-/// Parts of the warnings that every start has.
+/// Fragments of the warnings that every node logs at its start. The story omits them.
 const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
-/// Parts of log lines that show rare events.
-const SIGNS: [(&str, Sight); 11] = [
-    ("the voters of the strict tables change", Sight::VotersChanged),
-    ("installing the leader's snapshot", Sight::SnapshotInstalled),
-    ("ends with an incomplete write", Sight::TornEnd),
-    ("restored from a snapshot", Sight::SnapshotLoaded),
-    ("it does not act as leader until", Sight::StallNoticed),
-    ("the master that Sentinel reports is", Sight::MasterChanged),
-    ("does not vote", Sight::DiskGivenUp),
-    ("can be used again", Sight::DiskTakenUp),
-    ("an operator has removed this node", Sight::NodeRemoved),
-    ("a strict table has the same name", Sight::Shadowed),
-    ("was down, and is now forgotten", Sight::NodeForgotten),
+/// Fragments of the nodes' log lines, each with the situation that it proves for coverage.
+const LOG_PATTERNS: [(&str, Situation); 11] = [
+    ("the voters of the strict tables change", Situation::VotersChanged),
+    ("installing the leader's snapshot", Situation::SnapshotInstalled),
+    ("ends with an incomplete write", Situation::TornLogTail),
+    ("restored from a snapshot", Situation::SnapshotLoaded),
+    ("it does not act as leader until", Situation::StallNoticed),
+    ("the master that Sentinel reports is", Situation::MasterChanged),
+    ("does not vote", Situation::DiskAbandoned),
+    ("can be used again", Situation::DiskUsableAgain),
+    ("an operator has removed this node", Situation::NodeRemoved),
+    ("a strict table has the same name", Situation::TableShadowed),
+    ("was down, and is now forgotten", Situation::NodeForgotten),
 ];
 
 #[derive(Default)]
@@ -70,20 +74,20 @@ fn line(is_director: bool, text: impl Display) {
     story.lines.push((is_director, line));
 }
 
-/// Tells a step of the director.
+/// Adds a step of the director to the story.
 pub fn tell(text: impl Display) {
     line(true, text);
 }
 
-/// Tells a detail, which only a loud run shows.
+/// Prints a detail if the run is loud. It does not become part of the story.
 pub fn mention(text: fmt::Arguments<'_>) {
     if STORY.lock().is_loud {
         println!("{:>10}      {text}", at(now()));
     }
 }
 
-pub fn see(sight: Sight) {
-    *STORY.lock().report.sights.entry(sight).or_default() += 1;
+pub fn cover(situation: Situation) {
+    *STORY.lock().report.situations.entry(situation).or_default() += 1;
 }
 
 pub fn count_action(action: Action) {
@@ -130,7 +134,10 @@ impl<S: Subscriber> Layer<S> for Logs {
                 name => write!(text, " {name}={value:?}"),
             };
         });
-        SIGNS.iter().filter(|(sign, _)| text.contains(sign)).for_each(|(_, sight)| see(*sight));
+        LOG_PATTERNS
+            .iter()
+            .filter(|(sign, _)| text.contains(sign))
+            .for_each(|(_, situation)| cover(*situation));
         let is_routine = ROUTINE.iter().any(|warning| text.contains(warning));
         match *event.metadata().level() {
             Level::ERROR | Level::WARN if !is_routine => line(false, format_args!("  {text}")),

@@ -1,10 +1,15 @@
-//! The execution of calls. A short one runs under the table's lock. A long one runs without it, and
-//! other steps of the schedule come between its reads and its commit.
+//! Executes requests on the leader.
+//!
+//! A *call* is the content of a request: a procedure and its argument. A short call runs under the
+//! table's lock, in one step. A long call runs without the lock, so other steps of the schedule
+//! come between its reads and its commit. For example, a call reads the key `a`, and a client then
+//! writes `a`. The commit must notice this and run the call again, which the invariant
+//! `ReadsAreValidated` checks.
 
-use crate::database::{self, Ending};
+use crate::coverage::Situation;
+use crate::database::{self, AttemptResult};
 use crate::oracle::Cause;
 use crate::requests::{ReceivedRequest, Running};
-use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -13,7 +18,8 @@ use tombolo_core::{ExecutedReply, Entry, Millis, Refused, Reply, Request, ServeR
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Transaction};
 
-/// Name of the procedure of the simulated programs. Each byte of its argument is a key.
+/// Name of the only procedure that the simulated applications register. Each byte of its argument
+/// is a key.
 const PROCEDURE: &str = "rewrite";
 
 /// Number of keys that a call may use.
@@ -69,12 +75,12 @@ impl World {
             let invariant = Invariant::ReadsAreValidated;
             self.found.get_or_insert(Violation { invariant, slots, text });
         }
-        self.sight(if served.is_some() { Sight::Called } else { Sight::CalledAgain });
+        self.cover(if served.is_some() { Situation::CallExecuted } else { Situation::CallRetried });
         served
     }
 
-    /// Lets `execute` finish a request under the table's lock, and records the writes. `time` is
-    /// that of a transaction which has run already.
+    /// Calls `execute` under the table's lock to finish a request, and records and checks its
+    /// writes. `time` is the time of the transaction if it has already run without the lock.
     fn commit(
         &mut self,
         process: usize,
@@ -92,23 +98,24 @@ impl World {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
                 let asked = self.requests.get_mut(&request.id).expect("a client has asked");
                 asked.answers.insert(*dot, answer.clone());
-                Ending::Executed { answer, has_written: true }
+                AttemptResult::Executed { answer, has_written: true }
             }
             Some(ServeResult::Reply(Reply::Executed(ExecutedReply { payload: Some(answer), .. }))) => {
-                Ending::Executed { answer, has_written: false }
+                AttemptResult::Executed { answer, has_written: false }
             }
-            Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => Ending::Changed,
-            Some(ServeResult::Reply(Reply::Refused(Refused::Memory))) => Ending::Full,
-            _ => Ending::Nothing,
+            Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => AttemptResult::Changed,
+            Some(ServeResult::Reply(Reply::Refused(Refused::Memory))) => AttemptResult::Full,
+            _ => AttemptResult::Nothing,
         };
         if let Some((work, mut before)) = watched {
             before.pressure = before.pressure.max(call.pressure);
-            self.judge_work(process, &work, before, ending, packets);
+            self.check_attempt(process, &work, before, ending, packets);
         }
         served
     }
 
-    /// Runs a long call without the table's lock, unless its request has a result already.
+    /// Runs a long call without the table's lock. Returns `Err` with the result if the request
+    /// needs no run, for example because it was executed before.
     fn run_long(
         &mut self,
         process: usize,
@@ -156,7 +163,8 @@ fn serve_commands(transaction: &mut Transaction<'_>, call: &[u8]) -> Result<Vec<
     Ok(database::serve(transaction, call))
 }
 
-/// Deletes the first key if it holds something, and writes the others. Returns the written value.
+/// The procedure: deletes the first key if it exists, and writes all keys that it has not deleted.
+/// Returns the written value.
 fn rewrite(transaction: &mut Transaction<'_>, keys: &[u8], number: u64) -> Vec<u8> {
     let value = [&[0], &number.to_le_bytes()[..]].concat();
     for (at, key) in keys.iter().enumerate() {

@@ -1,13 +1,17 @@
-//! The simulator for users: tests a user's conflict function against the laws that make all nodes
-//! agree, and under seeded network splits.
+//! Lets users test their own conflict functions.
+//!
+//! Nodes converge only if the function obeys some laws. For example, two leaders may resolve the
+//! same conflict, and their results then conflict in turn. A function that adds its inputs would
+//! double the value. `check_resolver` first tests each law directly on sample values, and then runs
+//! the function in simulated clusters with partitions and crashes.
 
 mod laws;
 
 use crate::config::Config;
-use crate::judge::{Judge, Judgement};
+use crate::coverage::Situation;
+use crate::policies::{ConflictFn, Decision};
 use crate::rng::Rng;
 use crate::run::run_in;
-use crate::sight::Sight;
 use crate::world::World;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,11 +22,11 @@ use tombolo_store::{Resolution, Resolver, Sibling};
 
 /// A value as the law checks and the simulator pass it to the conflict function.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Written {
+struct TestSibling {
     value: Vec<u8>,
     /// The logical time of the write. Higher is later.
     stamp: u64,
-    /// True for the outcome of an earlier conflict.
+    /// True if the value is the resolution of an earlier conflict.
     outcome: bool,
 }
 
@@ -45,11 +49,11 @@ pub enum Associativity {
 pub struct CheckSettings {
     /// Typical inputs of the conflict function: 3 to 12 values, as different as possible.
     pub values: Vec<Vec<u8>>,
-    /// Number of random schedules to play.
+    /// Number of random schedules to play. Default: 200.
     pub schedules: u64,
-    /// Seed of the first schedule.
+    /// Seed of the first schedule. Default: 1.
     pub first_seed: u64,
-    /// Number of random steps in each schedule.
+    /// Number of random steps in each schedule. Default: 300.
     pub steps: usize,
     /// Treatment of a function for which `resolve(resolve(a, b), c)` differs from `resolve(a,
     /// resolve(b, c))`.
@@ -74,9 +78,9 @@ impl Default for CheckSettings {
 pub struct CheckedResolver {
     /// Number of schedules that were played.
     pub schedules: u64,
-    /// Number of schedules in which the function's outcome was written at least once.
+    /// Number of schedules in which a result of the function was written at least once.
     pub resolved: u64,
-    /// Number of outcomes that were written.
+    /// Number of results of the function that were written, in all schedules together.
     pub outcomes: u64,
     /// Properties of the function that are allowed but may surprise its author.
     pub warnings: Vec<String>,
@@ -92,11 +96,11 @@ pub enum Law {
     /// The result does not depend on which value was written later. A function that uses the time
     /// breaks this law, which is allowed and reported in [`CheckedResolver::warnings`].
     Commutative,
-    /// An outcome that is resolved again, with itself or with its inputs, stops changing.
+    /// A result that is resolved again, with itself or with its inputs, stops changing.
     Idempotent,
     /// The result for three values does not depend on which two are resolved first.
     Associative,
-    /// An outcome that is repeatedly resolved with the same values stops growing.
+    /// A result that is repeatedly resolved with the same values stops growing.
     Bounded,
     /// In the simulator all nodes end with equal tables, and only values that the function
     /// discarded are missing.
@@ -134,7 +138,7 @@ impl fmt::Display for LawBroken {
 impl std::error::Error for LawBroken {}
 
 /// Tests a conflict function: first each law on the given values, then random schedules in which
-/// the network splits, nodes crash, clocks differ and the leader changes.
+/// the network partitions, nodes crash, clocks differ and the leader changes.
 ///
 /// # Errors
 ///
@@ -166,14 +170,14 @@ pub fn check_resolver(
     let resolver = Rc::new(resolver);
     // Check the laws first: a broken law names the values at fault, a failed schedule only a seed.
     laws::check(&|key, siblings| ask(&*resolver, key, siblings), settings, &mut checked)?;
-    let judge: Judge = Rc::new(move |key, entries| {
-        let siblings: Vec<Written> = entries.iter().map(written).collect();
+    let judge: ConflictFn = Rc::new(move |key, entries| {
+        let siblings: Vec<TestSibling> = entries.iter().map(written).collect();
         match ask(&*resolver, key, &siblings) {
-            Some(Resolution::Value(value)) => Judgement::Value(value),
-            Some(Resolution::Delete) => Judgement::Delete,
-            Some(Resolution::KeepBoth) => Judgement::KeepBoth,
-            // A node treats a panic like a conflict that only people can decide.
-            None => Judgement::Unresolved("the resolver panicked".to_string()),
+            Some(Resolution::Value(value)) => Decision::Value(value),
+            Some(Resolution::Delete) => Decision::Delete,
+            Some(Resolution::KeepBoth) => Decision::KeepBoth,
+            // A real node leaves the conflict unresolved after a panic, for an operator to decide.
+            None => Decision::Unresolved("the resolver panicked".to_string()),
         }
     });
     for seed in settings.first_seed..settings.first_seed + settings.schedules {
@@ -187,7 +191,7 @@ pub fn check_resolver(
             let text = failure.violation.to_string();
             return Err(LawBroken { law: Law::Converges, seed: Some(seed), text });
         }
-        let (outcomes, resolved) = outcome.counts.sights.of(Sight::Outcome);
+        let (outcomes, resolved) = outcome.counts.situations.of(Situation::ConflictResolved);
         checked.schedules += 1;
         checked.outcomes += outcomes;
         checked.resolved += resolved;
@@ -196,7 +200,7 @@ pub fn check_resolver(
 }
 
 /// Calls the function with siblings, the newest last. Returns `None` if it panics.
-fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Resolution> {
+fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[TestSibling]) -> Option<Resolution> {
     let mut siblings: Vec<Sibling<'_>> = siblings
         .iter()
         .map(|one| Sibling {
@@ -211,8 +215,8 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[Written]) -> Option<Res
     catch_unwind(AssertUnwindSafe(|| resolver.resolve(key, &siblings))).ok()
 }
 
-fn written(entry: &Entry) -> Written {
-    Written {
+fn written(entry: &Entry) -> TestSibling {
+    TestSibling {
         value: entry.value.as_deref().unwrap_or_default().to_vec(),
         stamp: entry.timestamp.0,
         outcome: entry.meta.is_resolution,

@@ -1,4 +1,5 @@
-//! Disks of the nodes, which outlive their processes.
+//! The simulated disks. They belong to nodes, and so outlive processes. `snapshots.rs` writes and
+//! reads them.
 
 use crate::backups::Backup;
 use crate::blackout::Blackout;
@@ -23,13 +24,13 @@ pub struct Recording {
     pub(crate) snapshot: Snapshot,
     /// The messages that are not written yet.
     pub(crate) rest: tombolo_store::SnapshotStream,
-    /// The table when the snapshot began.
-    pub(crate) moment: Moment,
+    /// The state of the table when the snapshot started. The finished snapshot must equal it.
+    pub(crate) moment: TableState,
 }
 
 /// The state of a table at one moment.
 #[derive(PartialEq, Default, Debug)]
-pub(crate) struct Moment {
+pub(crate) struct TableState {
     pub(crate) seen: VersionVector,
     pub(crate) removed_ahead: Dots,
     /// Every entry with its key, sorted by dot.

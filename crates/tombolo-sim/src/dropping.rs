@@ -1,6 +1,9 @@
-//! Drops of tables (rule 14), and tables that are created again.
+//! Drops tables and creates them again (rule "Dropped tables").
+//!
+//! A table that is created again has a new generation, and so a new id. The oracle treats it as an
+//! unrelated table.
 
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use crate::world::World;
 use tombolo_core::TableId;
 
@@ -17,7 +20,7 @@ impl World {
         let number = self.rng.below(self.config.tables.len());
         if !self.drop_table(process, number) {
             self.create(process, number);
-            self.sight(Sight::Anew);
+            self.cover(Situation::TableRecreated);
         }
     }
 
@@ -25,7 +28,7 @@ impl World {
     pub fn drop_table(&mut self, process: usize, number: usize) -> bool {
         let name = World::table_name(number);
         let Ok(effects) = self.procs[process].node.drop_table(&name) else { return false };
-        self.sight(Sight::Drop);
+        self.cover(Situation::TableDropped);
         self.carry_out(process, effects);
         true
     }

@@ -1,4 +1,6 @@
-//! Faults that the simulator causes, and how often each occurred.
+//! The faults that the simulator injects, and how often each occurred.
+//!
+//! A fault that never occurs is not tested, so a long run fails if one of these counts is zero.
 
 use crate::listed::listed;
 
@@ -14,25 +16,25 @@ listed! {
     /// The network from one node to another was cut. The other direction works.
     OneWayCut,
     /// A firewall cut two nodes apart with resets, so that each seems to the other to have ended.
-    Reject,
+    CutWithResets,
     /// A cut was repaired.
     Heal,
     /// One end of a link found the link broken while the other end still used it.
     HalfOpen,
-    /// A lane was blocked for a while.
+    /// One lane of a link was blocked for a while.
     Delay,
-    /// Writers stopped waiting for a linked peer, because it was silent.
-    Silence,
+    /// Writers stopped waiting for a linked peer, because it was unresponsive.
+    UnresponsivePeer,
     /// A message overtook an older one that used another lane or link to the same node.
     Reorder,
-    /// A process ended without a goodbye.
+    /// A process crashed, without a goodbye message.
     Crash,
-    /// A node said goodbye and ended.
+    /// A node shut down cleanly.
     Leave,
     /// A node was restarted as a new process with empty memory.
     Restart,
-    /// The queue of a slow peer was dropped.
-    Overflow,
+    /// The op queue for a slow peer overflowed, and was dropped.
+    QueueOverflow,
     /// A link was replaced while it was up.
     LinkReplaced,
     /// A link broke during a sync.
@@ -46,23 +48,23 @@ listed! {
     /// The failure detector declared a running process down.
     WrongSuspicion,
     /// A client's write ran between two locked steps of one tick.
-    WriteBetween,
-    /// A member was down for longer than `forget_after`, and was forgotten.
-    Forgotten,
+    WriteDuringTick,
+    /// A node was down for longer than `forget_after`, and was forgotten.
+    NodeForgotten,
     /// A clock jumped by more than `max_drift`.
-    WildClock,
+    WrongClock,
     /// A link broke for less time than the failure detector needs to notice.
-    ShortLoss,
+    BriefLinkLoss,
     /// A process was started while an older one of its name still ran.
-    Twin,
+    DuplicateName,
     /// One node received everything late.
     SlowPeer,
     /// A table was paused.
     Pause,
     /// A bit of a packet was flipped in transit.
     FlippedBit,
-    /// A dialled process accepted the connection, but never answered.
-    Mute,
+    /// A dialled process accepted the connection, but never responded.
+    HandshakeHangs,
 }
 
 /// Number of times that each kind of fault occurred.

@@ -1,13 +1,14 @@
-//! Rare random events: crashes, wrong clocks, full queues, commands of operators.
+//! The rarer random steps: crashes, restarts, wrong clocks, full queues, and commands of operators.
+//! `schedule.rs` chooses the frequent steps.
 
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::network::{Channel, LANES};
-use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::Event;
 
-/// Length of a delay from which its receiver takes the sender for silent.
-const SILENT_AFTER: u64 = 45;
+/// Shortest delay, in milliseconds, at which the receiver considers the sender unresponsive.
+const UNRESPONSIVE_AFTER: u64 = 45;
 
 impl World {
     pub(crate) fn some_other_fault(&mut self, process: usize) {
@@ -56,7 +57,7 @@ impl World {
         }
     }
 
-    /// Alters a random table, or decides about a merge that is held.
+    /// Plays a random operator: alters a table, forgets a node, or decides a blocked merge.
     fn some_operator(&mut self, process: usize) {
         if self.config.altering && self.rng.chance(70) {
             return self.some_alter(process);
@@ -80,7 +81,7 @@ impl World {
         let distance = self.rng.between(2 * far, 4 * far + 400);
         let jump = if self.rng.chance(40) { -distance } else { distance };
         self.clocks[slot].wrong = if wrong.is_some() { 0 } else { jump };
-        self.fault(Fault::WildClock, &[slot]);
+        self.fault(Fault::WrongClock, &[slot]);
     }
 
     /// Starts a second process with a node's name while the first one is still running, unaware of
@@ -88,8 +89,8 @@ impl World {
     fn some_twin(&mut self) {
         let slot = self.rng.below(self.config.nodes);
         if self.current[slot].is_some() {
-            self.fault(Fault::Twin, &[slot]);
-            self.sight(Sight::Twins);
+            self.fault(Fault::DuplicateName, &[slot]);
+            self.cover(Situation::DuplicateNames);
             self.bring_up(slot);
         }
     }
@@ -100,7 +101,7 @@ impl World {
         let (Some(a), Some(b)) = (self.rng.pick(&alive), self.rng.pick(&alive)) else { return };
         let up = self.network.up(a, b).is_some() && self.network.up(b, a).is_some();
         if up && !self.is_cut(self.procs[a].slot, self.procs[b].slot) {
-            self.fault(Fault::ShortLoss, &[self.procs[a].slot, self.procs[b].slot]);
+            self.fault(Fault::BriefLinkLoss, &[self.procs[a].slot, self.procs[b].slot]);
             self.close_end(a, b);
             self.close_end(b, a);
             self.now += self.rng.below(4) as u64;
@@ -108,8 +109,8 @@ impl World {
         }
     }
 
-    /// Cuts a process off from all others, and lets both sides notice at once. So each side soon
-    /// has a leader, which single cuts seldom bring about.
+    /// Cuts a process off from all others, and lets both sides notice at once. Each side then soon
+    /// has its own leader, which single random cuts seldom cause.
     pub(crate) fn isolate(&mut self, process: usize) {
         let cut = if self.rng.chance(50) { World::reject } else { World::cut };
         for peer in self.network.peers(process) {
@@ -137,10 +138,14 @@ impl World {
         if let Some(queue) = self.network.queue_mut(channel) {
             queue.held_until = until;
             self.fault(Fault::Delay, &[self.procs[process].slot, self.procs[peer].slot]);
-            if until >= self.now + SILENT_AFTER && self.procs[peer].alive {
-                self.fault(Fault::Silence, &[self.procs[peer].slot, self.procs[process].slot]);
+            if until >= self.now + UNRESPONSIVE_AFTER && self.procs[peer].alive {
+                self.fault(
+                    Fault::UnresponsivePeer,
+                    &[self.procs[peer].slot, self.procs[process].slot],
+                );
                 self.set_silent(peer, process, true);
-                // In half of these cases the sender takes the delay for a pause of its own.
+                // In half of these cases, the sender believes that its own process was suspended
+                // for that time.
                 if until.is_multiple_of(2) {
                     self.event(process, Event::Woken { paused: until - self.now });
                 }
@@ -173,7 +178,8 @@ impl World {
         }
     }
 
-    /// Crashes a process, and starts its node again at once unless a twin runs there.
+    /// Crashes a process, and restarts its node at once. Does nothing if a newer process of that
+    /// node is running.
     pub(crate) fn replace(&mut self, process: usize) {
         let slot = self.procs[process].slot;
         if self.current[slot] == Some(process) {
@@ -186,7 +192,7 @@ impl World {
     /// Crashes every process at once, and starts some nodes again. Only the data on their disks
     /// survives.
     fn stop_all(&mut self) {
-        self.sight(Sight::AllStopped);
+        self.cover(Situation::AllStopped);
         for process in self.alive() {
             self.fault(Fault::Crash, &[self.procs[process].slot]);
             self.crash(process);

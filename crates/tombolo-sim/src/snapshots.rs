@@ -1,7 +1,11 @@
-//! Snapshots that nodes write to disk, and processes that start from them.
+//! Writes snapshots to the simulated disks, and starts processes from them.
+//!
+//! A snapshot is written in many steps while clients keep writing. It must still equal the table at
+//! the moment at which it started (`SnapshotIsOneMoment`). A restarted node usually loads its
+//! newest snapshot, but sometimes an older one, an unfinished one, or none.
 
-use crate::disk::{Moment, Recording, Snapshot};
-use crate::sight::Sight;
+use crate::coverage::Situation;
+use crate::disk::{Recording, Snapshot, TableState};
 use crate::tables::SimTable;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -80,9 +84,9 @@ impl World {
         }
     }
 
-    /// Fills a new process from the disk of its node: usually with the last snapshot of each table,
-    /// at times with an older one, with none (a damaged disk), or with the beginning of an
-    /// incomplete one.
+    /// Loads the tables of a new process from the disk of its node. Usually that is the last
+    /// snapshot of each table. With `damaged_disks` it may be an older one, the beginning of an
+    /// incomplete one, or none.
     pub(crate) fn start_from_disk(&mut self, process: usize, dropped: Vec<Dropped>) {
         let slot = self.procs[process].slot;
         // Restore the drops first, so that no dropped table is loaded.
@@ -137,28 +141,28 @@ impl World {
                 break;
             }
         }
-        // After an incomplete replay the entries stay, but `seen` does not advance (rule 4e).
+        // After an incomplete replay the entries stay, but `seen` does not advance (rule "Syncs").
         self.procs[process].look(id, |t| t.drop_replay());
         // No reader has seen the steps of the replay.
         self.procs[process].look(id, |t| t.store_mut().take_steps());
         self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
         if matches!(came, ReplayStep::Complete(report) if report.brought > 0) {
-            self.sight(Sight::FromSnapshot);
+            self.cover(Situation::FromSnapshot);
         }
     }
 }
 
 /// Returns the state of a table, by the reference store.
-fn held(table: &SimTable) -> Moment {
+fn held(table: &SimTable) -> TableState {
     let mut entries = Vec::new();
     table.store().each(&mut |key, entry| entries.push((key.into(), entry.to_entry())));
     entries.sort_by_key(|(_, entry)| entry.dot);
-    Moment { seen: table.seen(), removed_ahead: table.origins().pending_removals(), entries }
+    TableState { seen: table.seen(), removed_ahead: table.origins().pending_removals(), entries }
 }
 
 /// Returns the state that a snapshot holds.
-fn saved(snapshot: &Snapshot) -> Moment {
-    let mut moment = Moment::default();
+fn saved(snapshot: &Snapshot) -> TableState {
+    let mut moment = TableState::default();
     for frame in &snapshot.frames {
         match decode(frame) {
             SyncBody::Begin(begin) => moment.seen = begin.seen.into_iter().collect(),

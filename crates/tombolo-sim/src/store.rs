@@ -1,6 +1,12 @@
-//! The store of a simulated table: the shipping store, beside the core's reference store.
+//! The store of a simulated table, which tests the production store against a simple one.
+//!
+//! The production store packs collections into pages, edits them in place, and undoes edits with a
+//! journal. The reference store is an ordered map. Every change goes to both, and the cursors and
+//! rollbacks of the production store are compared with the reference store at once.
+//!
+//! The store also records which changes became visible together, for `invariant/small_keys.rs`.
 
-use crate::sight::Sight;
+use crate::coverage::Situation;
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,18 +18,19 @@ use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
-/// A store that writes to both the shipping store and the reference store.
+/// A store that writes to both the production store and the reference store.
 ///
-/// The core and the data types read the shipping store, and the invariants the reference store.
+/// The core and the data types read the production store, and the invariants the reference store.
 pub struct SimStore {
     pub(crate) shipped: ConcurrentStore,
     reference: BTreeStore,
-    /// False if the core walks the reference store, which takes several steps even for a few keys.
+    /// True if syncs scan the production store. Otherwise they scan the reference store, which
+    /// takes several steps even for a few keys.
     walks_shipped: bool,
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
     /// The situations that the store has reached, and that are not counted yet.
-    pub(crate) sights: Vec<Sight>,
+    pub(crate) situations: Vec<Situation>,
     /// Number of changes so far.
     pub(crate) changes: u64,
     steps: Steps,
@@ -35,7 +42,8 @@ pub(crate) struct Exchange {
     pub(crate) added: Option<Dot>,
 }
 
-/// The changes since the last check, in the steps in which readers have got to see them.
+/// The changes since the last check, grouped into the steps in which they became visible to
+/// readers.
 #[derive(Default)]
 struct Steps {
     shown: Vec<Vec<Exchange>>,
@@ -61,7 +69,7 @@ impl SimStore {
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
         let (shipped, reader) = TableMemory::open(KeyOrder::Hashed, 0);
         let reference = BTreeStore::default();
-        let sights = Vec::new();
+        let situations = Vec::new();
         let steps = Steps::default();
         (
             SimStore {
@@ -69,7 +77,7 @@ impl SimStore {
                 reference,
                 walks_shipped,
                 journal: None,
-                sights,
+                situations,
                 changes: 0,
                 steps,
             },
@@ -120,14 +128,15 @@ impl OpenKeys for SimStore {
     }
 }
 
-/// A cursor of the shipping store, whose every answer is compared with the reference store. The
-/// shipping store finds a record by its role and name, and the reference store by its encoded key.
+/// A cursor of the production store, whose results are all compared with the reference store. The
+/// production store finds a record by its role and name, and the reference store by its encoded
+/// key.
 struct CheckedCursor<'s, C> {
     shipped: C,
     reference: &'s mut BTreeStore,
     journal: &'s mut Option<Vec<SavedKey>>,
     changes: &'s mut u64,
-    sights: &'s mut Vec<Sight>,
+    situations: &'s mut Vec<Situation>,
     steps: &'s mut Steps,
 }
 
@@ -139,7 +148,8 @@ fn sorted_entries(store: &impl Store, record: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// Removes a `version` that the shipping store has passed from the `expected` ones.
+/// Removes a `version` that the production store has returned from the `expected` ones. Panics if
+/// it was not expected.
 fn cross_off(expected: &mut Vec<Entry>, version: &EntryRef<'_>) {
     let at = expected.iter().position(|it| it.as_ref() == *version);
     expected.swap_remove(at.expect("the store passes each entry that it had once"));
@@ -180,7 +190,7 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
 
     fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         if !self.shipped.adopt(page, records) {
-            self.sights.push(Sight::PageMergedByRecord);
+            self.situations.push(Situation::PageMergedByRecord);
             return false;
         }
         for (key, entry) in records.iter() {
@@ -191,7 +201,7 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
         let added =
             |(_, entry): (_, EntryRef<'_>)| Exchange { removed: vec![], added: Some(entry.dot) };
         self.steps.add(records.iter().map(added).collect());
-        self.sights.push(Sight::PageAdopted);
+        self.situations.push(Situation::PageAdopted);
         *self.changes += 1;
         true
     }
@@ -207,8 +217,15 @@ impl Store for SimStore {
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
-        let SimStore { shipped, reference, journal, changes, sights, steps, .. } = self;
-        CheckedCursor { shipped: shipped.open_key(key), reference, journal, changes, sights, steps }
+        let SimStore { shipped, reference, journal, changes, situations, steps, .. } = self;
+        CheckedCursor {
+            shipped: shipped.open_key(key),
+            reference,
+            journal,
+            changes,
+            situations,
+            steps,
+        }
     }
 
     fn begin(&mut self, kind: BatchKind) {
@@ -233,7 +250,7 @@ impl Store for SimStore {
         self.shipped.roll_back(savepoint);
         self.steps.batch.iter_mut().for_each(|batch| batch.truncate(savepoint));
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
-        self.sights.extend((!undone.is_empty()).then_some(Sight::DirectRollback));
+        self.situations.extend((!undone.is_empty()).then_some(Situation::DirectRollback));
         for (key, entries) in undone.iter().rev() {
             let record = RecordKey::string(key);
             let mut cursor = self.reference.open_key(key);
@@ -250,8 +267,8 @@ impl Store for SimStore {
     fn commit(&mut self) {
         let journal = self.journal.take().unwrap_or_default();
         let keys: BTreeSet<_> = journal.iter().map(|(record, _)| Subject::of(record).key).collect();
-        self.sights.extend((!keys.is_empty()).then_some(Sight::DirectCommit));
-        self.sights.extend((keys.len() > 1).then_some(Sight::DirectCommitOfSeveralKeys));
+        self.situations.extend((!keys.is_empty()).then_some(Situation::DirectCommit));
+        self.situations.extend((keys.len() > 1).then_some(Situation::DirectCommitOfSeveralKeys));
         self.steps.shown.extend(self.steps.batch.take());
         self.shipped.commit();
     }

@@ -1,4 +1,11 @@
-//! The tables of a process, each with everything that the library keeps under a table's lock.
+//! The tables of a simulated process.
+//!
+//! In production each table has a lock, and the core reaches it through a trait. [`SimTables`]
+//! implements that trait with one thread. To simulate other threads, a client's write can be
+//! *planned* to run between two accesses of the core, where it could get the lock in production.
+//!
+//! Writes go through the production writer. Their ops collect in an outbox, and `writing.rs` sends
+//! them.
 
 use crate::leases::TableReading;
 use crate::oracle::Cause;
@@ -13,15 +20,15 @@ use tombolo_core::{
 use tombolo_data::{Keyspace, Outbox, MemoryPressure, TableRules, Writer};
 use tombolo_store::Reader;
 
-/// A table of the shipping core.
+/// A table of the production core.
 pub type SimTable = Table<SimStore>;
 
-/// The shipping writer of a table.
+/// The production writer of a table.
 pub(crate) type SimWriter<'w> = Writer<'w, 'w, SimStore>;
 
 /// A completed local write, with all fields of its op.
 #[derive(Clone, Debug)]
-pub(crate) struct DoneWrite {
+pub(crate) struct RecordedWrite {
     pub(crate) table: TableId,
     pub(crate) key: Box<[u8]>,
     /// The value, or `None` for a delete.
@@ -36,9 +43,9 @@ pub(crate) struct DoneWrite {
     pub(crate) asker: Option<Incarnation>,
 }
 
-impl DoneWrite {
-    /// Returns the process that must own the record: the one that asked for the write. An
-    /// outcome or an island's value repeats an earlier value, and the core chooses its owner.
+impl RecordedWrite {
+    /// Returns the process that must own the record: the one whose client requested the write. A
+    /// resolution or an override repeats an earlier value, and the core chooses its owner.
     pub(crate) fn owner(&self) -> Incarnation {
         // A grant or a term belongs to its lease, whoever writes it.
         let keeper = self.mark.owner.filter(|owner| LeaseId::of_keeper(*owner).is_some());
@@ -51,10 +58,10 @@ impl DoneWrite {
 }
 
 /// A packet of ops that a writer has sent.
-pub(crate) struct Sent {
+pub(crate) struct SentPacket {
     pub(crate) table: TableId,
     pub(crate) packet: Rc<[u8]>,
-    pub(crate) ops: Vec<DoneWrite>,
+    pub(crate) ops: Vec<RecordedWrite>,
     pub(crate) is_batch: bool,
     /// `seen` of the writer before the write, if it was the leader.
     pub(crate) leader_had: Option<VersionVector>,
@@ -62,18 +69,18 @@ pub(crate) struct Sent {
 
 /// An outbox that keeps the packets for the simulated network. Each commit gets a packet of its
 /// own, so that faults can come between any two commits.
-struct Gathered {
+struct PacketOutbox {
     table: TableId,
     encoder: tombolo_wire::OpsEncoder,
-    ops: Vec<DoneWrite>,
-    sent: Vec<Sent>,
+    ops: Vec<RecordedWrite>,
+    sent: Vec<SentPacket>,
     leader_had: Option<VersionVector>,
 }
 
-impl Outbox for Gathered {
+impl Outbox for PacketOutbox {
     fn add(&mut self, op: &OpRef<'_>) {
         self.encoder.add(op);
-        self.ops.push(DoneWrite {
+        self.ops.push(RecordedWrite {
             table: self.table,
             key: op.key.into(),
             value: op.entry.value.map(Box::from),
@@ -93,13 +100,13 @@ impl Outbox for Gathered {
         let packet = self.encoder.finish().into();
         let ops = std::mem::take(&mut self.ops);
         let leader_had = self.leader_had.clone();
-        self.sent.push(Sent { table: self.table, packet, ops, is_batch, leader_had });
+        self.sent.push(SentPacket { table: self.table, packet, ops, is_batch, leader_had });
     }
 }
 
 /// A write that a client is about to make.
 #[derive(Clone, Debug)]
-pub struct WantedWrite {
+pub struct PlannedWrite {
     /// The table.
     pub table: TableId,
     /// The key.
@@ -110,9 +117,9 @@ pub struct WantedWrite {
     pub expires: Option<Millis>,
 }
 
-impl WantedWrite {
-    /// Makes the write, unless the table refuses it. A real client would then wait, or ask the
-    /// leader.
+impl PlannedWrite {
+    /// Makes the write, unless the table refuses it. A real node would then wait, or forward the
+    /// write to the leader.
     pub(crate) fn put(&self, writer: &mut SimWriter<'_>) {
         let strings = [(&*self.key, self.value.as_deref())].into_iter();
         let _ = writer.put(strings, self.expires).expect("the write is small");
@@ -120,7 +127,7 @@ impl WantedWrite {
 }
 
 /// One table of a process.
-struct Hosted {
+struct HostedTable {
     table: SimTable,
     keyspace: Keyspace,
     reader: Reader,
@@ -131,21 +138,21 @@ pub struct SimTables {
     me: Incarnation,
     limits: TableLimits,
     walks_shipped: bool,
-    tables: RefCell<BTreeMap<TableId, Hosted>>,
+    tables: RefCell<BTreeMap<TableId, HostedTable>>,
     declared: RefCell<BTreeMap<TableId, (TableConfig, ConfigHistory)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
     /// The cluster time that the node currently uses.
     wall: Cell<Millis>,
-    /// The shortage of the process's memory.
+    /// The memory pressure on the process.
     pub(crate) pressure: Cell<MemoryPressure>,
-    /// The limit that syncs must keep to.
+    /// The memory limit that syncs must respect, in bytes.
     pub(crate) limit: Cell<Option<u64>>,
     /// Writes of client threads that take a table's lock between two steps of the node, each with
     /// the number of steps to wait.
-    planned: RefCell<VecDeque<(usize, WantedWrite)>>,
-    done: RefCell<Vec<Sent>>,
-    /// The table just before the last of those writes, if it had leases. A write may make room by
+    planned: RefCell<VecDeque<(usize, PlannedWrite)>>,
+    done: RefCell<Vec<SentPacket>>,
+    /// The table just before the last of those writes, if it had leases. A write may free memory by
     /// freeing a lease that an earlier step of the same tick has stored.
     pub(crate) before_planned: Cell<Option<TableReading>>,
 }
@@ -182,15 +189,15 @@ impl SimTables {
         &self,
         id: TableId,
         work: impl FnOnce(&mut SimWriter<'_>) -> R,
-    ) -> Option<(R, Vec<Sent>)> {
+    ) -> Option<(R, Vec<SentPacket>)> {
         let mut tables = self.tables.borrow_mut();
-        let Hosted { table, keyspace, reader } = tables.get_mut(&id)?;
+        let HostedTable { table, keyspace, reader } = tables.get_mut(&id)?;
         let now = self.wall.get();
         table.set_wall(now);
         let encoder = tombolo_wire::OpsEncoder::new(id);
         let leader_had = table.leads().then(|| table.seen());
         let mut outbox =
-            Gathered { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };
+            PacketOutbox { table: id, encoder, ops: Vec::new(), sent: Vec::new(), leader_had };
         let result = work(&mut Writer {
             table,
             keyspace,
@@ -221,12 +228,12 @@ impl SimTables {
         self.wall.set(wall);
     }
 
-    /// Returns the declaration of a table.
+    /// Returns the config of a table.
     pub fn declared(&self, id: TableId) -> Option<TableConfig> {
         self.declared.borrow().get(&id).map(|(declaration, _)| declaration.clone())
     }
 
-    /// Returns the tables that were created since the last call, with their declarations.
+    /// Returns the tables that were created since the last call, with their configs.
     pub fn take_made(&self) -> Vec<(TableId, TableConfig, ConfigHistory)> {
         let declared = self.declared.borrow();
         let made = self.made.take().into_iter();
@@ -239,7 +246,7 @@ impl SimTables {
         declared.get(&id).is_some_and(|(now, _)| now.owner_down == OwnerDown::Hide)
     }
 
-    /// Returns the number of alterations of a table that this process knows of.
+    /// Returns the config version of a table on this process.
     pub fn epoch(&self, id: TableId) -> Option<u8> {
         self.declared.borrow().get(&id).map(|(_, epochs)| epochs.current())
     }
@@ -259,12 +266,12 @@ impl SimTables {
     }
 
     /// Schedules a write for the time after the next `after_steps` steps of the node.
-    pub fn plan(&self, after_steps: usize, wanted: WantedWrite) {
+    pub fn plan(&self, after_steps: usize, wanted: PlannedWrite) {
         self.planned.borrow_mut().push_back((after_steps, wanted));
     }
 
     /// Returns the scheduled writes that were made, and cancels the others.
-    pub(crate) fn take_done(&self) -> Vec<Sent> {
+    pub(crate) fn take_done(&self) -> Vec<SentPacket> {
         self.planned.borrow_mut().clear();
         self.done.take()
     }
@@ -297,7 +304,7 @@ impl TableHost for SimTables {
         let keyspace = Keyspace::new(TableRules::of(declaration));
         self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
         self.made.borrow_mut().push(id);
-        let before = self.tables.borrow_mut().insert(id, Hosted { table, keyspace, reader });
+        let before = self.tables.borrow_mut().insert(id, HostedTable { table, keyspace, reader });
         assert!(before.is_none(), "a table was made twice");
     }
 

@@ -4,8 +4,8 @@
 //! `docs/internals/reliability.md` explains the invariants.
 //!
 //! A check that can never fail proves nothing. So each invariant needs a mutant in
-//! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask`
-//! reads the list below, and fails if an invariant has no mutant.
+//! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask` reads
+//! the list below, and fails if an invariant has no mutant.
 
 use std::fmt;
 
@@ -42,29 +42,29 @@ invariants! {
     // Replication: checked after every step, or at the event that they concern.
     NoZombie = "A, no zombie",
     NoLoss = "B, no loss",
-    NewestEventWins = "C, the newest event wins",
-    RemovedAhead = "removed ahead",
-    DeadForEver = "dead for ever",
-    CausalStamps = "stamps follow causality",
-    FreshProcessesWait = "fresh processes wait",
-    NoSecondCluster = "no cluster begins beside another",
+    NewestVersionWins = "C, the newest version wins",
+    PendingRemovalsComplete = "pending removals are complete",
+    RemovedStaysRemoved = "a removed version stays removed",
+    CausalTimestamps = "timestamps follow causality",
+    NoWriteBeforeInitialSync = "no write before the initial sync",
+    NoSecondCluster = "no cluster is bootstrapped beside another",
     NoEmptyTable = "no empty table is served",
     HonestAcks = "acknowledgements are honest",
     AckedByAll = "acknowledged by all",
-    ApartWhileHeld = "apart while held",
+    BlockedMergeIsolates = "a blocked merge isolates the sides",
     CausalSiblings = "causal siblings are no conflict",
-    OutcomesAreFinal = "outcomes are not resolved again",
+    ResolutionsAreFinal = "resolutions are not resolved again",
     HiddenWhileDown = "hidden while down",
     WatcherHasTable = "a watcher has the table",
-    WholeTransactions = "transactions are whole",
+    NoPartialTransactions = "no partial transaction is shown",
     SmallKeysInOneStep = "a small key changes in one step",
-    OvertakenRenewals = "only deleted values overtake their renewals",
-    Bookkeeping = "bookkeeping",
+    TtlUpdateDeleteHasCause = "a TTL update is deleted only with its value",
+    CountersMatchStore = "the counters match the store",
     BoundedMemory = "bounded memory",
-    SyncKeepsToMemory = "a sync keeps to the memory",
-    PausedTableIsStill = "a paused table stands still",
-    DroppedForGood = "dropped for good",
-    RestingTablesNeedNoTick = "tables at rest need no tick",
+    SyncWithinMemoryLimit = "a sync stays within the memory limit",
+    PausedTableUnchanged = "a paused table does not change",
+    DroppedStaysDropped = "a dropped table stays dropped",
+    IdleTablesNeedNoTick = "idle tables need no tick",
     SnapshotIsOneMoment = "a snapshot is one moment",
     BackupIsOneMoment = "a backup is one moment",
     RestoreMakesEqual = "a restore makes keys equal",
@@ -74,7 +74,7 @@ invariants! {
     ExecutedOnce = "an atomic operation is done once",
     HonestReplies = "an atomic operation is done once or reported",
     OwnWrites = "a client reads its own writes",
-    ReadsAreValidated = "a transaction rests on what it read",
+    ReadsAreValidated = "the reads of a transaction are validated",
     NoSiteWaits = "no site waits for another",
     WriteCrossesOnce = "a write crosses once",
     SiteIsOneRedis = "a site is one Redis",
@@ -82,18 +82,18 @@ invariants! {
     // Replication: checked at the end, when all faults are healed.
     Convergence = "C, convergence",
     SameView = "the same view",
-    SameMembers = "all nodes know the same members",
-    RunningMembersUp = "exactly the running members are up",
+    SameMembership = "all nodes have the same membership",
+    RunningNodesUp = "exactly the running nodes are up",
     PeersAwaitedAgain = "peers are waited for again",
     CatchingUpEnds = "catching up ends",
     RestartedStateExisted = "a restarted cluster has a state that existed",
     StoresAgree = "the stores agree",
     AckedWritesSurvive = "acknowledged writes survive",
     GoneWithOwner = "gone with its owner",
-    LedgerIsComplete = "the ledger knows",
+    ConflictLogComplete = "the conflict log is complete",
     DeletesLeaveNothing = "deletes leave nothing behind",
-    RequestsAreAnswered = "every request is answered",
-    ComesToRest = "comes to rest",
+    RequestsGetReplies = "every request gets a reply",
+    MessagesQuiesce = "every exchange of messages ends",
 
     // Databases, which are compared with a model of Redis.
     RedisReplies = "the replies of one Redis",
@@ -106,12 +106,12 @@ invariants! {
     ListOrder = "lists keep their order",
     LeaderOrdersWrites = "the leader orders every write",
     WatchAborts = "WATCH aborts exactly when it must",
-    Evictions = "evictions",
+    Evictions = "only eligible keys are evicted, and only under memory pressure",
     OnlyGrowthIsRefused = "only a write that needs memory is refused",
-    KeptAliveSurvives = "what one side kept alive survives",
+    ExtendedTtlSurvives = "a collection whose TTL one side extended survives",
     IdleNodeChangesNothing = "a node without clients changes nothing",
-    NothingHiddenIsLeft = "nothing hidden is left",
-    SumsAreFolded = "sums are folded",
+    NoGarbageLeft = "no garbage is left",
+    ShardsAreCompacted = "counter shards are compacted",
 
     // Streams.
     NoEntryIsLost = "no entry or group is lost",

@@ -1,18 +1,24 @@
-//! The long absence of a node, from a table that none of its clients writes to. Its return must
-//! change nothing. [`absence_leases`](super::absence_leases) adds a table with client leases.
+//! Takes a node away for a long time, from a table that none of its clients writes to. Its return
+//! must change nothing.
+//!
+//! For example, node n3 is cut off while a set has a TTL of 12 s. A client of n1 sends `PERSIST`.
+//! The set expires on n3, which frees it and may even forget the other nodes. After the heal, all
+//! nodes must show the set as n1 did.
+//!
+//! [`absence_leases`](super::absence_leases) adds a table with client leases.
 
 use super::faults::end;
 use super::{Director, seconds};
 use crate::client::{Client, Outcome};
 use crate::cluster::{Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use tokio::time::sleep;
 use tombolo_cli::client::Reply;
 use tombolo_world::chance::{self, one_of, percent};
 
-/// For each type the command that writes it and the one that reads it. `?` stands for the key, and
-/// `#` for a word that no other write has.
+/// For each data type, the command that writes it and the command that reads it. `?` stands for the
+/// key, and `#` for a unique word.
 const TYPES: [(&str, &str); 8] = [
     ("SET ? #", "GET ?"),
     ("INCR ?", "GET ?"),
@@ -37,10 +43,10 @@ const FATES: [&[&str]; 9] = [
     &["DEL ?", "+", "EXPIRE ? 9000"],
 ];
 
-/// Seconds that a key lives unless it is renewed.
+/// The TTL of each key in seconds, unless a client extends it.
 const LIFE: u64 = 12;
 
-/// Number of members of a large set. The leftovers of two such sets exceed their budget.
+/// Number of members of a large set. The garbage of two such sets exceeds the garbage budget.
 const LARGE: usize = 3_000;
 
 struct Key {
@@ -92,15 +98,16 @@ impl Key {
 }
 
 impl Director {
-    /// Returns false if the cluster has no place for the absence now.
+    /// Plays the absence of a random node. Returns false if the cluster has only one node, or if a
+    /// request failed before the check.
     pub(super) async fn idle_absence(&mut self) -> bool {
         self.calm_down().await;
         let mut others = self.cluster.members();
         let idle = others.remove(chance::within(0..others.len() as u64) as usize);
         let Some(busy) = chance::pick(others.iter().copied()) else { return false };
-        let is_judged = self.play_absence(idle, busy, others).await.is_ok();
-        self.mend_all().await;
-        is_judged
+        let is_checked = self.play_absence(idle, busy, others).await.is_ok();
+        self.repair_and_wait().await;
+        is_checked
     }
 
     async fn play_absence(
@@ -111,7 +118,7 @@ impl Director {
     ) -> Outcome<()> {
         let table = format!("away{}", chance::any() >> 32);
         let keys: Vec<_> = (0..3 * TYPES.len()).map(Key::draw).chain([Key::with_field()]).collect();
-        // The idle node may be the writer of what it is about to let expire.
+        // The idle node may itself have written the keys that will expire on it.
         let mut leases = self.create_leases(one_of([idle, busy]), busy).await?;
         self.fill(one_of([idle, busy]), &table, &keys).await?;
         let mut client = self.client_of(busy, &table).await?;
@@ -136,8 +143,8 @@ impl Director {
             leases.abandon();
             self.let_start_first(others).await;
         }
-        self.mend_all().await;
-        // The upkeep of the returned node has its turn.
+        self.repair_and_wait().await;
+        // Give the garbage collection of the returned node time to run.
         sleep(seconds(5)).await;
         for node in self.cluster.members() {
             let mut client = self.client_of(node, &table).await?;
@@ -151,8 +158,8 @@ impl Director {
                 }
             }
         }
-        see(Sight::AbsenceJudged);
-        leases.judge(self).await?;
+        cover(Situation::AbsenceChecked);
+        leases.check_records(self).await?;
         client.ask(&format!("TOMBOLO DROP {table}")).await.map(drop).or(Ok(()))
     }
 
@@ -166,7 +173,8 @@ impl Director {
         for key in keys.iter().chain(keys) {
             key.send(&mut client, "+").await?;
         }
-        // A node learns of a new table a moment later, and its writers wait for it from then on.
+        // Wait, because the other nodes learn of a new table a moment later. Only then do writers
+        // wait for their acknowledgements.
         sleep(seconds(2)).await;
         for key in keys {
             let expiry = match key.name.as_str() {
@@ -178,11 +186,12 @@ impl Director {
         Ok(())
     }
 
-    /// Stops the `others` in order, and ends the absence, so that the idle node is alone.
+    /// Shuts the `others` down cleanly, and then ends the absence, so that the idle node runs alone
+    /// for a while.
     async fn let_start_first(&mut self, others: Vec<&'static Node>) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let down = end(Action::Stop, others).await;
-        self.mend_each().await;
+        self.repair_all().await;
         self.faults.push(down);
         sleep(seconds(one_of([1, 15, 45]))).await;
     }

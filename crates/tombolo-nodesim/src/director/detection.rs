@@ -1,16 +1,18 @@
-//! The oracles of failure detection, as `docs/internals/liveness.md` promises it.
+//! Checks failure detection, as `docs/internals/protocols/membership.md` promises it.
 //!
 //! [`Director::detect_one_fault`] injects a single fault into a healthy cluster, and checks on
-//! every node which states and events follow, and how soon. [`Director::check_reported_members`]
-//! covers any mix of faults: once they have lasted, a node reports as up exactly those members that
-//! a path of links leads to.
+//! every node which states and events follow, and how soon. For example, all nodes must report a
+//! killed node as down within 1.5 s.
+//!
+//! [`Director::check_reported_members`] covers any mix of faults: once they have lasted for a
+//! while, a node reports as up exactly those nodes that a path of links leads to.
 
 use super::faults::{Fault, split};
 use super::{Director, seconds};
 use crate::client::{self, Client, Outcome, field, text};
 use crate::cluster::Node;
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -26,10 +28,10 @@ const SILENT_WITHIN: Duration = Duration::from_secs(5);
 /// Time within which the states follow a repair, a restart, or a link that came up late.
 const SETTLED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Interval at which a node is asked for the states of the members.
+/// Interval at which a node's status is polled.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A state of a member that a node reports wrongly.
+/// A wrong state that one node reports for another.
 struct WrongState {
     text: String,
     /// False if the node reaches no other node, so that no news of a restart can be on its way.
@@ -38,14 +40,14 @@ struct WrongState {
 
 impl Director {
     /// Injects one fault into a healthy cluster, and then repairs it. Returns false if the cluster
-    /// has no place for the scene now.
+    /// has only one node, or if a request failed before the check.
     pub(super) async fn detect_one_fault(&mut self) -> bool {
         self.calm_down().await;
         let mut others = self.cluster.members();
         let victim = others.remove(chance::within(0..others.len() as u64) as usize);
-        let is_judged = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
-        self.mend_all().await;
-        is_judged
+        let is_checked = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
+        self.repair_and_wait().await;
+        is_checked
     }
 
     async fn watch_fault(
@@ -72,7 +74,7 @@ impl Director {
             None => sleep(2 * SILENT_WITHIN).await,
         }
         self.check_reported_members().await;
-        self.mend_each().await;
+        self.repair_all().await;
         self.expect_state(others, victim, "up", now() + SETTLED_WITHIN).await?;
         sleep(seconds(1)).await;
         let expected = outage.map(|_| ["down", "up"].map(|it| format!("{it} {}", victim.name())));
@@ -82,10 +84,10 @@ impl Director {
             let events = events(listener).await?;
             if events != expected {
                 let text = format!("{} tells {events:?}, not {expected:?}", listener.node.name());
-                fail(Promise::Detection, text);
+                fail(Promise::FailureDetection, text);
             }
         }
-        see(if outage.is_some() { Sight::OutageJudged } else { Sight::DetourJudged });
+        cover(if outage.is_some() { Situation::OutageChecked } else { Situation::RelayChecked });
         Ok(())
     }
 
@@ -100,7 +102,7 @@ impl Director {
         let action = one_of([Kill, Stop, Freeze, Isolate, PowerCut, Reset, CutLinks, CutLinks]);
         if action == CutLinks {
             // The victim keeps only its link to the first of the others, which must relay.
-            self.cluster.end_whole();
+            self.cluster.end_healthy();
             self.breaks += 2;
             self.faults.extend(split(&[victim], &others[1..]));
         } else {
@@ -132,7 +134,7 @@ impl Director {
                 if asked > deadline {
                     let [observer, member] = [observer.name(), member.name()];
                     let text = format!("{observer} has {member} as {found:?}, not as {state}");
-                    fail(Promise::Detection, text);
+                    fail(Promise::FailureDetection, text);
                 }
                 sleep(POLL).await;
             }
@@ -140,7 +142,7 @@ impl Director {
         Ok(())
     }
 
-    /// Checks that each running node reports as up exactly those members that it can reach.
+    /// Checks that each running node reports as up exactly those nodes that it can reach.
     pub(super) async fn check_reported_members(&self) {
         let members = self.cluster.members();
         // The supervisor may have restarted a node a moment ago.
@@ -149,14 +151,14 @@ impl Director {
         for node in members {
             while let Some(WrongState { text, may_settle }) = self.find_wrong_state(node).await {
                 if !may_settle || now() > deadline {
-                    fail(Promise::Detection, text);
+                    fail(Promise::FailureDetection, text);
                 }
                 sleep(seconds(1)).await;
             }
         }
     }
 
-    /// Describes a member whose state `node` reports wrongly, if there is one.
+    /// Describes a peer whose state `node` reports wrongly, if there is one.
     async fn find_wrong_state(&self, node: &'static Node) -> Option<WrongState> {
         node.runs().then_some(())?;
         let states = self.reported_states(node).await.ok()?;
@@ -200,7 +202,7 @@ impl Director {
         reached.into_iter().map(Node::name).collect()
     }
 
-    /// Returns the state of each member in the status of `node`.
+    /// Returns the state of each node in the status of `node`.
     async fn reported_states(&self, node: &'static Node) -> Outcome<BTreeMap<String, String>> {
         let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await?;
         let entry = |member| ["name", "state"].map(|it| text(field(member, it)).to_owned()).into();

@@ -1,25 +1,26 @@
-//! Nodes and disks that come and go, by the steps of `docs/how-to/add-remove-nodes.md` and
-//! `docs/how-to/recover.md`.
+//! Adds, removes and replaces nodes and disks, by the steps of `docs/how-to/add-remove-nodes.md`
+//! and `docs/how-to/recover.md`. So these runs test the instructions too.
 //!
-//! Each function returns false if the cluster has no place for it now.
+//! A function returns false if its action is not possible now. For example, no disk is destroyed
+//! while the cluster has fewer than three voters.
 
 use super::faults::{Fault, end};
 use super::health::serves;
 use super::{Director, seconds};
 use crate::client;
 use crate::cluster::{DATA_DIR, Node, tell_of};
-use crate::story::{fail, see};
-use crate::verdict::{Action, Promise, Sight};
+use crate::report::{Action, Promise, Situation};
+use crate::story::{cover, fail};
 use std::path::Path;
 use tokio::time::sleep;
 use tombolo_platform::disk::Drive;
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Largest number of members.
-const MOST: usize = 7;
+/// Largest number of nodes.
+const MAX_NODES: usize = 7;
 
-/// Ends a node, and gives it an empty disk. It stays down until the result is mended.
+/// Ends a node, and gives it an empty disk. It stays down until the result is repaired.
 pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
     let down = end(how, vec![node]).await;
     tell_of(&[node], "gets an empty disk");
@@ -30,31 +31,32 @@ pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
 }
 
 impl Director {
-    /// Mends all faults, and returns a node whose disk the cluster can spare.
+    /// Repairs all faults, and returns a node whose disk may be lost without losing strict writes.
     async fn spare_disk(&mut self) -> Option<&'static Node> {
-        self.mend_all().await;
-        self.cluster.end_whole();
+        self.repair_and_wait().await;
+        self.cluster.end_healthy();
         let with_disk = self.cluster.members().into_iter().filter(|node| node.has_disk);
         chance::pick(with_disk).filter(|_| self.voters.len() >= 3)
     }
 
     pub(super) async fn lose_disk(&mut self) -> bool {
         let Some(node) = self.spare_disk().await else { return false };
-        // The lost disk then has writes that another node lacks, and a third may be away next.
+        // Sometimes add cuts. The lost disk then has writes that a second node lacks, and a third
+        // node may be unreachable next.
         let is_amid_cuts = percent(60);
         if is_amid_cuts {
-            self.strike(Action::Isolate, self.cluster.any_member()).await;
+            self.strike(Action::Isolate, self.cluster.any_node()).await;
             sleep(seconds(4)).await;
         }
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let down = swap_disk(node, one_of([Action::Kill, Action::PowerCut])).await;
         if is_amid_cuts {
-            self.mend_each().await;
-            self.strike(Action::Isolate, self.cluster.any_member()).await;
+            self.repair_all().await;
+            self.strike(Action::Isolate, self.cluster.any_node()).await;
         }
-        self.mend(down).await;
+        self.repair(down).await;
         sleep(seconds(if is_amid_cuts { 12 } else { 0 })).await;
-        self.mend_all().await;
+        self.repair_and_wait().await;
         true
     }
 
@@ -74,7 +76,7 @@ impl Director {
         });
         tell_of(&[node], &format!("a bit of {} flips", path.display()));
         node.saved.lock().clear();
-        self.mend(down).await;
+        self.repair(down).await;
         sleep(seconds(10)).await;
         let down = end(Action::Kill, vec![node]).await;
         sleep(seconds(1)).await;
@@ -91,23 +93,23 @@ impl Director {
             let _ = disk.remove_file(&path);
         }
         disk.sync_dir(Path::new(DATA_DIR)).expect("the directory is there");
-        self.mend(down).await;
-        self.wait_until_whole().await;
+        self.repair(down).await;
+        self.wait_until_healthy().await;
         true
     }
 
-    /// Starts a new node. Faults may last meanwhile.
+    /// Repairs all faults, and adds a new node.
     pub(super) async fn add_node(&mut self) -> bool {
-        if self.cluster.members().len() >= MOST {
+        if self.cluster.members().len() >= MAX_NODES {
             return false;
         }
-        self.mend_all().await;
+        self.repair_and_wait().await;
         self.start_new_node().await;
         true
     }
 
     async fn start_new_node(&mut self) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         let node = self.cluster.add(true).await;
         tell_of(&[node], "added");
         self.wait_until_ready(node).await;
@@ -121,7 +123,7 @@ impl Director {
     }
 
     pub(super) async fn remove_node(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let members = self.cluster.members();
         let node = *chance::pick(&members).expect("a cluster has a member");
         let disks = members.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
@@ -133,20 +135,20 @@ impl Director {
         } else {
             self.remove(node).await;
         }
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     async fn remove(&mut self, node: &'static Node) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         node.is_member.set(false);
         let command = format!("TOMBOLO REMOVE {}", node.name());
-        let asked = self.cluster.any_member();
+        let asked = self.cluster.any_node();
         tell_of(&[asked], &command);
         if let Err(miss) = client::ask(self.cluster, asked, &command).await {
             fail(Promise::Voters, format!("{command}: {}", miss.text()));
         }
-        // The nodes save their members in the background.
+        // The nodes save their membership in the background.
         sleep(seconds(3)).await;
         if node.has_disk {
             self.cluster.start(node);
@@ -159,7 +161,7 @@ impl Director {
 
     /// Adds as many nodes as there are, and stops the old ones together.
     pub(super) async fn move_cluster(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let old = self.cluster.members();
         if old.len() != 3 {
             return false;
@@ -171,15 +173,15 @@ impl Director {
         end(Action::Stop, old.clone()).await;
         old.iter().for_each(|node| node.is_member.set(false));
         self.gone.extend(old);
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     /// Replaces machines as a scaling group does, which knows only whether a node is ready.
     pub(super) async fn replace_machines(&mut self) -> bool {
-        self.mend_all().await;
+        self.repair_and_wait().await;
         let mut old = self.cluster.members();
-        if old.len() >= MOST || self.voters.len() < 3 {
+        if old.len() >= MAX_NODES || self.voters.len() < 3 {
             return false;
         }
         old.truncate(one_of([1, 2, 3, 5]));
@@ -187,10 +189,10 @@ impl Director {
         for node in old {
             let how = one_of([Action::PowerCut, Action::PowerCut, Action::Stop]);
             if keeps_names {
-                see(Sight::NameReused);
-                self.cluster.end_whole();
+                cover(Situation::NameReused);
+                self.cluster.end_healthy();
                 let down = swap_disk(node, how).await;
-                self.mend(down).await;
+                self.repair(down).await;
                 self.wait_until_ready(node).await;
                 sleep(seconds(15)).await;
             } else {
@@ -200,22 +202,23 @@ impl Director {
                 sleep(seconds(5)).await;
             }
         }
-        self.wait_until_whole().await;
+        self.wait_until_healthy().await;
         true
     }
 
     async fn retire(&mut self, node: &'static Node, how: Action) {
-        self.cluster.end_whole();
+        self.cluster.end_healthy();
         end(how, vec![node]).await;
         tell_of(&[node], "gone for good");
         node.is_member.set(false);
         self.gone.push(node);
     }
 
-    /// Has the members forget those that are gone, as far as they count them as down.
+    /// Sends `TOMBOLO FORGET` for each node that is gone permanently. A node stays in the list if
+    /// the command fails, for example because it does not count as down yet.
     pub(super) async fn forget_the_gone(&mut self) {
         for gone in std::mem::take(&mut self.gone) {
-            let node = self.cluster.any_member();
+            let node = self.cluster.any_node();
             let command = format!("TOMBOLO FORGET {}", gone.name());
             match client::ask(self.cluster, node, &command).await {
                 Ok(_) => {

@@ -1,12 +1,15 @@
-//! The life of tables that merge. Each step is taken at any time and on any node, and must stay as
-//! long as a write would.
+//! Creates, alters and drops *merging* tables, which are the ordered and eventual ones.
+//!
+//! Each change is made on a random node, also during faults. It must be as durable as an
+//! acknowledged write. For example, a dropped table must not come back with a node that was stopped
+//! during the drop.
 
 use super::Director;
 use super::health::listing;
 use crate::client::{Client, Outcome, number};
 use crate::cluster::{Holder, Node, tell_of};
+use crate::report::{Action, Promise};
 use crate::story::fail;
-use crate::verdict::{Action, Promise};
 use tombolo_world::chance::{self, one_of, percent};
 
 /// The limit that an alteration sets, in bytes.
@@ -58,7 +61,7 @@ impl Director {
         tell_of(&[node], &format!("Drop {name}: OK"));
         self.merging.push(Merging { name, step: Step::Drop, by });
         self.strike(Action::StopAll, node).await;
-        self.mend_all().await;
+        self.repair_and_wait().await;
         Ok(())
     }
 

@@ -1,11 +1,14 @@
-//! A list in a database that merges. It shows each request that was executed twice, or although it
-//! was refused.
+//! Checks that an ordered or eventual database executes each request at most once.
+//!
+//! Clients append unique numbers to one list. In the end, a number that occurs twice was executed
+//! twice, for example by a retry after a change of the leader. A number whose request was refused
+//! must not occur at all.
 
-use super::ledger::{LONG, SCRIPT};
+use super::append_list::{LONG, SCRIPT};
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Holder};
-use crate::verdict::Promise;
+use crate::report::Promise;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_cli::client::Batch;
@@ -59,7 +62,7 @@ impl Journal {
                     let text = format!("the journal lacks {value}, which {holder} had");
                     database.broken(Promise::NothingLost, text);
                 }
-                (Err(Miss::Refused(why)), true) => {
+                (Err(RequestError::Refused(why)), true) => {
                     let text = format!("the journal has {value}, which got {why:?}");
                     database.broken(Promise::AtMostOnce, text);
                 }

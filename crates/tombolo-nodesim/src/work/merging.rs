@@ -1,12 +1,15 @@
-//! A set and a counter in a database that merges.
+//! Checks the durability of an ordered or eventual database, with a set and a counter.
 //!
-//! A write must stay as long as a process that has shown it runs, or has saved it.
+//! Such a database may lose a write if all nodes that have it crash. So each write is recorded with
+//! its holders. For example, node n1 acknowledges `SADD set 7`, and n2 later shows 7. The member
+//! must exist in the end if either process still runs, or has saved it. The same holds for removals
+//! and increments.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Holder};
-use crate::story::see;
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::cover;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_cli::client::Reply;
@@ -41,7 +44,7 @@ impl State {
 
 impl Merging {
     pub async fn step(&self, database: &Database, cluster: &Cluster, client: &mut Client) {
-        if cluster.whole_since().is_some_and(|since| since <= now()) && chance::percent(50) {
+        if cluster.healthy_since().is_some_and(|since| since <= now()) && chance::percent(50) {
             let _ = self.read_elsewhere(database, cluster, client).await;
             return;
         }
@@ -71,7 +74,7 @@ impl Merging {
             6..9 => {
                 let outcome = client.ask("INCR counter").await;
                 let mut state = self.0.borrow_mut();
-                state.tried += u64::from(!matches!(outcome, Err(Miss::Refused(_))));
+                state.tried += u64::from(!matches!(outcome, Err(RequestError::Refused(_))));
                 state.increments.extend(outcome.ok().map(|_| client.holder()));
             }
             9..11 => {
@@ -95,22 +98,22 @@ impl Merging {
         }
     }
 
-    /// Checks that in a whole cluster OK means that every node has the write.
+    /// Checks that in a healthy cluster OK means that every node has the write.
     async fn read_elsewhere(
         &self,
         database: &Database,
         cluster: &Cluster,
         writer: &mut Client,
     ) -> Outcome<()> {
-        let since = cluster.whole_since();
+        let since = cluster.healthy_since();
         let mut reader = writer.to_any_node().await?;
         reader.select(&database.selector).await?;
         for _ in 0..3 {
             let value = next();
             writer.ask(&format!("SET fresh:{value} 1 EX 30")).await?;
             let found = number(&reader.ask(&format!("EXISTS fresh:{value}")).await?);
-            see(Sight::ReadElsewhere);
-            if found == 0 && cluster.whole_since() == since {
+            cover(Situation::ReadElsewhere);
+            if found == 0 && cluster.healthy_since() == since {
                 let [writer, reader] = [writer.node.name(), reader.node.name()];
                 let text = format!("{writer} said OK to fresh:{value}, and then {reader} lacks it");
                 database.broken(Promise::NothingLost, text);

@@ -1,8 +1,17 @@
-//! The clients. Each kind of work is its own oracle, and judges by replies alone.
+//! The clients. Each workload checks its own promises, from the replies alone.
+//!
+//! A `client` visits random databases on random nodes. The workloads depend on the database:
+//!
+//! - A strict database has one total order, and so has an ordered one while the cluster is healthy.
+//!   They get `append_list`, `lock` and `queue`.
+//! - The ordered and eventual databases must merge correctly after any fault. They get `merging`
+//!   and `journal`.
+//!
+//! The other modules have clients of their own, which the director starts.
 
-pub mod ancestors;
+mod append_list;
+pub mod extensions;
 mod journal;
-mod ledger;
 pub mod listening;
 pub mod lock;
 mod merging;
@@ -11,12 +20,12 @@ pub mod programs;
 mod queue;
 pub mod sites;
 
-use crate::client::{self, BOUND, Client, Miss, Outcome, field, text};
+use crate::client::{self, Client, Outcome, REPLY_TIMEOUT, RequestError, field, text};
 use crate::cluster::{Cluster, Node};
+use crate::report::Promise;
 use crate::story;
-use crate::verdict::Promise;
+use append_list::{AppendList, Reads};
 use journal::Journal;
-use ledger::{Ledger, Reads};
 use lock::Lock;
 use merging::Merging;
 use queue::Queue;
@@ -28,15 +37,15 @@ use tokio::time::sleep;
 use tombolo_cli::client::Batch;
 use tombolo_world::chance::{self, one_of, percent};
 
-/// A table as its clients know it: by the word that they select it with. So another table in its
-/// place is noticed.
+/// A table as its clients know it, by the argument of `SELECT`. So the checks notice if that
+/// argument comes to select another table.
 pub struct Database {
     /// The database number, or else the name.
     pub selector: String,
     /// A number for the keys, which no other database of the run has.
     id: u64,
     pub name: String,
-    /// True once no promise holds, as from the moment at which an operator sends a drop.
+    /// True once the promises no longer apply, for example because an operator has sent a drop.
     pub has_ended: Cell<bool>,
     /// True if a node that does not know this strict table may have another of its name.
     pub has_namesake: Cell<bool>,
@@ -45,12 +54,12 @@ pub struct Database {
 
 #[expect(clippy::large_enum_variant, reason = "a run has few databases")]
 enum Content {
-    OneOrder { ledgers: [Ledger; 2], lock: Lock, queue: Queue },
+    OneOrder { append_lists: [AppendList; 2], lock: Lock, queue: Queue },
     Merging(Merging, Journal),
 }
 
-/// Returns a number that is greater than all earlier ones: a new value, or a moment in the order
-/// of the clients' events.
+/// Returns a number that is greater than all earlier ones. It serves as a unique value, and as a
+/// logical time that orders the events of all clients.
 fn next() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Relaxed)
@@ -62,8 +71,8 @@ impl Database {
         Database::with(selector, name, is_strict.then_some(Reads::Linearizable))
     }
 
-    /// Returns new keys of an ordered database, for as long as the cluster is whole. `since` is the
-    /// time from which on writers wait for all nodes.
+    /// Returns fresh keys in this ordered database, which must behave as in a single Redis for as
+    /// long as the cluster is healthy. `since` is the time from which writers wait for all nodes.
     pub fn as_one_redis(&self, since: Duration) -> &'static Database {
         Database::with(self.selector.clone(), &self.name, Some(Reads::Local(since)))
     }
@@ -73,7 +82,7 @@ impl Database {
         let id = next();
         let content = match one_order {
             Some(reads) => Content::OneOrder {
-                ledgers: [1, 2].map(|lists| Ledger::new(id, lists, reads)),
+                append_lists: [1, 2].map(|lists| AppendList::new(id, lists, reads)),
                 lock: Lock::default(),
                 queue: Queue::default(),
             },
@@ -89,7 +98,7 @@ impl Database {
         }))
     }
 
-    /// Ends the run, unless the promises of the database have ended.
+    /// Fails the run, unless the promises of the database have ended.
     pub fn broken(&self, promise: Promise, text: impl Display) {
         if !self.has_ended.get() {
             let text = format!("database {} ({}): {text}", self.selector, self.name);
@@ -97,7 +106,8 @@ impl Database {
         }
     }
 
-    /// Selects the database. Only a number is promised to lead to no other table.
+    /// Selects the database. Returns `None` on an error, or if the name selects an ordered table of
+    /// the same name on this node. A database number never selects another table.
     async fn select(&self, client: &mut Client) -> Option<()> {
         client.select(&self.selector).await.ok()?;
         if self.has_namesake.get() && self.selector == self.name {
@@ -110,17 +120,17 @@ impl Database {
     }
 
     pub fn is_strict(&self) -> bool {
-        let Content::OneOrder { ledgers, .. } = &self.content else { return false };
-        matches!(ledgers[0].reads, Reads::Linearizable)
+        let Content::OneOrder { append_lists, .. } = &self.content else { return false };
+        matches!(append_lists[0].reads, Reads::Linearizable)
     }
 
     async fn step(&self, cluster: &Cluster, client: &mut Client) {
         match &self.content {
             Content::Merging(_, journal) if percent(35) => journal.append(client).await,
             Content::Merging(merging, _) => merging.step(self, cluster, client).await,
-            Content::OneOrder { ledgers, lock, queue } => match chance::within(0..10) {
-                0..4 => ledgers[0].step(self, client).await,
-                4..6 => ledgers[1].step(self, client).await,
+            Content::OneOrder { append_lists, lock, queue } => match chance::within(0..10) {
+                0..4 => append_lists[0].step(self, client).await,
+                4..6 => append_lists[1].step(self, client).await,
                 6..8 => lock.step(self, cluster, client).await,
                 _ => queue.step(self, client).await,
             },
@@ -134,14 +144,15 @@ impl Database {
                 merging.check_end(self, cluster, client).await?;
                 journal.check_end(self, cluster, client).await
             }
-            Content::OneOrder { ledgers, queue, .. } => {
-                for ledger in ledgers {
-                    ledger.read_all(self, client).await?;
+            Content::OneOrder { append_lists, queue, .. } => {
+                for list in append_lists {
+                    list.read_all(self, client).await?;
                 }
-                // After clocks were set back, writes go on from the latest stamp, if that is at
-                // most a minute ahead (rule 9). A clock may have jumped in both directions.
+                // After clocks were set back, writes go on from the latest timestamp, if that is at
+                // most a minute ahead (rule "Expiry and clocks"). A clock may have jumped in both
+                // directions.
                 let ahead = (2 * cluster.jumped.get()).min(Duration::from_secs(61));
-                let runs_from = match ledgers[0].reads {
+                let runs_from = match append_lists[0].reads {
                     Reads::Local(since) if !ahead.is_zero() => since + ahead,
                     _ => Duration::ZERO,
                 };
@@ -150,7 +161,7 @@ impl Database {
                 if self.is_strict()
                     && let Some(text) = lock::check_absolute_expiry(client).await?
                 {
-                    return Err(Miss::Refused(text));
+                    return Err(RequestError::Refused(text));
                 }
                 queue.check_end(self, client).await
             }
@@ -161,7 +172,8 @@ impl Database {
 /// Runs one client until the run is over. It changes its node and its database now and then.
 pub async fn client(cluster: &'static Cluster) {
     let asks_sentinels = cluster.plan.has_sentinels && percent(25);
-    let patience = one_of([BOUND, BOUND, Duration::from_secs(8), Duration::from_millis(300)]);
+    let reply_timeout =
+        one_of([REPLY_TIMEOUT, REPLY_TIMEOUT, Duration::from_secs(8), Duration::from_millis(300)]);
     let thinks = one_of([100, 600, 600, 1_500]);
     while !cluster.is_over.get() {
         sleep(chance::millis(20..200)).await;
@@ -171,7 +183,7 @@ pub async fn client(cluster: &'static Cluster) {
         }
         let Some(node) = node else { continue };
         let Ok(mut client) = Client::connect(cluster, node).await else { continue };
-        client.patience = patience;
+        client.reply_timeout = reply_timeout;
         for _ in 0..one_of([1, 1, 3]) {
             visit_a_database(cluster, &mut client, thinks).await;
         }
@@ -194,32 +206,36 @@ async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks
         }
         database.step(cluster, client).await;
         cluster.pause(chance::millis(0..thinks)).await;
-        // An idle connection is used again when its node has long been cut off, or frozen.
+        // Sometimes stay idle, so that the connection is used again after its node has long been
+        // cut off or frozen.
         if percent(3) {
             sleep(chance::millis(1_000..5_000)).await;
         }
     }
 }
 
-/// Keeps an idle connection to a node, and reads the first database at the end of each fault. The
-/// node is then furthest behind, and the busy clients are all waiting or elsewhere.
+/// Keeps an idle connection to a node, and reads the strict database just before each fault is
+/// repaired. The node is then furthest behind, so a stale read is most likely. The busy clients are
+/// all blocked or elsewhere at that moment.
 pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
     let database = cluster.live_databases()[0];
-    let Content::OneOrder { ledgers, .. } = &database.content else { unreachable!("it is strict") };
+    let Content::OneOrder { append_lists, .. } = &database.content else {
+        unreachable!("it is strict")
+    };
     while node.is_member.get() {
         if let Ok(mut client) = Client::connect(cluster, node).await
             && client.select(&database.selector).await.is_ok()
         {
             while client.is_open() {
-                cluster.mending.notified().await;
-                let _ = ledgers[0].read_length(database, &mut client).await;
+                cluster.repairing.notified().await;
+                let _ = append_lists[0].read_length(database, &mut client).await;
             }
         }
         sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Writes large values to the first database, so that the log is compacted again and again.
+/// Writes large values to the strict database, so that the Raft log is compacted again and again.
 pub async fn ballast(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         sleep(chance::millis(200..1_000)).await;

@@ -1,9 +1,12 @@
-//! A queue of jobs, whose workers block.
+//! Checks a job queue with `RPUSH` and `BLPOP`.
+//!
+//! Each job goes to at most one worker. An acknowledged job must be delivered or still be in the
+//! list, unless a pop without a reply may have taken it.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
-use crate::story::{at, see};
-use crate::verdict::{Promise, Sight};
+use crate::client::{Client, Outcome, RequestError, number};
+use crate::report::{Promise, Situation};
+use crate::story::{at, cover};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +22,7 @@ const WAKES_WITHIN: Duration = Duration::from_secs(10);
 pub struct Queue {
     acknowledged: RefCell<BTreeSet<u64>>,
     refused: RefCell<BTreeSet<u64>>,
-    /// The jobs that a worker got, with the story of that.
+    /// The jobs that a worker got, each with a description of the delivery.
     delivered: RefCell<BTreeMap<u64, String>>,
     /// Number of pops that may have taken a job without a reply.
     uncertain: Cell<usize>,
@@ -32,25 +35,25 @@ impl Queue {
             let job = next();
             match client.ask(&format!("RPUSH {key} {job}")).await {
                 Ok(_) => _ = self.acknowledged.borrow_mut().insert(job),
-                Err(Miss::Refused(_)) => _ = self.refused.borrow_mut().insert(job),
-                Err(Miss::Uncertain(_)) => {}
+                Err(RequestError::Refused(_)) => _ = self.refused.borrow_mut().insert(job),
+                Err(RequestError::Uncertain(_)) => {}
             }
             return;
         }
         let asked = next();
-        // A pop that the client gives up would excuse a lost job.
-        let blocks = (client.patience / 3).as_secs_f64().min(1.0);
+        // Block for less than the client's timeout. A pop without a reply would excuse a lost job.
+        let blocks = (client.reply_timeout / 3).as_secs_f64().min(1.0);
         match client.ask(&format!("BLPOP {key} {blocks}")).await {
             Ok(reply) => {
                 let Some(job) = reply.elements().last().map(number) else { return };
-                (job > asked).then(|| see(Sight::WaiterWoken));
+                (job > asked).then(|| cover(Situation::WaiterWoken));
                 let text = format!("{} gave it at {}", client.node.name(), at(now()));
                 if let Some(before) = self.delivered.borrow_mut().insert(job, text.clone()) {
                     database.broken(Promise::JobsOnce, format!("job {job}: {before}, and {text}"));
                 }
             }
-            Err(Miss::Refused(_)) => {}
-            Err(Miss::Uncertain(_)) => self.uncertain.update(|count| count + 1),
+            Err(RequestError::Refused(_)) => {}
+            Err(RequestError::Uncertain(_)) => self.uncertain.update(|count| count + 1),
         }
     }
 

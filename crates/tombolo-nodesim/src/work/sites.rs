@@ -1,9 +1,12 @@
-//! The clients of one site, which share a zonal database with those of the others.
+//! The client of one site, which shares a zonal database with the clients of the other sites.
+//!
+//! Its requests must stay fast whatever happens to other sites, and must see their own site as a
+//! single Redis. The director sets a [`SiteCondition`], which says which of these promises apply.
 
-use crate::client::{Client, Miss, Outcome, number};
+use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Node};
+use crate::report::Promise;
 use crate::story::{at, fail};
-use crate::verdict::Promise;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -14,60 +17,62 @@ use tombolo_world::now;
 /// The number of the database.
 pub const DATABASE: u8 = 3;
 
-/// Limiters that count requests, and visitors. Only the first of a window sets the expiry.
+/// Two rate limiters, which count requests and distinct visitors. Only the first request of a
+/// window sets the TTL.
 const LIMITERS: [&str; 2] = [
     "if redis.call('INCR', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
     "redis.call('SADD', KEYS[1], ARGV[1]) \
      if redis.call('SCARD', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
 ];
 
-/// Returns the scripts of the other clients in a run with sites. They may be rare.
+/// Returns the Lua scripts of the other clients in a run with sites, so that they can be loaded in
+/// advance.
 pub fn scripts() -> [&'static str; 2] {
-    [super::lock::SCRIPT, super::ledger::SCRIPT]
+    [super::lock::SCRIPT, super::append_list::SCRIPT]
 }
 
-/// The promises that hold for a site, the weakest first.
+/// The faults that concern a site, which decide the promises that apply. The worst condition comes
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Weather {
+pub enum SiteCondition {
     /// A node of the site itself has a fault.
-    Harmed,
-    /// The table is altered, or ordered. Requests take long, but none fails.
+    LocalFault,
+    /// The table is being altered, or is ordered for a while. Requests may be slow, but none fails.
     Altered,
     /// Other sites have faults, or come back. No request takes a second.
-    Stormy,
+    RemoteFault,
     /// Nothing happens anywhere. Every request takes less than the way to another site and back.
-    Calm,
+    NoFault,
 }
 
 pub struct Site {
     pub name: &'static str,
     pub nodes: Vec<&'static Node>,
-    /// Each change of the weather, with its time.
-    weather: RefCell<Vec<(Duration, Weather)>>,
-    /// The increments of the common counter that were answered: the time of the request, and the
-    /// reply.
+    /// Each change of the condition, with its time.
+    condition: RefCell<Vec<(Duration, SiteCondition)>>,
+    /// The acknowledged increments of the common counter: the time of the request, and the reply.
     pub counted: RefCell<Vec<(Duration, u64)>>,
-    /// Number of those that were not answered.
+    /// Number of increments whose effect is uncertain.
     pub uncertain: Cell<u64>,
 }
 
 impl Site {
     pub fn new(cluster: &Cluster, name: &'static str) -> &'static Site {
         let nodes = cluster.members().into_iter().filter(|node| node.site() == name).collect();
-        let weather = RefCell::new(vec![(now(), Weather::Stormy)]);
+        let condition = RefCell::new(vec![(now(), SiteCondition::RemoteFault)]);
         let counted = RefCell::default();
-        Box::leak(Box::new(Site { name, nodes, weather, counted, uncertain: Cell::new(0) }))
+        Box::leak(Box::new(Site { name, nodes, condition, counted, uncertain: Cell::new(0) }))
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.weather.borrow_mut().push((now(), weather));
+    pub fn set_condition(&self, condition: SiteCondition) {
+        self.condition.borrow_mut().push((now(), condition));
     }
 
-    /// Returns the worst weather since a time.
-    fn weather_since(&self, time: Duration) -> Weather {
-        let all = self.weather.borrow();
+    /// Returns the worst condition since `time`.
+    fn condition_since(&self, time: Duration) -> SiteCondition {
+        let all = self.condition.borrow();
         let first = all.partition_point(|(since, _)| *since < time).saturating_sub(1);
-        all[first..].iter().map(|(_, weather)| *weather).min().expect("there is weather")
+        all[first..].iter().map(|(_, condition)| *condition).min().expect("there is weather")
     }
 
     async fn connect(&self, cluster: &'static Cluster) -> Outcome<Client> {
@@ -81,7 +86,7 @@ impl Site {
         while !cluster.is_over.get() {
             let began = now();
             if let Err(miss) = self.visit(cluster, round_trip).await
-                && self.weather_since(began) > Weather::Harmed
+                && self.condition_since(began) > SiteCondition::LocalFault
             {
                 fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, miss.text()));
             }
@@ -105,13 +110,17 @@ impl Site {
                     writer.last_of(limit).await.map(|_| None)?
                 }
             };
-            let weather = self.weather_since(began);
+            let condition = self.condition_since(began);
             let node = writer.node.name();
-            if let Some((_, text)) = complaint.filter(|(least, _)| weather >= *least) {
+            if let Some((_, text)) = complaint.filter(|(least, _)| condition >= *least) {
                 fail(Promise::SiteOrder, format!("since {}, {node} {text}", at(began)));
             }
-            let limit = if weather == Weather::Calm { round_trip } else { Duration::from_secs(1) };
-            if weather >= Weather::Stormy && now() - began >= limit {
+            let limit = if condition == SiteCondition::NoFault {
+                round_trip
+            } else {
+                Duration::from_secs(1)
+            };
+            if condition >= SiteCondition::RemoteFault && now() - began >= limit {
                 fail(Promise::LocalSpeed, format!("{node} has taken {:?}", now() - began));
             }
             sleep(chance::millis(0..150)).await;
@@ -119,38 +128,46 @@ impl Site {
         Ok(())
     }
 
-    async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+    async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<WrongResult> {
         let began = now();
         let count = writer.ask("INCR common").await.inspect_err(|miss| {
-            self.uncertain.update(|all| all + u64::from(matches!(miss, Miss::Uncertain(_))));
+            self.uncertain
+                .update(|all| all + u64::from(matches!(miss, RequestError::Uncertain(_))));
         });
         let count = number(&count?);
         self.counted.borrow_mut().push((began, count));
-        // The leader has the difference after a cut before the others.
+        // After a cut, the leader gets the other sites' increments before its followers. So a lower
+        // count is wrong only without faults.
         let shown = reader.ask("GET common").await?;
         let text = || format!("counts {count}, and {} shows {shown:?}", reader.node.name());
-        Ok((shown == Reply::Bulk(None) || number(&shown) < count).then(|| (Weather::Calm, text())))
+        Ok((shown == Reply::Bulk(None) || number(&shown) < count)
+            .then(|| (SiteCondition::NoFault, text())))
     }
 
     /// Changes a key that only this site writes, under WATCH.
-    async fn watch(&self, client: &mut Client) -> Outcome<Complaint> {
+    async fn watch(&self, client: &mut Client) -> Outcome<WrongResult> {
         let key = format!("watched:{}", self.name);
         client.ask(&format!("WATCH {key}")).await?;
         let mut batch = Batch::of(["MULTI"]);
         batch.push(["INCR", &key]);
         batch.push(["EXEC"]);
         let is_aborted = client.last_of(batch).await?.elements().is_empty();
-        Ok(is_aborted.then(|| (Weather::Stormy, "aborts EXEC for another key".to_owned())))
+        Ok(is_aborted
+            .then(|| (SiteCondition::RemoteFault, "aborts EXEC for another key".to_owned())))
     }
 
-    async fn write_and_read(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+    async fn write_and_read(
+        &self,
+        writer: &mut Client,
+        reader: &mut Client,
+    ) -> Outcome<WrongResult> {
         let value = chance::any().to_string();
         writer.ask(&format!("SET own:{} {value}", self.name)).await?;
         let shown = reader.ask(&format!("GET own:{}", self.name)).await?;
         let text = format!("has set {value}, and {} shows {shown:?}", reader.node.name());
-        Ok((shown != Reply::Bulk(Some(value))).then_some((Weather::Stormy, text)))
+        Ok((shown != Reply::Bulk(Some(value))).then_some((SiteCondition::RemoteFault, text)))
     }
 }
 
-/// A wrong result, with the worst weather in which it counts.
-type Complaint = Option<(Weather, String)>;
+/// A wrong result, if any: the worst condition in which it is a violation, and a description.
+type WrongResult = Option<(SiteCondition, String)>;

@@ -1,16 +1,16 @@
 //! Tests of each [`Law`] on pairs and triples of the values that the user gave.
 
-use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, Written};
+use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, TestSibling};
 use tombolo_store::Resolution;
 
 /// The user's conflict function, wrapped so that a panic returns `None`.
-type Function<'a> = &'a dyn Fn(&[u8], &[Written]) -> Option<Resolution>;
+type Function<'a> = &'a dyn Fn(&[u8], &[TestSibling]) -> Option<Resolution>;
 
 /// The key that the conflict function is called with. Any key works, because the laws must hold for
 /// all keys.
 const KEY: &[u8] = b"key";
 
-/// Number of rounds after which an outcome that is resolved again must stop changing.
+/// Number of rounds after which a resolution that is resolved again must stop changing.
 const TIMES: usize = 8;
 
 /// Largest number of warnings that are kept.
@@ -21,12 +21,12 @@ pub(super) fn check(
     settings: &CheckSettings,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
-    let values: Vec<Written> = (1..)
+    let values: Vec<TestSibling> = (1..)
         .zip(&settings.values)
-        .map(|(stamp, value)| Written { value: value.clone(), stamp, outcome: false })
+        .map(|(stamp, value)| TestSibling { value: value.clone(), stamp, outcome: false })
         .collect();
     for a in &values {
-        // Each value has a stamp of its own. So different stamps mean different values.
+        // Each value has a unique timestamp, so this skips the pair of a value with itself.
         for b in values.iter().filter(|b| b.stamp != a.stamp) {
             pair(function, a, b, checked)?;
         }
@@ -41,15 +41,15 @@ pub(super) fn check(
     bounded(function, &values)
 }
 
-fn ask(function: Function<'_>, siblings: &[Written]) -> Result<Resolution, LawBroken> {
+fn ask(function: Function<'_>, siblings: &[TestSibling]) -> Result<Resolution, LawBroken> {
     let verdict = function(KEY, siblings);
     verdict.ok_or_else(|| broken(Law::Total, format!("it panicked at {}", shown(siblings))))
 }
 
 fn pair(
     function: Function<'_>,
-    a: &Written,
-    b: &Written,
+    a: &TestSibling,
+    b: &TestSibling,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
     let both = [a.clone(), b.clone()];
@@ -59,22 +59,22 @@ fn pair(
         let text = format!("{} gave {verdict:?}, then {again:?}", shown(&both));
         return Err(broken(Law::Deterministic, text));
     }
-    // Try the same values with their stamps swapped.
+    // Try the same values with their timestamps swapped.
     let exchanged =
-        [Written { stamp: b.stamp, ..a.clone() }, Written { stamp: a.stamp, ..b.clone() }];
+        [TestSibling { stamp: b.stamp, ..a.clone() }, TestSibling { stamp: a.stamp, ..b.clone() }];
     let turned = ask(function, &exchanged)?;
     if verdict != turned {
         let text = format!("{} gave {verdict:?}, in the other order {turned:?}", shown(&both));
         warn(checked, Law::Commutative, text);
     }
-    // A delete, or keeping both siblings, leaves no outcome that could be resolved again.
+    // A delete, or keeping both siblings, leaves no resolution that could be resolved again.
     let Resolution::Value(value) = verdict else { return Ok(()) };
     for with in [a, b] {
         settles(function, value.clone(), a.stamp.max(b.stamp) + 1, with)?;
     }
-    let outcome = Written { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
-    // Two leaders may resolve one conflict, and their outcomes meet later.
-    let twice = [outcome.clone(), Written { stamp: outcome.stamp + 1, ..outcome.clone() }];
+    let outcome = TestSibling { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
+    // Two leaders may resolve one conflict, and their resolutions meet later.
+    let twice = [outcome.clone(), TestSibling { stamp: outcome.stamp + 1, ..outcome.clone() }];
     let verdict = ask(function, &twice)?;
     if matches!(&verdict, Resolution::Value(value) if *value != outcome.value) {
         let text = format!("an outcome with itself, {}, gave {verdict:?}", shown(&twice));
@@ -83,19 +83,19 @@ fn pair(
     Ok(())
 }
 
-/// Tests that an outcome stops changing when it is repeatedly resolved with one of its inputs.
+/// Tests that a resolution stops changing when it is repeatedly resolved with one of its inputs.
 fn settles(
     function: Function<'_>,
     value: Vec<u8>,
     stamp: u64,
-    with: &Written,
+    with: &TestSibling,
 ) -> Result<(), LawBroken> {
-    let mut outcome = Written { value, stamp, outcome: true };
+    let mut outcome = TestSibling { value, stamp, outcome: true };
     for _ in 0..TIMES {
         match ask(function, &[with.clone(), outcome.clone()])? {
-            // Each outcome is a new write, which meets the same value again.
+            // Each resolution is a new write, which meets the same value again.
             Resolution::Value(value) if value != outcome.value => {
-                outcome = Written { value, stamp: outcome.stamp + 1, outcome: true };
+                outcome = TestSibling { value, stamp: outcome.stamp + 1, outcome: true };
             }
             _ => return Ok(()),
         }
@@ -106,7 +106,7 @@ fn settles(
 
 fn triple(
     function: Function<'_>,
-    [a, b, c]: [&Written; 3],
+    [a, b, c]: [&TestSibling; 3],
     settings: &CheckSettings,
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
@@ -135,19 +135,20 @@ fn triple(
     Ok(())
 }
 
-/// Resolves two values. The outcome gets the time of the later one.
+/// Resolves two values, and gives the result the later of their timestamps. Returns `None` if the
+/// function deletes the key or keeps both.
 fn combined(
     function: Function<'_>,
-    a: &Written,
-    b: &Written,
-) -> Result<Option<Written>, LawBroken> {
+    a: &TestSibling,
+    b: &TestSibling,
+) -> Result<Option<TestSibling>, LawBroken> {
     let verdict = ask(function, &[a.clone(), b.clone()])?;
     let Resolution::Value(value) = verdict else { return Ok(None) };
-    Ok(Some(Written { value, stamp: a.stamp.max(b.stamp), outcome: true }))
+    Ok(Some(TestSibling { value, stamp: a.stamp.max(b.stamp), outcome: true }))
 }
 
-/// Tests that an outcome stops growing when it is repeatedly resolved with all values.
-fn bounded(function: Function<'_>, values: &[Written]) -> Result<(), LawBroken> {
+/// Tests that a resolution stops growing when it is repeatedly resolved with all values.
+fn bounded(function: Function<'_>, values: &[TestSibling]) -> Result<(), LawBroken> {
     let Some(first) = values.first() else { return Ok(()) };
     let mut outcome = first.clone();
     let mut after = Vec::new();
@@ -157,7 +158,7 @@ fn bounded(function: Function<'_>, values: &[Written]) -> Result<(), LawBroken> 
         for with in values {
             let stamp = outcome.stamp + 1;
             if let Resolution::Value(value) = ask(function, &[with.clone(), outcome.clone()])? {
-                outcome = Written { value, stamp, outcome: true };
+                outcome = TestSibling { value, stamp, outcome: true };
             }
         }
         after.push(outcome.value.len());
@@ -182,11 +183,11 @@ fn broken(law: Law, text: String) -> LawBroken {
     LawBroken { law, seed: None, text }
 }
 
-fn shown(siblings: &[Written]) -> String {
+fn shown(siblings: &[TestSibling]) -> String {
     let texts: Vec<String> = siblings.iter().map(|one| format!("{:?}", text_of(one))).collect();
     texts.join(" and ")
 }
 
-fn text_of(sibling: &Written) -> String {
+fn text_of(sibling: &TestSibling) -> String {
     String::from_utf8_lossy(&sibling.value).into_owned()
 }

@@ -1,9 +1,12 @@
-//! Reads of the database: its content as clients get it, and the check of that content.
+//! Reads a database through Redis commands, as a client does, and checks what it shows.
+//!
+//! After each step that changes a node's store, the simulator reads every key there. It passes the
+//! content to the history, together with the transactions that the node has applied so far.
 
 use super::executor::serve;
 use super::protocol::{call, replies};
-use crate::clients::Shown;
-use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
+use crate::clients::Visible;
+use crate::model::{Applied, Command, Content, Item, Member, Observer, Reply, Type};
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
@@ -23,9 +26,9 @@ impl World {
         replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
     }
 
-    /// Reads the whole content at `time`.
-    pub(super) fn shown_at(&self, process: usize, time: u64) -> Shown {
-        let mut shown = Shown { time, content: Content::default() };
+    /// Reads all keys on a process at `time`.
+    pub(super) fn shown_at(&self, process: usize, time: u64) -> Visible {
+        let mut shown = Visible { time, content: Content::default() };
         let read = |line: String| {
             let command = line.split(' ').map(str::to_string).collect();
             self.read(process, time, &[command]).remove(0)
@@ -43,17 +46,17 @@ impl World {
         shown
     }
 
-    /// Returns a process's knowledge of each transaction.
-    pub(super) fn knowledge(&self, process: usize) -> Vec<Known> {
+    /// Returns, for each transaction of the history, how much of it the process has applied.
+    pub(super) fn knowledge(&self, process: usize) -> Vec<Applied> {
         let me = &self.procs[process];
         let seen = me.look(self.database(), |t| t.seen()).unwrap_or_default();
         let truth = me.truth.get(&self.database());
         let has = |dot: &Dot| seen.covers(*dot) || truth.is_some_and(|it| it.applied.contains(dot));
         let holds = |dot: &Dot| has(dot) || truth.is_some_and(|it| it.live.contains_key(dot));
         let known = |dots: &Vec<Dot>| match dots.iter().all(has) {
-            true => Known::Wholly,
-            false if dots.iter().any(holds) => Known::Partly,
-            false => Known::No,
+            true => Applied::Fully,
+            false if dots.iter().any(holds) => Applied::Partly,
+            false => Applied::No,
         };
         self.clients.writes.iter().map(known).collect()
     }
@@ -62,7 +65,7 @@ impl World {
         Observer {
             knows: self.knowledge(process),
             unrestored: self.unrestored(process),
-            half_folded: self.half_folded(process),
+            half_compacted: self.half_compacted(process),
             synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
             time,
             latest: self.clients.latest.max(time),
@@ -101,7 +104,8 @@ impl World {
     }
 }
 
-/// Reads the members of a key, and the length that it claims to have.
+/// Reads the elements of a key. Also returns the reply of the type's length command, such as
+/// `HLEN`.
 fn members(key: &str, of: Type, read: &dyn Fn(String) -> Reply) -> (Vec<Member>, Reply) {
     let pairs = |line: String| -> Vec<Member> {
         read(line).texts().chunks(2).map(|pair| Member::new(&pair[0], &pair[1])).collect()

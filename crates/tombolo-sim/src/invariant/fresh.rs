@@ -1,7 +1,7 @@
-//! Rule 1: a new process that has found a peer writes only after its first sync.
+//! Checks `NoWriteBeforeInitialSync`: a new process that has found a peer writes only after its
+//! initial sync (rule "Joining a cluster").
 //!
-//! A process that finds nobody begins a cluster alone. It stays a member when it meets others
-//! later.
+//! A process that opened the table without any peer is exempt, also after it has met other nodes.
 
 use super::{Checked, View};
 use crate::violation::Invariant;
@@ -11,5 +11,6 @@ pub(super) fn check(view: &View<'_>) -> Checked {
     if truth.is_some_and(|truth| truth.synced || truth.opened_alone) {
         return Ok(());
     }
-    Err(view.violation(Invariant::FreshProcessesWait, "wrote before its first sync".to_string()))
+    Err(view
+        .violation(Invariant::NoWriteBeforeInitialSync, "wrote before its first sync".to_string()))
 }

@@ -1,5 +1,8 @@
-//! Rule 8: siblings that are all outcomes are not resolved again. So an outcome replaces or keeps
-//! at least one value that is not an outcome, and two leaders that disagree cannot loop.
+//! Checks `ResolutionsAreFinal`: siblings that are all resolutions are not resolved again
+//! (rule "Siblings").
+//!
+//! Otherwise two leaders with different results could resolve each other's results for ever. So
+//! every resolution must replace or keep at least one ordinary value.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
@@ -14,7 +17,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.meta.is_resolution);
     if is_outcome(op) && !keeps_a_write && replaced.all(|op| op.mark.is_resolution) {
         let text = format!("{:?} takes the place of outcomes alone: {:?}", op.dot, op.replaces);
-        return Err(view.violation(Invariant::OutcomesAreFinal, text));
+        return Err(view.violation(Invariant::ResolutionsAreFinal, text));
     }
     Ok(())
 }

@@ -1,7 +1,11 @@
-//! Rule 9: a node deletes a renewal by itself only if a client has deleted its value.
+//! Checks `TtlUpdateDeleteHasCause` (rule "Expiry and clocks").
+//!
+//! Suppose that a client of node A deletes `x`, while a client of node B extends its TTL. The TTL
+//! update repeats the value, and would undo the delete, so a node deletes the update by itself. It
+//! may do so only if a client has really deleted that value.
 
 use super::{Checked, View};
-use crate::oracle::{Cause, Log, Op};
+use crate::oracle::{Cause, Op, WriteLog};
 use crate::violation::Invariant;
 use tombolo_core::{Dot, Timestamp};
 use tombolo_data::Subject;
@@ -12,24 +16,26 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     }
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
-    let by_clients = deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::Upkeep));
+    let by_clients =
+        deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::GarbageCollection));
     let deleted: Vec<(Timestamp, Dot)> =
         by_clients.flat_map(|op| &op.replaces).filter_map(|dot| written(log, *dot)).collect();
     let is_deleted = |renewal: Dot| written(log, renewal).is_some_and(|it| deleted.contains(&it));
     match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
         Some(renewal) => {
             let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
-            Err(view.violation(Invariant::OvertakenRenewals, text))
+            Err(view.violation(Invariant::TtlUpdateDeleteHasCause, text))
         }
         None => Ok(()),
     }
 }
 
-/// Returns the stamp and the dot of the write that made the value of an event. A renewal is
-/// followed back to the newest visible value that it replaced.
-fn written(log: &Log, dot: Dot) -> Option<(Timestamp, Dot)> {
+/// Returns the timestamp and the dot of the write that created the value of the version `dot`. A
+/// TTL update is followed back to the newest visible value that it replaced.
+fn written(log: &WriteLog, dot: Dot) -> Option<(Timestamp, Dot)> {
     let op = log.find(dot)?;
-    // A sum renews its last increment, and not a reset beside that.
+    // The TTL update of a counter shard repeats the shard's last increment, and not a reset that is
+    // its sibling.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
     let renewed = replaced.filter(|it| !counts(op) || counts(it));

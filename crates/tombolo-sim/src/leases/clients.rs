@@ -4,9 +4,9 @@
 //! process, and tries the others if that process refuses, as a connection pool does. So during a
 //! partition, a lease is usually renewed on one side only.
 
+use crate::coverage::Situation;
 use crate::oracle::Cause;
-use crate::sight::Sight;
-use crate::tables::WantedWrite;
+use crate::tables::PlannedWrite;
 use crate::world::World;
 use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, LeaseId, TableId};
@@ -22,7 +22,8 @@ const MAX_CLIENTS: usize = 4;
 /// The lengths of terms, in milliseconds. A round of the simulator takes 10.
 const TERMS: [u64; 5] = [40, 90, 90, 200, 400];
 
-/// The clients that renew their leases, and the facts of the scenes that they take part in.
+/// The clients that renew their leases, and what the checks need to know about an idle node and
+/// about the end phase.
 #[derive(Default)]
 pub(crate) struct LeaseClients {
     clients: Vec<LeaseClient>,
@@ -32,7 +33,7 @@ pub(crate) struct LeaseClients {
     pub(super) shown_before_return: Vec<(usize, LeaseId, Dot)>,
     /// The first of the two leases that are granted and abandoned in the end phase.
     next_to_last_lease: Option<LeaseId>,
-    /// The second of those leases. No dead node can know it.
+    /// The second of those leases. No node that is down can know it.
     pub(super) last_lease: Option<LeaseId>,
     /// Number of consecutive rounds of the end phase in which all nodes have agreed on the leases.
     pub(super) agreed_rounds: usize,
@@ -121,8 +122,8 @@ impl World {
 
     /// Grants and abandons two leases, one after the other. Returns false until it has done so.
     ///
-    /// A process notes the absence of a member only from its first lease on, so it must assume that
-    /// a dead member knows that lease. No dead member can know the second lease.
+    /// A process notes the absence of a node only from its first lease on, so it must assume that a
+    /// dead node knows that lease. No dead node can know the second lease.
     pub(super) fn abandon_last_leases(&mut self) -> bool {
         if self.lease_clients.last_lease.is_some() {
             return true;
@@ -134,7 +135,7 @@ impl World {
             Some(_) => self.lease_clients.last_lease = self.grant_and_write(process, TERMS[0]),
         }
         if self.lease_clients.last_lease.is_some() && self.alive().len() < self.config.nodes {
-            self.sight(Sight::LeaseBesideDeadNode);
+            self.cover(Situation::LeaseBesideDeadNode);
         }
         false
     }
@@ -156,7 +157,7 @@ impl World {
 
     /// Writes a key that other clients write too, or a key that nobody will overwrite.
     fn write_with_lease(&mut self, process: usize, lease: LeaseId) {
-        let WantedWrite { mut key, value, expires, .. } = self.wanted(process);
+        let PlannedWrite { mut key, value, expires, .. } = self.wanted(process);
         if value.is_some() && self.rng.chance(60) {
             key = [b'z', self.counts.ops as u8].into();
         }
@@ -202,7 +203,8 @@ impl World {
         }
         for step in 0..steps {
             assert!(step < 10_000, "the garbage collection of leases never ends");
-            let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.collect_garbage());
+            let done = self
+                .with_writer(process, table, (Cause::GarbageCollection, None), |it| it.collect_garbage());
             if !done.is_some_and(|(upkeep, _)| upkeep.has_more) {
                 return;
             }

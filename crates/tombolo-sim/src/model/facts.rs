@@ -1,79 +1,87 @@
-//! The writes of one key as facts, and what the merge rules say about each.
+//! Works out what the merge rules say about each write of one key.
 //!
-//! The rules leave some cases open, and a node may have a transaction in part. So a fact is not
-//! just alive or dead: a node must show it, must not show it, or may do either.
+//! A *fact* is one write of an element: a value or an increment. For example, node A runs
+//! `SADD k0 x`, and node B then runs `SREM k0 x`. This gives one fact, which the second transaction
+//! has removed. A node that has applied only the first transaction must show `x`, and a node that
+//! has applied both must not.
+//!
+//! The rules leave some cases open, and a node may have applied a transaction only in part. So the
+//! `Expectation` for a fact has three kinds: the node must show it, must not show it, or may do
+//! either. When in doubt the model allows both, because a false alarm would make a seed fail.
 
 use super::content::{Effect, Item, Member, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// Milliseconds by which a lifetime may rank later than its command (rule 18).
+/// Milliseconds by which the version of a TTL record may be ahead of the time of its command
+/// (rule "Expired collections").
 const MAX_LEAD: u64 = 16;
 
-/// The share of a transaction's writes that a process has taken in.
+/// How many of a transaction's writes a process has applied: none, some or all.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Known {
+pub(crate) enum Applied {
     No,
     Partly,
-    Wholly,
+    Fully,
 }
 
 /// A transaction that wrote something. Transactions are numbered in the order of the simulation.
 #[derive(Clone, Debug)]
 pub(crate) struct Commit {
-    /// The times from the transaction's own to that of its last stamp.
+    /// The range from the time at which the transaction ran to the time of its last HLC timestamp.
     pub(crate) times: RangeInclusive<u64>,
-    /// The latest time that any process had had.
+    /// The latest time that any process had used when the transaction committed.
     pub(crate) latest: u64,
-    /// The stamps of its writes, which order concurrent values.
+    /// The timestamps of its writes, which order concurrent values.
     pub(crate) stamps: RangeInclusive<u64>,
-    /// The writer's knowledge of each earlier transaction.
-    pub(crate) knew: Vec<Known>,
+    /// For each earlier transaction, how much of it the writer had applied.
+    pub(crate) knew: Vec<Applied>,
     /// The transactions with a record that this one has replaced, directly or through others.
     pub(crate) replaced: BTreeSet<usize>,
-    /// The versions of the lifetimes that it wrote, by key.
+    /// The versions of the TTL records that it wrote, by key.
     pub(crate) versions: BTreeMap<String, u64>,
 }
 
-/// A member's value, or an increment of it.
+/// An element's value, or an increment of it.
 #[derive(Clone, Debug)]
 pub(super) struct Fact {
-    /// Number of the transaction.
+    /// Number of the transaction that wrote the fact.
     pub(super) by: usize,
     pub(super) of: Type,
     pub(super) name: String,
-    pub(super) what: What,
+    pub(super) what: FactKind,
     /// The earliest expiry that the fact itself was ever given.
     expires: Option<u64>,
     /// Expiry of the key when the fact was written.
     key_expires: Option<u64>,
     /// The transactions that changed the fact's own expiry.
     renewed_by: Vec<usize>,
-    /// The later increments that may have stored the fact again, before it was removed.
+    /// The transactions with later increments of the same counter shard, up to the fact's removal.
+    /// Each may have stored the fact again, as a part of the shard's total.
     summed_by: Vec<usize>,
-    /// The time of the latest write that has stored the fact: its own, or a later increment, whose
-    /// record has the sum of both.
+    /// The time of the latest write that has stored the fact. That is its own write, or a later
+    /// increment whose counter shard includes it.
     stored_at: u64,
     /// The transaction that has surely seen and removed the fact.
     removed_by: Option<usize>,
     /// True if some transaction may have removed the fact.
     may_be_removed: bool,
-    /// True if the upkeep of some node may have freed the fact.
+    /// True if the garbage collection of some node may have freed the fact.
     pub(super) may_be_freed: bool,
-    /// True if a node may have deleted a renewal of the fact, because a client had deleted it.
+    /// True if a node may have deleted a TTL update of the fact, because a client had deleted it.
     pub(super) was_overtaken: bool,
-    /// True if a writer had the fact beside one of a type that comes first, because it lacked a
-    /// write between the two.
+    /// True if a writer stored the fact beside a fact of a type that wins, because the writer
+    /// lacked a write between the two, such as a delete of the key.
     is_hidden_by_gap: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum What {
+pub(super) enum FactKind {
     Value(String),
     Increment(i64),
 }
 
-/// A change of the expiry that covers a key's members and increments.
+/// A change of the expiry that covers a key's elements and increments.
 #[derive(Clone, Copy, Debug)]
 struct Expiry {
     by: usize,
@@ -83,19 +91,20 @@ struct Expiry {
     is_explicit: bool,
 }
 
-/// The verdict of the rules on a fact, for one process at one time.
+/// What the merge rules require of a fact, for one process at one time. `Stays` must be shown,
+/// `Removed` and `Expired` must not be shown, and `Open` allows both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum Expectation {
     Stays,
     Open,
     Removed,
     Expired,
 }
 
-/// A process that reads.
+/// The process whose content is checked, with the transactions that it has applied.
 pub(super) struct Reader<'a> {
     pub(super) commits: &'a [Commit],
-    pub(super) knows: &'a [Known],
+    pub(super) knows: &'a [Applied],
     pub(super) time: u64,
     /// The latest time that any process has had.
     pub(super) latest: u64,
@@ -106,35 +115,38 @@ pub(super) struct Reader<'a> {
 pub(super) struct Facts {
     pub(super) all: Vec<Fact>,
     expiries: Vec<Expiry>,
-    /// The versions of the key's lifetimes, by transaction.
+    /// The versions of the key's TTL records, by transaction.
     pub(super) versions: BTreeMap<usize, u64>,
-    /// True once a writer of the key lacked an earlier write of it.
+    /// True once a writer of the key lacked an earlier write of it, so that the history is not
+    /// serial.
     pub(super) has_forked: bool,
-    /// The knowledge of each process that reclaimed a lifetime to make room.
-    pub(super) early_reclaimers: Vec<Vec<Known>>,
+    /// For each process that reclaimed a TTL record early to free memory, the transactions that it
+    /// had applied.
+    pub(super) early_reclaimers: Vec<Vec<Applied>>,
 }
 
-/// Returns the knowledge that the writer of transaction `by` had of transaction `of`.
-pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Known {
-    if by == of { Known::Wholly } else { commits[by].knew.get(of).copied().unwrap_or(Known::No) }
+/// Returns how much of transaction `of` the writer of transaction `by` had applied.
+pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Applied {
+    if by == of { Applied::Fully } else { commits[by].knew.get(of).copied().unwrap_or(Applied::No) }
 }
 
 impl Fact {
-    /// Tests if a removal has reached the fact on a process that `knows` these transactions.
-    fn is_removed_for(&self, commits: &[Commit], knows: &[Known]) -> bool {
+    /// Tests if the fact must be gone on a process that has applied the transactions `knows`.
+    fn is_removed_for(&self, commits: &[Commit], knows: &[Applied]) -> bool {
         let Some(by) = self.removed_by else { return false };
-        // A concurrent renewal may bring the value back for a while, or for good.
-        let saw = |write: &usize| knew(commits, by, *write) == Known::Wholly;
-        // A removal names the last version of a record (rule 3). An earlier version stays until
-        // the writes between them have arrived.
+        // A TTL update that the remover had not seen may bring the value back, briefly or
+        // permanently.
+        let saw = |write: &usize| knew(commits, by, *write) == Applied::Fully;
+        // A removal names the last version of a record (rule "Applying ops"). An earlier version
+        // stays until the writes between them have arrived.
         let between = self.renewed_by.iter().chain(&self.summed_by).filter(|it| saw(it));
-        between.chain([&by]).all(|it| knows[*it] == Known::Wholly)
+        between.chain([&by]).all(|it| knows[*it] == Applied::Fully)
             && self.renewed_by.iter().all(saw)
     }
 
     /// Tests if the fact ends with the expiry of its key. A string has an expiry of its own.
     fn is_part(&self) -> bool {
-        self.of != Type::String || matches!(self.what, What::Increment(_))
+        self.of != Type::String || matches!(self.what, FactKind::Increment(_))
     }
 }
 
@@ -164,14 +176,14 @@ impl Facts {
                 if of != Type::List {
                     self.remove(commits, of, &name);
                 }
-                self.all.push(fact(of, name, What::Value(value), expires));
+                self.all.push(fact(of, name, FactKind::Value(value), expires));
             }
             Effect::Add(of, name, amount, taken) => {
                 let field = after.and_then(|item| Some(&item.members[item.position(&name)?]));
                 let expires = field.and_then(|field| field.expires);
                 for at in self.seen(commits, of, &name) {
                     let earlier = &mut self.all[at];
-                    if matches!(earlier.what, What::Increment(_)) {
+                    if matches!(earlier.what, FactKind::Increment(_)) {
                         earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
                         let is_summed = commits[by].replaced.contains(&earlier.by);
                         earlier
@@ -179,8 +191,9 @@ impl Facts {
                             .extend((is_summed && earlier.removed_by.is_none()).then_some(by));
                     }
                 }
-                self.all.push(fact(of, name, What::Increment(amount), expires));
-                // The increments of a number take over the expiry of its base value.
+                self.all.push(fact(of, name, FactKind::Increment(amount), expires));
+                // The increments of a counter take over the expiry of the string that it started
+                // from.
                 if of == Type::String {
                     // A later command of the transaction may have given the key another expiry.
                     if taken.is_some() && taken != key_expires {
@@ -196,10 +209,11 @@ impl Facts {
             }
             Effect::Turn => {
                 self.expiries.push(Expiry { by, deadline: None, is_explicit: false });
-                // A key that is deleted or replaced takes the members of hidden types along.
+                // Deleting or replacing a key also removes the hidden elements of types that have
+                // lost a conflict.
                 for at in 0..self.all.len() {
                     let fact = &self.all[at];
-                    let is_known = knew(commits, by, fact.by) > Known::No;
+                    let is_known = knew(commits, by, fact.by) > Applied::No;
                     self.all[at].may_be_removed |=
                         is_known && (fact.is_hidden_by_gap || self.is_hidden(commits, fact));
                 }
@@ -207,11 +221,11 @@ impl Facts {
         }
     }
 
-    /// Returns the positions of a member's facts that the last transaction may have seen.
+    /// Returns the positions of an element's facts that the last transaction may have seen.
     fn seen(&self, commits: &[Commit], of: Type, name: &str) -> Vec<usize> {
         let is_seen = |at: &usize| {
             let fact = &self.all[*at];
-            let is_known = knew(commits, commits.len() - 1, fact.by) > Known::No;
+            let is_known = knew(commits, commits.len() - 1, fact.by) > Applied::No;
             fact.of == of && fact.name == name && is_known
         };
         (0..self.all.len()).filter(is_seen).collect()
@@ -224,8 +238,8 @@ impl Facts {
         let is_meant = of != Type::List || seen.len() == 1;
         for at in seen {
             let fact = &self.all[at];
-            // Only a fact that was still there is named by the removal.
-            let was_there = knew(commits, by, fact.by) == Known::Wholly
+            // The removal names the fact only if nothing else can have removed the fact before.
+            let was_there = knew(commits, by, fact.by) == Applied::Fully
                 && !(fact.may_be_removed || fact.may_be_freed)
                 && !self.may_expire(commits, fact, commits[by].latest);
             let fact = &mut self.all[at];
@@ -241,12 +255,13 @@ impl Facts {
             let fact = &mut self.all[at];
             fact.renewed_by.push(commits.len() - 1);
             fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
-            // A renewal replaces the concurrent values that readers did not see.
-            fact.may_be_removed |= matches!(&fact.what, What::Value(own) if *own != renewed.value);
+            // A TTL update replaces the concurrent values that readers did not see.
+            fact.may_be_removed |=
+                matches!(&fact.what, FactKind::Value(own) if *own != renewed.value);
         }
     }
 
-    /// Tests if any deadline of the key or of a member lies in `times`.
+    /// Tests if any deadline of the key or of an element lies in `times`.
     pub(super) fn has_deadline(&self, times: RangeInclusive<u64>) -> bool {
         let of_key = self.expiries.iter().filter_map(|expiry| expiry.deadline);
         let of_members = self.all.iter().filter_map(|fact| fact.expires);
@@ -266,39 +281,40 @@ impl Facts {
         !fact.may_be_removed && !self.may_expire(commits, fact, latest)
     }
 
-    /// Returns the time of the transaction `by`, plus the lead of its lifetime (rule 18).
+    /// Returns the time of the transaction `by`, plus the lead of its TTL record
+    /// (rule "Expired collections").
     fn ranks_at(&self, commits: &[Commit], by: usize) -> u64 {
         let time = commits[by].time();
         let version = self.versions.get(&by).copied().unwrap_or(time);
         version.clamp(time, time.saturating_add(MAX_LEAD))
     }
 
-    /// Tests if the change of expiry at position `at` counts rather than the one at `other`.
+    /// Tests if the expiry change at index `at` wins over the one at index `other`.
     fn overrules(&self, commits: &[Commit], at: usize, other: usize) -> bool {
         let mine = self.expiries[at].by;
         let theirs = self.expiries[other].by;
-        if other < at && knew(commits, mine, theirs) == Known::Wholly {
+        if other < at && knew(commits, mine, theirs) == Applied::Fully {
             return true;
         }
-        let is_concurrent = other < at || knew(commits, theirs, mine) == Known::No;
+        let is_concurrent = other < at || knew(commits, theirs, mine) == Applied::No;
         // A side effect that leaves the expiry as it is writes nothing, so its time does not count.
         let is_later =
             self.expiries[at].is_explicit && self.ranks_at(commits, theirs) < commits[mine].time();
         other == at || is_concurrent && is_later
     }
 
-    /// Returns the expiry that a collection must have, if the rules say.
+    /// Returns the expiry that a collection must have, or `None` if the rules leave it open.
     pub(super) fn expiry(&self, reader: &Reader<'_>) -> Option<Option<u64>> {
         let all = 0..self.expiries.len();
         let is_latest =
             |at: &usize| all.clone().all(|one| self.overrules(reader.commits, *at, one));
         let latest = self.expiries[all.clone().rfind(is_latest)?];
-        let has_all = self.expiries.iter().all(|one| reader.knows[one.by] == Known::Wholly);
+        let has_all = self.expiries.iter().all(|one| reader.knows[one.by] == Applied::Fully);
         let is_ahead = latest.deadline.is_none_or(|deadline| deadline > reader.latest);
         (latest.is_explicit && has_all && is_ahead).then_some(latest.deadline)
     }
 
-    /// Tests if the change of expiry at position `at` has surely ended a fact.
+    /// Tests if the fact has certainly expired because of the expiry change at index `at`.
     fn has_ended(&self, reader: &Reader<'_>, at: usize, fact: &Fact) -> bool {
         let Expiry { by, deadline: Some(deadline), is_explicit } = self.expiries[at] else {
             return false;
@@ -309,22 +325,23 @@ impl Facts {
         let is_late = is_explicit && fact.stored_at < deadline;
         let leaves_it = |other: usize| {
             let theirs = self.expiries[other];
-            let is_after = knew(commits, theirs.by, by) == Known::Wholly
+            let is_after = knew(commits, theirs.by, by) == Applied::Fully
                 && commits[theirs.by].time() >= deadline;
             let is_overruled =
-                self.overrules(commits, at, other) && reader.knows[theirs.by] == Known::Wholly;
+                self.overrules(commits, at, other) && reader.knows[theirs.by] == Applied::Fully;
             is_overruled || is_after || theirs.deadline == Some(deadline)
         };
         (is_explicit || by == fact.by)
             && (is_own || is_late)
             && deadline <= reader.time
-            && reader.knows[by] == Known::Wholly
+            && reader.knows[by] == Applied::Fully
             && (0..self.expiries.len()).all(leaves_it)
     }
 
-    /// Records that a writer which `knows` these transactions lacks the transaction `gap`. That may
-    /// have deleted the key before it got another type.
-    pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Known], gap: usize) {
+    /// Records that a writer with the transactions `knows` lacks the transaction `gap`. The missing
+    /// transaction may have deleted the key before it got another type, so the writer may store
+    /// both types.
+    pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Applied], gap: usize) {
         for at in 0..self.all.len() {
             let fact = &self.all[at];
             let hides = |other: &Fact| {
@@ -332,19 +349,20 @@ impl Facts {
                 other.of < fact.of
                     && (older.by..=newer.by).contains(&gap)
                     && !older.is_removed_for(commits, knows)
-                    && knows[older.by].min(knows[newer.by]) > Known::No
+                    && knows[older.by].min(knows[newer.by]) > Applied::No
             };
             self.all[at].is_hidden_by_gap |= self.all.iter().any(hides);
         }
     }
 
-    /// Tests if concurrent writes have put the fact beside one of a type that comes first.
+    /// Tests if concurrent writes have given the key another type, which wins over that of the
+    /// fact.
     fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
         self.is_hidden_by(commits, fact, |_| true)
     }
 
-    /// Tests if the fact may have lost against such a type. A renewal that is overtaken hides it
-    /// only for a moment, and must not cost it.
+    /// Tests if the fact may have been deleted because another type won. A TTL update of a deleted
+    /// value hides the fact only for a moment, and must not cause that.
     fn may_have_lost(&self, commits: &[Commit], fact: &Fact) -> bool {
         let latest = commits[fact.by].latest;
         self.is_hidden_by(commits, fact, |it| {
@@ -352,7 +370,8 @@ impl Facts {
         })
     }
 
-    /// Does the same as [`Facts::is_hidden`]. Of earlier facts, only a renewal that `lasts` counts.
+    /// Does the same as [`Facts::is_hidden`], but an earlier fact that a TTL update has kept alive
+    /// counts only if `lasts` is true for it.
     fn is_hidden_by(&self, commits: &[Commit], fact: &Fact, lasts: impl Fn(&Fact) -> bool) -> bool {
         let meets = |other: &Fact| {
             are_concurrent(commits, fact.by, other.by)
@@ -362,7 +381,8 @@ impl Facts {
         self.all.iter().any(|other| other.of < fact.of && meets(other))
     }
 
-    /// Tests if one node may have renewed the fact `old`, while another wrote `new` after its end.
+    /// Tests if one node may have extended the TTL of the fact `old`, while another node wrote
+    /// `new` after `old` had expired or was deleted there.
     fn is_renewed_beside(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
         let is_beside = |by: &usize| old.by < *by && are_concurrent(commits, *by, new.by);
         let extends = |it: &Expiry| {
@@ -375,9 +395,10 @@ impl Facts {
         old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
     }
 
-    /// Tests if a concurrent value of the fact's member may be the later one.
+    /// Tests if a concurrent value of the same element may have a later timestamp than the fact.
     fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
-        let is_value = |fact: &Fact| fact.of != Type::List && matches!(fact.what, What::Value(_));
+        let is_value =
+            |fact: &Fact| fact.of != Type::List && matches!(fact.what, FactKind::Value(_));
         self.all.iter().any(|other| {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
@@ -391,8 +412,9 @@ impl Facts {
         self.all.iter().any(|fact| fact.is_hidden_by_gap || self.is_hidden(commits, fact))
     }
 
-    /// Tests if the fact is one of several concurrent writes of a field, one of which has expired.
-    /// Until that one is removed, its expiry hides the others, or theirs keeps it.
+    /// Tests if the fact is one of several concurrent writes of a hash field, one of which has
+    /// expired. Until the expired write is removed, either its expiry or that of the others may
+    /// apply to the field.
     fn is_field_in_doubt(&self, fact: &Fact, latest: u64) -> bool {
         let writes = || self.all.iter().filter(|it| it.of == Type::Hash && it.name == fact.name);
         self.has_forked
@@ -401,43 +423,46 @@ impl Facts {
             && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
     }
 
-    /// Tests if a process lacked a write that stored the fact, when it reclaimed a lifetime early.
+    /// Tests if some process reclaimed a TTL record early while it lacked a write that stored the
+    /// fact.
     fn was_missed(&self, fact: &Fact) -> bool {
         self.early_reclaimers.iter().any(|knows| {
-            let lacks = |by: &usize| knows.get(*by) != Some(&Known::Wholly);
+            let lacks = |by: &usize| knows.get(*by) != Some(&Applied::Fully);
             lacks(&fact.by) || fact.summed_by.iter().any(lacks)
         })
     }
 
-    /// Judges a fact. Unless the key `is_whole`, the reader may lack a reclaimed lifetime.
-    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Verdict {
+    /// Returns what the rules require of a fact on `reader`. `is_whole` is false if the reader may
+    /// lack reclaimed records of the key, such as its TTL record.
+    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Expectation {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
-            return Verdict::Removed;
+            return Expectation::Removed;
         }
         if self.is_field_in_doubt(fact, reader.latest) {
-            return Verdict::Open;
+            return Expectation::Open;
         }
         let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
         let ends = |at: usize| self.has_ended(reader, at, fact);
         if is_over && fact.renewed_by.is_empty() {
-            return Verdict::Expired;
+            return Expectation::Expired;
         }
         if fact.is_part() && (0..self.expiries.len()).any(ends) {
-            // A late member shows until a sync restores the lifetime that its writer has kept.
+            // An element that arrives late is visible until a sync restores the TTL record, which
+            // the element's writer has kept.
             let may_show = !is_whole && self.was_missed(fact);
-            return if may_show { Verdict::Open } else { Verdict::Expired };
+            return if may_show { Expectation::Open } else { Expectation::Expired };
         }
-        let is_open = reader.knows[fact.by] != Known::Wholly
+        let is_open = reader.knows[fact.by] != Applied::Fully
             || !self.is_untouched(commits, fact, reader.latest)
             || fact.may_be_freed
                 && (self.may_have_lost(commits, fact) || self.is_outranked(commits, fact));
-        if is_open { Verdict::Open } else { Verdict::Stays }
+        if is_open { Expectation::Open } else { Expectation::Stays }
     }
 }
 
 fn are_concurrent(commits: &[Commit], one: usize, two: usize) -> bool {
-    knew(commits, one.max(two), one.min(two)) != Known::Wholly
+    knew(commits, one.max(two), one.min(two)) != Applied::Fully
 }
 
 impl Commit {

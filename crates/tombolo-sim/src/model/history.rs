@@ -1,14 +1,19 @@
-//! The history of a database, and the checks of what a node shows against it.
+//! The history of a database, and the check of a node's content against it.
 //!
-//! A key whose writers each had all its earlier writes has a *serial* history. It must be exactly
-//! what one Redis would hold. For every key, serial or not, the merge rules must hold.
+//! A key has a *serial* history if each of its writers had applied all earlier writes of the key.
+//! Such a key must be exactly what a single Redis would contain. Otherwise the history has
+//! *forked*, and only the merge rules apply. For example, two sides of a partition increment a
+//! counter by 1 and by 2. A node that has applied both must show 3.
+//!
+//! `facts.rs` decides for each write whether a node must show it. This module checks that the
+//! content is made of such writes: nothing is missing, nothing removed is back, and numbers add up.
 
 use super::content::{Content, Effect, Item, Member, Type};
-use super::facts::{Commit, Fact, Facts, Known, Reader, Verdict, What};
+use super::facts::{Applied, Commit, Expectation, Fact, FactKind, Facts, Reader};
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name of a broken rule, and the details.
+/// The violated invariant, and the details.
 pub(crate) type Broken = (Invariant, String);
 
 /// All transactions of a database that wrote something.
@@ -23,24 +28,25 @@ struct Key {
     facts: Facts,
     /// The value after each transaction that wrote the key, with the transaction's number.
     states: Vec<(usize, Option<Item>)>,
-    /// True once the rules say nothing about the key any more.
+    /// True once the rules promise nothing about the key any more. The key is then not checked.
     is_open: bool,
-    /// True once a lifetime or a reset may have gone before every member had it. The rules say
-    /// nothing about writes that are concurrent to such a delete.
+    /// True once a TTL record or a counter reset may have been freed before every node had it. The
+    /// rules promise nothing about writes that are concurrent with that.
     lost_marker: bool,
 }
 
 /// A process whose content is checked.
 pub(crate) struct Observer {
-    /// Its knowledge of each transaction.
-    pub(crate) knows: Vec<Known>,
-    /// Number of transactions that existed at its last step of a sync. A sync under way may have
-    /// brought the effects of any of them.
+    /// For each transaction, how much of it the process has applied.
+    pub(crate) knows: Vec<Applied>,
+    /// Number of transactions that existed when the process last received a sync message. A sync in
+    /// progress may have brought the effects of any of them.
     pub(crate) synced_at: usize,
-    /// The keys of which it may lack members that another node has kept alive (rule 18).
+    /// The keys of which the process may lack elements that another node has kept alive
+    /// (rule "Expired collections").
     pub(crate) unrestored: BTreeSet<String>,
-    /// The keys of which it may show a part of a fold (rule 16).
-    pub(crate) half_folded: BTreeSet<String>,
+    /// The keys of which the process may show a partial compaction of counter shards.
+    pub(crate) half_compacted: BTreeSet<String>,
     /// The time of the process.
     pub(crate) time: u64,
     /// The latest time that any process has had.
@@ -61,7 +67,7 @@ impl History {
             let key = self.keys.entry(name.clone()).or_default();
             let item = after.keys.get(name);
             if key.states.last().is_none_or(|(last, _)| *last != number) {
-                let lacks = |by: usize| self.commits[number].knew[by] != Known::Wholly;
+                let lacks = |by: usize| self.commits[number].knew[by] != Applied::Fully;
                 key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
                 key.is_open |= key.lost_marker && key.facts.has_forked;
                 key.states.push((number, item.cloned()));
@@ -73,35 +79,37 @@ impl History {
         }
     }
 
-    /// Records that upkeep or a resolution has replaced records that the given transactions wrote.
+    /// Records that garbage collection or a resolution has replaced records that the given
+    /// transactions wrote.
     pub(crate) fn freed(&mut self, commits: &BTreeSet<usize>) {
         let facts = self.keys.values_mut().flat_map(|key| &mut key.facts.all);
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.may_be_freed = true);
     }
 
-    /// Records that a delete has overtaken the renewals of what these transactions wrote to a key.
+    /// Records that TTL updates were deleted, because a client had deleted the values that the
+    /// transactions `commits` wrote to `key`.
     pub(crate) fn overtaken(&mut self, key: &str, commits: &BTreeSet<usize>) {
         let facts = self.keys.get_mut(key).into_iter().flat_map(|key| &mut key.facts.all);
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.was_overtaken = true);
     }
 
-    /// Records that a lifetime or a reset of a key was deleted, perhaps before it was stable.
+    /// Records that a TTL record or a reset of a key was deleted, perhaps before it was stable.
     pub(crate) fn lost_marker(&mut self, key: &str) {
         let key = self.keys.entry(key.to_string()).or_default();
         key.lost_marker = true;
         key.is_open |= key.facts.has_forked;
     }
 
-    /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key
-    /// to make room.
-    pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Known]) {
+    /// Records that a process with the transactions `knows` has reclaimed the TTL record of a key
+    /// early, to free memory.
+    pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Applied]) {
         self.keys.entry(key.to_string()).or_default().facts.early_reclaimers.push(knows.to_vec());
     }
 
-    /// Tests if a process which `knows` these transactions lacks a write of a key.
-    pub(crate) fn lacks_write(&self, key: &str, knows: &[Known]) -> bool {
+    /// Tests if a process with the transactions `knows` lacks a write of a key.
+    pub(crate) fn lacks_write(&self, key: &str, knows: &[Applied]) -> bool {
         let mut states = self.keys.get(key).into_iter().flat_map(|key| &key.states);
-        states.any(|(by, _)| knows[*by] != Known::Wholly)
+        states.any(|(by, _)| knows[*by] != Applied::Fully)
     }
 
     /// Records that the history of a key is not serial, although its writers had all its writes.
@@ -109,10 +117,11 @@ impl History {
         self.keys.entry(key.to_string()).or_default().facts.has_forked = true;
     }
 
-    /// Records that a process which `knows` these transactions executes commands on a key.
-    pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Known]) {
+    /// Records the writes of `key` that a process lacks, when the process executes commands on the
+    /// key. `knows` has the transactions that it has applied.
+    pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Applied]) {
         let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
-        let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Known::Wholly);
+        let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Applied::Fully);
         lacked.for_each(|gap| facts.note_gap(&self.commits, knows, gap));
     }
 
@@ -121,11 +130,12 @@ impl History {
         self.keys.entry(key.to_string()).or_default().is_open = true;
     }
 
-    /// Tests if a key was written by transactions beyond `knew`, and if these have changed it.
-    /// A removal from a collection that has expired at `time` is no change.
-    pub(crate) fn written_since(&self, key: &str, knew: &[Known], time: u64) -> (bool, bool) {
+    /// For `WATCH`: returns whether transactions beyond `knew` have written the key, and whether
+    /// they have changed its value. A removal from a collection that has expired at `time` is no
+    /// change.
+    pub(crate) fn written_since(&self, key: &str, knew: &[Applied], time: u64) -> (bool, bool) {
         let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
-        let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Known::Wholly));
+        let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Applied::Fully));
         let (old, new) = states.split_at(known.count());
         let old = old.last().and_then(|(_, state)| state.as_ref());
         let expired = old.filter(|old| old.expires.is_some_and(|at| at <= time));
@@ -155,7 +165,7 @@ impl History {
         self.keys.get(key).is_none_or(|key| !key.facts.has_forked && !key.is_open)
     }
 
-    /// Tests if a key may hold members that readers do not see, and that a write may uncover.
+    /// Tests if a key may contain elements that readers do not see, and that a write may uncover.
     pub(crate) fn may_hide(&self, key: &str) -> bool {
         self.keys
             .get(key)
@@ -170,7 +180,7 @@ impl History {
         let Observer { knows, time, latest, .. } = observer;
         let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
         for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
-            if observer.half_folded.contains(name) {
+            if observer.half_compacted.contains(name) {
                 continue;
             }
             let item = shown.keys.get(name);
@@ -191,8 +201,8 @@ impl Key {
     /// has.
     fn check_serial(&self, observer: &Observer, item: Option<&Item>) -> Result<(), Broken> {
         let has = |by: usize| observer.knows[by];
-        let known = self.states.iter().take_while(|(by, _)| has(*by) == Known::Wholly).count();
-        let is_ahead = |by: usize| has(by) == Known::No && by >= observer.synced_at;
+        let known = self.states.iter().take_while(|(by, _)| has(*by) == Applied::Fully).count();
+        let is_ahead = |by: usize| has(by) == Applied::No && by >= observer.synced_at;
         // A node whose clock is ahead may have removed what has not expired here yet.
         let is_expiring = self.facts.has_deadline(observer.time + 1..=observer.latest);
         if self.facts.has_forked
@@ -216,13 +226,13 @@ impl Key {
         item: Option<&Item>,
         is_whole: bool,
     ) -> Result<(), Broken> {
-        let judged: Vec<(&Fact, Verdict)> = self
+        let judged: Vec<(&Fact, Expectation)> = self
             .facts
             .all
             .iter()
             .map(|fact| (fact, self.facts.verdict(reader, fact, is_whole)))
             .collect();
-        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Verdict::Stays) {
+        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Expectation::Stays) {
             let is_covered = item.is_some_and(|item| {
                 item.of < fact.of || item.of == fact.of && item.position(&fact.name).is_some()
             });
@@ -268,40 +278,42 @@ impl Key {
     }
 }
 
-/// Checks that a member's value is that of a write which may count, plus increments that may count.
+/// Checks that an element's value is that of a write which may count, plus increments that may
+/// count.
 fn check_member(
     commits: &[Commit],
     member: &Member,
-    facts: &[(&Fact, Verdict)],
+    facts: &[(&Fact, Expectation)],
 ) -> Result<(), Broken> {
-    let with = |wanted: Verdict| {
+    let with = |wanted: Expectation| {
         facts.iter().filter(move |(_, verdict)| *verdict == wanted).map(|(fact, _)| *fact)
     };
     let amount = |fact: &Fact| match fact.what {
-        What::Increment(amount) => Some(amount),
-        What::Value(_) => None,
+        FactKind::Increment(amount) => Some(amount),
+        FactKind::Value(_) => None,
     };
-    let sure: i64 = with(Verdict::Stays).filter_map(amount).sum();
-    let open: Vec<i64> = with(Verdict::Open).filter_map(amount).collect();
+    let sure: i64 = with(Expectation::Stays).filter_map(amount).sum();
+    let open: Vec<i64> = with(Expectation::Open).filter_map(amount).collect();
     let adds_up = |base: i64| {
         member.value.parse::<i64>().is_ok_and(|total| is_sum_of_some(total - base - sure, &open))
     };
-    let staying: Vec<&Fact> = with(Verdict::Stays).filter(|fact| amount(fact).is_none()).collect();
+    let staying: Vec<&Fact> =
+        with(Expectation::Stays).filter(|fact| amount(fact).is_none()).collect();
     let explains = |fact: &Fact| {
-        let What::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
+        let FactKind::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
         let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
-        // Increments do not change a text.
+        // A value that is not a number must be shown as it is, whatever increments there are.
         let fits = value.parse().map_or(*value == member.value, adds_up);
         fits && (is_latest || fact.of == Type::List)
     };
-    if with(Verdict::Stays).chain(with(Verdict::Open)).any(explains) {
+    if with(Expectation::Stays).chain(with(Expectation::Open)).any(explains) {
         return Ok(());
     }
     let (invariant, diagnosis) = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
         (Invariant::MergedValues, "the increments do not add up")
-    } else if with(Verdict::Expired).any(explains) {
+    } else if with(Expectation::Expired).any(explains) {
         (Invariant::MergedValues, "an expired value is shown")
-    } else if staying.is_empty() || with(Verdict::Removed).any(explains) {
+    } else if staying.is_empty() || with(Expectation::Removed).any(explains) {
         (NOT_WRITTEN, "a removed value is shown")
     } else {
         (Invariant::MergedValues, "the latest value is not shown")

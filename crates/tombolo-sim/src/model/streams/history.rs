@@ -1,7 +1,17 @@
 //! The history of the streams, and the checks of what a node shows and delivers against it.
+//!
+//! Streams promise more than convergence. For example, during a partition side A adds the entry
+//! 5-0, while a group on side B reads up to 7-0. After the heal, the group must still deliver 5-0.
+//! The checks are:
+//!
+//! - No entry or group is lost, and no removed entry returns.
+//! - Two leaders never generate the same id.
+//! - `XREAD` skips no entry that the writer of a later entry had.
+//! - Each group delivers each entry, unless a client has *waived* it (see `Event::Waive`).
+//! - The number of added entries counts each entry once.
 
 use super::content::{Event, Id, Stream, Streams};
-use crate::model::facts::Known;
+use crate::model::facts::Applied;
 use crate::model::history::Broken;
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,34 +19,36 @@ use std::ops::RangeInclusive;
 
 /// A transaction that wrote something. Transactions are numbered in the order of the simulation.
 #[derive(Clone, Debug)]
-pub(crate) struct Writing {
+pub(crate) struct StreamCommit {
     /// The process that committed it.
     pub(crate) process: usize,
     /// The site of that process, if each has its own leader.
     pub(crate) site: Option<usize>,
     pub(crate) time: u64,
-    /// The writer's knowledge of each earlier transaction.
-    pub(crate) knew: Vec<Known>,
-    /// The other processes that the writer counted as members, or had forgotten.
+    /// For each earlier transaction, how much of it the writer had applied.
+    pub(crate) knew: Vec<Applied>,
+    /// The other processes that the writer knew of, including those that it had forgotten.
     pub(crate) peers: BTreeSet<usize>,
     /// True if the writer was catching up.
     pub(crate) has_holes: bool,
-    /// True if it folded runs, while the writer had a link to every member.
+    /// True if the transaction compacted the stream's runs, while the writer had a link to every
+    /// node.
     pub(crate) folds: bool,
 }
 
 /// A process whose streams are checked.
-pub(crate) struct Witness {
-    /// Its knowledge of each transaction.
-    pub(crate) knows: Vec<Known>,
+pub(crate) struct StreamObserver {
+    /// For each transaction, how much of it the process has applied.
+    pub(crate) knows: Vec<Applied>,
     pub(crate) has_holes: bool,
     /// The latest time that any process has had.
     pub(crate) latest: u64,
-    /// True if some node has ended its catching up without all writes (rule 16).
+    /// True if some node has stopped catching up because writes were lost (rule "Catching up").
     pub(crate) has_lost: bool,
 }
 
-/// The place of an event: the number of its transaction, and its own among all events.
+/// The position of an event in the history: the number of its transaction, and its own number among
+/// all events.
 #[derive(Clone, Copy, Debug)]
 struct At {
     by: usize,
@@ -75,7 +87,7 @@ struct Key {
 /// All transactions on the streams of a database.
 #[derive(Default, Debug)]
 pub(crate) struct StreamHistory {
-    writings: Vec<Writing>,
+    writings: Vec<StreamCommit>,
     events: usize,
     keys: BTreeMap<String, Key>,
 }
@@ -86,7 +98,7 @@ impl StreamHistory {
     /// Records a transaction. `after` is the model after it, with its events.
     pub(crate) fn record(
         &mut self,
-        writing: Writing,
+        writing: StreamCommit,
         after: &Streams,
         latest: u64,
     ) -> Result<(), Broken> {
@@ -95,11 +107,11 @@ impl StreamHistory {
         for (name, event) in &after.events {
             self.events += 1;
             let at = At { by, event: self.events };
-            let Writing { knew, has_holes, .. } = &self.writings[by];
+            let StreamCommit { knew, has_holes, .. } = &self.writings[by];
             let key = self.keys.entry(name.clone()).or_default();
             if key.writers.last() != Some(&by) {
                 key.has_forked |=
-                    *has_holes || key.writers.iter().any(|it| knew[*it] != Known::Wholly);
+                    *has_holes || key.writers.iter().any(|it| knew[*it] != Applied::Fully);
                 key.writers.push(by);
                 key.last = after.keys.get(name).cloned();
             }
@@ -130,12 +142,14 @@ impl StreamHistory {
             Entry { at, id, value, is_generated: false, is_copy: true, is_doubtful }
         });
         let copied: Vec<Entry> = copied.collect();
-        // The groups of the copy are defined by later events, which must not void these.
+        // The groups of the copy are defined by later events of this transaction. Place the copied
+        // waivers and deliveries after those events, so that they still count.
         let end = At { event: usize::MAX, ..at };
         let mut waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
-        // A delivery whose record was deleted before its group had arrived is done in the copy too.
-        let is_known = |deletion: At| self.knew(at, deletion) > Known::No;
+        // If the record of a delivery was deleted before its group had arrived, the copy need not
+        // deliver that entry either.
+        let is_known = |deletion: At| self.knew(at, deletion) > Applied::No;
         let early = source
             .delivered
             .iter()
@@ -152,41 +166,43 @@ impl StreamHistory {
         key.has_forked |= has_forked;
     }
 
-    /// Checks that the last entry of a key has no generated id that another island has generated.
+    /// Checks that the last entry of a key has no generated id that another side has generated.
     fn check_collision(&self, name: &str) -> Result<(), Broken> {
         let (new, earlier) = self.keys[name].entries.split_last().expect("an entry was added");
         let peers = &self.writings[new.at.by].peers;
         let collides = |old: &&Entry| {
             (old.id == new.id && old.is_generated && new.is_generated)
-                && self.knew(new.at, old.at) == Known::No
+                && self.knew(new.at, old.at) == Applied::No
                 && peers.contains(&self.writings[old.at.by].process)
         };
         let text = |old: &Entry| format!("{name} got {old:?} and {new:?}");
         earlier.iter().find(collides).map_or(Ok(()), |old| Err((Invariant::UniqueIds, text(old))))
     }
 
-    /// Returns the knowledge that the writer of the event `at` had of the event `of`.
-    fn knew(&self, at: At, of: At) -> Known {
+    /// Returns how much of the transaction of the event `of` the writer of the event `at` had
+    /// applied.
+    fn knew(&self, at: At, of: At) -> Applied {
         if at.by == of.by && of.event < at.event {
-            return Known::Wholly;
+            return Applied::Fully;
         }
-        self.writings[at.by].knew.get(of.by).copied().unwrap_or(Known::No)
+        self.writings[at.by].knew.get(of.by).copied().unwrap_or(Applied::No)
     }
 
-    /// Tests if a key has had one writer after the other, of which a process `knows` all, and if no
-    /// node may have seen it expire by the time `latest`.
-    pub(crate) fn is_serial(&self, name: &str, knows: &[Known], latest: u64) -> bool {
+    /// Tests if a key must be as in a single Redis: each writer had all earlier writes, the process
+    /// with the transactions `knows` has them all, and no node may have seen the key expire by the
+    /// time `latest`.
+    pub(crate) fn is_serial(&self, name: &str, knows: &[Applied], latest: u64) -> bool {
         self.keys.get(name).is_none_or(|key| {
-            let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Known::Wholly);
+            let is_known = |by: &usize| knows.get(*by).is_none_or(|it| *it == Applied::Fully);
             !key.has_forked && key.writers.iter().all(is_known) && !key.expires_in(0..=latest)
         })
     }
 
-    /// Tests if a client or an expiry may have removed what was written `at` some place. `removal`
-    /// is the event that removes just that.
+    /// Tests if a client or an expiry may have removed what the event `at` has written. `removal`
+    /// is the event that would remove exactly that entry or group.
     fn may_be_removed(&self, key: &Key, at: At, removal: &Event, latest: u64) -> bool {
         let removes = |(by, event): &(At, Event)| {
-            (event == removal || *event == Event::Delete) && self.knew(*by, at) > Known::No
+            (event == removal || *event == Event::Delete) && self.knew(*by, at) > Applied::No
         };
         key.events.iter().any(removes) || key.expires_in(self.writings[at.by].time + 1..=latest)
     }
@@ -195,15 +211,14 @@ impl StreamHistory {
     fn must_stay(&self, key: &Key, entry: &Entry, latest: u64) -> bool {
         let removal = Event::Remove(entry.id);
         // Of two concurrent entries with one id, one may be dropped before the other is removed.
-        let mut rivals = key
-            .entries
-            .iter()
-            .filter(|other| other.id == entry.id && self.knew(entry.at, other.at) != Known::Wholly);
+        let mut rivals = key.entries.iter().filter(|other| {
+            other.id == entry.id && self.knew(entry.at, other.at) != Applied::Fully
+        });
         !entry.is_doubtful && !rivals.any(|it| self.may_be_removed(key, it.at, &removal, latest))
     }
 
     /// Checks the streams that a process shows.
-    pub(crate) fn check(&self, witness: &Witness, shown: &Streams) -> Result<(), Broken> {
+    pub(crate) fn check(&self, witness: &StreamObserver, shown: &Streams) -> Result<(), Broken> {
         let none = Stream::default();
         for (name, key) in &self.keys {
             let stream = shown.keys.get(name);
@@ -218,8 +233,13 @@ impl StreamHistory {
         Ok(())
     }
 
-    fn check_key(&self, witness: &Witness, key: &Key, stream: &Stream) -> Result<(), Broken> {
-        let knows = |at: At| witness.knows[at.by] == Known::Wholly;
+    fn check_key(
+        &self,
+        witness: &StreamObserver,
+        key: &Key,
+        stream: &Stream,
+    ) -> Result<(), Broken> {
+        let knows = |at: At| witness.knows[at.by] == Applied::Fully;
         let missing = key.entries.iter().filter(|it| !stream.entries.contains_key(&it.id));
         // Amid a sync, the loser of two concurrent writes may be dropped before the winner arrives.
         let is_on_its_way = |at: At| witness.has_holes && !knows(at);
@@ -241,7 +261,7 @@ impl StreamHistory {
             let Event::Define(name) = event else { continue };
             let removal = Event::Destroy(name.clone());
             let mut rivals =
-                key.definitions(name).filter(|it| self.knew(*at, *it) != Known::Wholly);
+                key.definitions(name).filter(|it| self.knew(*at, *it) != Applied::Fully);
             if !stream.groups.contains_key(name)
                 && !key.definitions(name).any(is_on_its_way)
                 && !rivals.any(|it| self.may_be_removed(key, it, &removal, witness.latest))
@@ -252,11 +272,12 @@ impl StreamHistory {
         Ok(())
     }
 
-    /// Checks the ids that `XREAD` has returned after the id `from`. None may follow a gap in which
-    /// its writer had an entry that stays, except for one that another site has added.
+    /// Checks the ids that `XREAD` has returned after the id `from`. The reply must not skip an
+    /// entry that the writer of a returned entry had, unless that entry was removed or comes from
+    /// another site.
     pub(crate) fn check_read(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
         mut from: Id,
@@ -275,7 +296,7 @@ impl StreamHistory {
             let site = |entry: &Entry| self.writings[entry.at.by].site;
             let is_near =
                 |it: &&Entry| site(it).zip(site(read)).is_none_or(|(one, two)| one == two);
-            let known = between.filter(|it| self.knew(read.at, it.at) == Known::Wholly);
+            let known = between.filter(|it| self.knew(read.at, it.at) == Applied::Fully);
             let mut earlier = known.filter(is_near);
             let is_judged = !self.writings[read.at.by].has_holes
                 && !key.entries.iter().any(|it| it.is_copy && it.id == id);
@@ -293,23 +314,24 @@ impl StreamHistory {
     /// `delivered` when it was read to its end.
     pub(crate) fn check_drained(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
         group: &str,
         delivered: &[Id],
     ) -> Result<(), Broken> {
         let key = &self.keys[name];
-        let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Known::No);
-        let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Known::Wholly);
+        let known = || key.definitions(group).filter(|at| witness.knows[at.by] > Applied::No);
+        let is_last = |at: &At| known().all(|other| self.knew(other, *at) != Applied::Fully);
         let last: Vec<At> = known().filter(is_last).collect();
-        // A group that is created or moved delivers again what was waived before.
-        let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
-        // The record of a delivery may be lost with the leader that made it (rule 16).
+        // A group that is created again or moved must deliver even the entries that were waived
+        // before.
+        let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Applied::Fully);
+        // The record of a delivery may be lost with the leader that made it (rule "Catching up").
         let was_delivered = |id: &Id| {
             let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
             all.any(|(at, .., made)| {
-                let is_lost = witness.has_lost && witness.knows[*made] != Known::Wholly;
+                let is_lost = witness.has_lost && witness.knows[*made] != Applied::Fully;
                 counts(*at) && (is_lost || self.was_deleted_early(key, group, *at, |_| true))
             })
         };
@@ -331,9 +353,9 @@ impl StreamHistory {
         Err((Invariant::GroupDeliversAll, text))
     }
 
-    /// Tests if a node that had the record of a `delivery`, and did not have its group yet, has
-    /// deleted the stream, or has created a group of that name which a client then removed. The
-    /// deletion or the removal must be one that `counts`.
+    /// Tests if the pending entry of a `delivery` may have been deleted by a node that did not have
+    /// its group yet. That node has deleted the stream, or has created a group of that name which a
+    /// client then removed. Only deletions and removals for which `counts` is true are considered.
     fn was_deleted_early(
         &self,
         key: &Key,
@@ -342,13 +364,13 @@ impl StreamHistory {
         counts: impl Fn(At) -> bool,
     ) -> bool {
         let had_record =
-            |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Known::No;
+            |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Applied::No;
         let all = |wanted: Event| {
             key.events.iter().filter(move |(_, event)| *event == wanted).map(|(at, _)| *at)
         };
         let is_removed = |created: At| {
             let mut removals = all(Event::Delete).chain(all(Event::Destroy(group.to_string())));
-            removals.any(|at| counts(at) && self.knew(at, created) == Known::Wholly)
+            removals.any(|at| counts(at) && self.knew(at, created) == Applied::Fully)
         };
         all(Event::Delete).any(|at| counts(at) && had_record(&at))
             || all(Event::Create(group.to_string())).filter(had_record).any(is_removed)
@@ -357,22 +379,22 @@ impl StreamHistory {
     /// Checks at the end that a stream has counted each entry once.
     pub(crate) fn check_count(
         &self,
-        witness: &Witness,
+        witness: &StreamObserver,
         name: &str,
         stream: &Stream,
     ) -> Result<(), Broken> {
         let key = &self.keys[name];
         let resets =
             |event: &Event| matches!(event, Event::Delete | Event::Recount | Event::Expire(_));
-        // A run that was folded counts twice if its writer has extended it meanwhile.
+        // A compacted run is counted twice if its writer has concurrently added entries to it.
         let misses_fold = |later: &usize| {
-            let Writing { knew, folds, .. } = &self.writings[*later];
+            let StreamCommit { knew, folds, .. } = &self.writings[*later];
             let mut missed =
-                key.writers.iter().filter(|by| *by < later && knew[**by] != Known::Wholly);
+                key.writers.iter().filter(|by| *by < later && knew[**by] != Applied::Fully);
             missed.any(|by| *folds || self.writings[*by].folds)
         };
         let added =
-            key.entries.iter().filter(|it| witness.knows[it.at.by] == Known::Wholly).count();
+            key.entries.iter().filter(|it| witness.knows[it.at.by] == Applied::Fully).count();
         if added == stream.added
             || witness.has_lost
             || key.events.iter().any(|(_, event)| resets(event))
@@ -388,7 +410,7 @@ impl StreamHistory {
         let lacks = |key: &Key, later: usize| {
             key.writers
                 .iter()
-                .any(|by| *by < later && self.writings[later].knew[*by] != Known::Wholly)
+                .any(|by| *by < later && self.writings[later].knew[*by] != Applied::Fully)
         };
         let mut keys = self.keys.iter();
         keys.find(|(_, key)| key.writers.iter().any(|by| lacks(key, *by))).map(|(name, _)| &**name)

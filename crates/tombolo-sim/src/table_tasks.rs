@@ -1,13 +1,16 @@
-//! Work on tables that a driver does for its node: conflicts, islands, alterations. Also the
-//! commands of operators.
+//! Carries out the core's effects on entire tables, and plays the commands of operators.
+//!
+//! The effects resolve conflicts, override the writes of a side that has lost a merge, and apply a
+//! new table configuration. The operators alter and pause tables, forget nodes, and decide blocked
+//! merges.
 
 use crate::config::some_alteration;
+use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::invariant::View;
-use crate::judge::{Judgement, judge, newest};
-use crate::oracle::{Cause, Log};
+use crate::oracle::{Cause, WriteLog};
+use crate::policies::{Decision, judge, newest};
 use crate::process::PausedState;
-use crate::sight::Sight;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
@@ -19,7 +22,7 @@ use tombolo_core::{
 const KEYS: usize = 64;
 
 impl World {
-    /// Applies the table's policy to its stable conflicts. Only the leader writes outcomes.
+    /// Applies the table's policy to its stable conflicts. Only the leader writes resolutions.
     pub(crate) fn judge(&mut self, process: usize, table: TableId, leads: bool) {
         let now = self.local(process);
         let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
@@ -27,32 +30,33 @@ impl World {
             self.procs[process].look(table, |t| t.resolvable(now, KEYS)).unwrap_or_default();
         for resolvable in resolvable {
             // Siblings with equal values need no policy.
-            let judgement = if resolvable.agree() {
+            let decision = if resolvable.agree() {
                 newest(&resolvable.siblings)
             } else {
                 let own = self.resolver.as_ref();
                 judge(&declared.policy, &resolvable.key, &resolvable.siblings, own)
             };
-            match judgement {
-                Judgement::Keep(sibling) if leads => {
+            match decision {
+                Decision::Keep(sibling) if leads => {
                     self.resolve(process, table, &resolvable, |t| t.keeping(&sibling));
                 }
-                Judgement::Value(value) if leads => {
-                    // The outcome expires with the last of its siblings, or never.
+                Decision::Value(value) if leads => {
+                    // The resolution expires with the last of its siblings, or never.
                     let expiries = resolvable.siblings.iter().map(|entry| entry.expires);
                     let expires = expiries.reduce(|one, two| Some(one?.max(two?))).flatten();
                     let resolved = Resolution::Value { value: &value, expires };
                     self.resolve(process, table, &resolvable, |_| resolved);
                 }
-                Judgement::Delete if leads => {
+                Decision::Delete if leads => {
                     self.resolve(process, table, &resolvable, |_| Resolution::Delete);
                 }
-                // Every node raises the alarm itself, leader or not (rule 8).
-                Judgement::Unresolved(cause) => {
+                // Every node marks the conflict as unresolved, whether it leads or not
+                // (rule "Siblings").
+                Decision::Unresolved(cause) => {
                     let raised =
                         self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
                     if raised == Some(true) {
-                        self.sight(Sight::Alarm);
+                        self.cover(Situation::ConflictUnresolved);
                     }
                 }
                 _ => {}
@@ -72,11 +76,12 @@ impl World {
             writer.resolve(resolvable, choose(writer.table))
         });
         if done.is_some_and(|(written, _)| written.is_some()) {
-            self.sight(Sight::Outcome);
+            self.cover(Situation::ConflictResolved);
         }
     }
 
-    /// Replaces writes that another island made alone with this island's values.
+    /// Replaces the writes that only the losing side of a merge has made with the values of this
+    /// side.
     pub(crate) fn override_writes(
         &mut self,
         process: usize,
@@ -87,37 +92,37 @@ impl World {
             writer.override_writes(exclusive);
         });
         if done.is_some_and(|((), packets)| !packets.is_empty()) {
-            self.sight(Sight::Override);
+            self.cover(Situation::SideOverridden);
         }
     }
 
-    /// Applies an altered declaration to a table of `process`.
+    /// Applies an altered config to a table of `process`.
     pub(crate) fn adopt(&mut self, process: usize, effect: &Effect) {
         let Effect::Adopt { table, config: declaration, history: epochs } = effect else { return };
         let tables = self.procs[process].node.tables();
-        // A new declaration for the same epoch means that two islands altered the table
+        // A different configuration with the same version means that two sides altered the table
         // concurrently.
         let same_epoch = tables.epoch(*table) == Some(epochs.current());
         tables.adopt(*table, declaration, epochs);
         if same_epoch {
-            self.sight(Sight::AlteredApart);
+            self.cover(Situation::AlteredOnBothSides);
         }
         self.oracle.logs.entry(*table).or_default().declared(declaration, epochs);
         self.procs[process].may_hold |= declaration.holds();
     }
 
-    /// Alters a table through one process. Returns true if the declaration changed.
+    /// Alters a table through one process. Returns true if the config changed.
     pub fn alter(&mut self, process: usize, name: &str, declaration: TableConfig) -> bool {
         let now = self.steady();
         let altered = self.procs[process].node.alter(now, name, declaration);
         let Ok(effects) = altered else { return false };
-        // No effects means that the table already had this declaration.
+        // No effects means that the table already had this config.
         let done = !effects.is_empty();
         self.carry_out(process, effects);
         done
     }
 
-    /// Makes an operator forget a member. Returns false if the node refuses.
+    /// Makes an operator forget a node. Returns false if the node refuses.
     pub fn forget(&mut self, process: usize, slot: usize) -> bool {
         let effects = self.procs[process].node.forget(&format!("n{slot}"));
         let forgotten = effects.is_ok();
@@ -134,18 +139,19 @@ impl World {
         let Some(declared) = declared else { return };
         let altered = some_alteration(&mut self.rng, &declared);
         if self.alter(process, &name, altered) {
-            self.sight(Sight::Alter);
+            self.cover(Situation::TableAltered);
         }
     }
 
-    /// Approves a held merge, or chooses the side of `process`. Returns true if a merge was held.
+    /// Approves a blocked merge, or with `choose` lets the side of `process` win. Returns false if
+    /// the node refuses, for example because no merge is blocked.
     pub fn decide(&mut self, process: usize, name: &str, choose: bool) -> bool {
         let now = self.steady();
         let node = &mut self.procs[process].node;
         let decided: Result<Vec<Effect>, AdminError> =
             if choose { node.choose(now, name) } else { node.approve(now, name) };
         let Ok(effects) = decided else { return false };
-        self.sight(if choose { Sight::Choose } else { Sight::Approve });
+        self.cover(if choose { Situation::SideChosen } else { Situation::MergeApproved });
         self.carry_out(process, effects);
         true
     }
@@ -170,7 +176,7 @@ impl World {
         self.procs[process].node.pause(table);
         // A pause drops the ops that wait.
         self.procs[process].truth.entry(table).or_default().early.clear();
-        let empty = Log::default();
+        let empty = WriteLog::default();
         let log = self.oracle.logs.get(&table).unwrap_or(&empty);
         // Capture the state after the pause has begun, because the table must not change from here
         // on.
@@ -191,26 +197,26 @@ impl World {
     }
 
     /// Counts the table's policy and kind for the coverage report.
-    pub(crate) fn sight_of_table(&mut self, process: usize, table: TableId) {
+    pub(crate) fn cover_table(&mut self, process: usize, table: TableId) {
         let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
         #[deny(clippy::wildcard_enum_match_arm)]
-        let sight = match declared.policy {
-            Policy::LastWriterWins => Sight::LastWriterWins,
-            Policy::Newest => Sight::Newest,
-            Policy::MergeOnly => Sight::MergeOnly,
-            Policy::LastVersion(_) => Sight::LastVersion,
-            Policy::LastModified { .. } => Sight::LastModified,
-            Policy::Resolve(_) | Policy::Lua(_) => Sight::Resolve,
-            Policy::Ignore => Sight::Ignore,
-            Policy::LargerSideWins => Sight::LargerSideWins,
+        let situation = match declared.policy {
+            Policy::LastWriterWins => Situation::LastWriterWins,
+            Policy::Newest => Situation::Newest,
+            Policy::MergeOnly => Situation::MergeOnly,
+            Policy::LastVersion(_) => Situation::LastVersion,
+            Policy::LastModified { .. } => Situation::LastModified,
+            Policy::Resolve(_) | Policy::Lua(_) => Situation::Resolve,
+            Policy::Ignore => Situation::Ignore,
+            Policy::LargerSideWins => Situation::LargerSideWins,
             _ => unreachable!("clippy refuses a policy without an arm"),
         };
-        self.sight(sight);
+        self.cover(situation);
         if declared.kind == Kind::Bag {
-            self.sight(Sight::Bag);
+            self.cover(Situation::Bag);
         }
         if declared.owner_down == OwnerDown::Hide {
-            self.sight(Sight::Hide);
+            self.cover(Situation::Hide);
         }
     }
 }

@@ -1,10 +1,18 @@
-//! Rule 18: a collection that one node kept alive survives its expiry on the others, whole.
+//! Checks that a collection survives its expiry if another node has extended its TTL.
+//!
+//! For example, the set `k0` is about to expire during a partition. Node A receives `PERSIST k0`.
+//! Node B sees the set expire, and *reclaims* its elements: it frees them locally, without deleting
+//! them for other nodes. After the heal, B must get back every element that A had
+//! (rule "Expired collections").
+//!
+//! An element is *contested* if one node has reclaimed it while another may have kept it alive.
+//! Until the merge, the history does not require a node to have the contested elements.
 
-use super::judging::Before;
-use crate::clients::Renewal;
+use super::commits::StateBefore;
+use crate::clients::TtlUpdate;
+use crate::coverage::Situation;
 use crate::oracle::{Cause, Op};
 use crate::process::Process;
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,51 +21,52 @@ use tombolo_data::encoding::{TtlRecord, CounterShard};
 use tombolo_data::{Aspect, Records, Subject};
 
 impl World {
-    /// Returns the dots of the members that a process shows under a key.
+    /// Returns the dots of the elements that a process shows under a key.
     pub(super) fn members_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
         found.iter().flat_map(|found| found.entries()).map(|part| part.entry().dot).collect()
     }
 
-    /// Returns the versions of the lifetimes among the writes `dots`, by key.
-    pub(super) fn lifetime_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
+    /// Returns the versions of the TTL records among the writes `dots`, by key.
+    pub(super) fn ttl_record_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
         let versions = dots.iter().filter_map(|dot| {
             let op = self.op(*dot);
-            lifetime_in(op).map(|it| (self.clients.workload.key_in(&op.key), it.version.0))
+            ttl_record_in(op).map(|it| (self.clients.workload.key_in(&op.key), it.version.0))
         });
         versions.collect()
     }
 
-    /// Records the members that the lifetimes among the writes `dots` of a client keep alive.
-    pub(super) fn note_renewals(&mut self, process: usize, time: u64, dots: &[Dot]) {
+    /// Records the TTL records among a client's writes `dots`, each with the elements that it keeps
+    /// alive.
+    pub(super) fn note_ttl_updates(&mut self, process: usize, time: u64, dots: &[Dot]) {
         for dot in dots.iter().copied() {
-            if lifetime_in(self.op(dot)).is_none() {
+            if ttl_record_in(self.op(dot)).is_none() {
                 continue;
             }
             let key = self.clients.workload.key_in(&self.op(dot).key);
             let members = self.members_shown(process, &key, time);
-            self.clients.renewals.push(Renewal { process, dot, members });
+            self.clients.renewals.push(TtlUpdate { process, dot, members });
         }
     }
 
-    /// Forgets the renewals whose TTL records the eviction `dots` has deleted. The evicting node
-    /// had these renewals. Only a concurrent one must bring the key back.
-    pub(super) fn end_evicted_renewals(&mut self, dots: &[Dot]) {
+    /// Forgets the TTL updates that the eviction `dots` has deleted. The evicting node had seen
+    /// these updates, and only a concurrent update has to bring the key back.
+    pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
         let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
         let ended: BTreeSet<Dot> = replaced.copied().collect();
         self.clients.renewals.retain(|renewal| !ended.contains(&renewal.dot));
     }
 
-    /// Records the members that the writes `dots` of a process have reclaimed, while it lacked a
-    /// write of their key. That write may have kept them alive.
+    /// Marks elements as contested if `process` has reclaimed them by the writes `dots`, while it
+    /// lacked a write of their key. That write may have extended the TTL.
     pub(crate) fn note_reclaimed(&mut self, process: usize, dots: &[Dot]) {
         for dot in dots.iter().copied() {
             let Op { key, replaces, .. } = self.op(dot).clone();
             if !self.op(dot).is_reclaim() {
                 continue;
             }
-            self.sight(Sight::Reclaimed);
+            self.cover(Situation::Reclaimed);
             let key = self.clients.workload.key_in(&key);
             if self.clients.history.lacks_write(&key, &self.knowledge(process)) {
                 self.contest(&key, replaces);
@@ -65,9 +74,10 @@ impl World {
         }
     }
 
-    /// Records that a process executes commands on a key. It may still show members that another
-    /// has reclaimed, or may lack some that will come back.
-    pub(super) fn note_contest(&mut self, key: &str, before: &Before) {
+    /// Records that a process executes commands on a key. The process may still show elements that
+    /// another node has reclaimed, which are contested from now on. Or it may lack elements that
+    /// will come back, so that the key's history is no longer serial.
+    pub(super) fn note_contest(&mut self, key: &str, before: &StateBefore) {
         let mut kept = before.members.get(key).cloned().unwrap_or_default();
         kept.retain(|dot| self.oracle.logs[&self.database()].was_reclaimed(*dot));
         self.contest(key, kept);
@@ -76,8 +86,9 @@ impl World {
         }
     }
 
-    /// Returns the keys of which a process lacks a member that another may have kept alive. At the
-    /// end that is no excuse, unless a process has ended with a copy.
+    /// Returns the keys of which `process` lacks a contested element. The checks of these keys are
+    /// weaker. After the end phase, a key is listed only if an ended process had the missing
+    /// element.
     pub(super) fn unrestored(&self, process: usize) -> BTreeSet<String> {
         let is_live = |it: &Process, dot| it.look(self.database(), |t| t.origins().is_live(dot));
         let me = &self.procs[process];
@@ -93,23 +104,24 @@ impl World {
     }
 
     fn contest(&mut self, key: &str, dots: Vec<Dot>) {
-        // One leader that has every write reclaims nothing that is alive.
+        // A single leader that has every write never reclaims an element that is still alive.
         if !dots.is_empty() && !self.is_one_redis() {
             self.clients.contested.entry(key.to_string()).or_default().extend(dots);
         }
     }
 
-    /// Checks at the end that `process` has the members of each collection whose latest lifetime
-    /// has not ended, as far as the writer of that lifetime had them and still runs.
+    /// Checks at the end that `process` has the elements that a TTL update has kept alive. This
+    /// applies to the latest TTL update of each collection, if its deadline has not passed and its
+    /// writer still runs.
     pub(super) fn check_kept_alive(&self, process: usize) -> Checked {
         let Some(log) = self.oracle.logs.get(&self.database()) else { return Ok(()) };
-        for Renewal { process: writer, dot, members } in &self.clients.renewals {
+        for TtlUpdate { process: writer, dot, members } in &self.clients.renewals {
             let renewal = self.op(*dot);
             let is_last =
                 |op: &&Op| log.replacers(op.dot).iter().all(|by| self.op(*by).value.is_none());
             let latest =
-                log.newest_first(&renewal.key).filter(is_last).filter_map(lifetime_in).max();
-            let counts = latest.filter(|latest| lifetime_in(renewal) == Some(*latest));
+                log.newest_first(&renewal.key).filter(is_last).filter_map(ttl_record_in).max();
+            let counts = latest.filter(|latest| ttl_record_in(renewal) == Some(*latest));
             if counts.is_none_or(|it| it.deadline.0 <= self.clients.latest)
                 || !self.procs[*writer].alive
             {
@@ -118,13 +130,14 @@ impl World {
             if let Some(lost) = members.iter().find(|it| !self.has_survived(process, self.op(**it)))
             {
                 let text = format!("{dot:?} kept {:?} alive, and it is gone", self.op(*lost));
-                return Err(self.broken(process, Invariant::KeptAliveSurvives, text));
+                return Err(self.broken(process, Invariant::ExtendedTtlSurvives, text));
             }
         }
         Ok(())
     }
 
-    /// Tests if a process has the write of a member, or if more than its key's expiry has ended it.
+    /// Tests if `process` still has the element that `member` wrote, or if something other than the
+    /// expiry of its key explains why not.
     fn has_survived(&self, process: usize, member: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
         let subject = Subject::of(&member.key);
@@ -136,7 +149,7 @@ impl World {
         let ends_it = |by: &Op| match &by.value {
             Some(value) if subject.is_removal(value) => true,
             Some(_) => self.may_be_lost(by) || self.has_survived(process, by),
-            None => by.cause != Cause::Upkeep || is_sealed || may_lose,
+            None => by.cause != Cause::GarbageCollection || is_sealed || may_lose,
         };
         is_live == Some(true)
             || log.is_cleared(member)
@@ -145,21 +158,24 @@ impl World {
             || log.replacers(member.dot).iter().any(|by| ends_it(self.op(*by)))
     }
 
-    /// Tests if the new value of a member may have expired before the side that renewed the old one
-    /// had it. It waits for every member, unless its key is written anew or the memory is short.
+    /// Tests if a new `value` of an element may have been freed before it reached the side that
+    /// extended the TTL. Normally a node keeps an expired element until all nodes have it. The
+    /// exceptions are a key that was created again, memory pressure, and nodes that were forgotten
+    /// or have ended.
     fn may_be_lost(&self, value: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
         let key = Subject::of(&value.key).key;
         let of_key = log.iter().filter(|op| Subject::of(&op.key).key == key);
         let was_written_anew =
-            of_key.filter_map(lifetime_in).any(|it| it.floor > value.stamp.millis());
+            of_key.filter_map(ttl_record_in).any(|it| it.floor > value.stamp.millis());
         let may_be_unknown = self.config.forgetting || self.procs.iter().any(|it| !it.alive);
         was_written_anew || may_be_unknown || self.config.short_of_memory
     }
 }
 
-/// Tests if `by` is a client's reset that has seen all increments in `sum`. It need not have seen
-/// the write `sum` itself, which may repeat the increments with another expiry.
+/// Tests if `by` is a client's reset of a counter shard, and has seen all increments in the shard
+/// version `sum`. The reset need not have seen `sum` itself, which may only repeat the increments
+/// with another expiry.
 fn resets(by: &Op, sum: &Op) -> bool {
     let subject = Subject::of(&sum.key);
     let version = |value| CounterShard::parse(value).map(CounterShard::version);
@@ -170,8 +186,8 @@ fn resets(by: &Op, sum: &Op) -> bool {
         && version(reset) >= version(sum)
 }
 
-/// Returns the lifetime that `op` writes, if it writes one.
-fn lifetime_in(op: &Op) -> Option<TtlRecord> {
+/// Returns the TTL record that `op` writes, if it writes one.
+fn ttl_record_in(op: &Op) -> Option<TtlRecord> {
     let is_lifetime = Subject::of(&op.key).aspect == Aspect::Ttl;
     op.value.as_deref().filter(|_| is_lifetime).and_then(TtlRecord::parse)
 }

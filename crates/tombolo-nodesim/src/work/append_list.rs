@@ -1,13 +1,17 @@
-//! A list that only grows, by values that are all different.
+//! Checks linearizability with an append-only list of unique values, as Jepsen's list-append test
+//! does.
 //!
-//! Each reply says how long the list was, so it names the request's place in the one order. The
-//! history is linearizable exactly if these places agree with each other, with the content, and
-//! with the order of time. That needs no search, and a failure names two requests.
+//! Each reply says how long the list was, and so gives the request's position in the total order.
+//! For example, `RPUSH` replies 5 on node n1. A later `LLEN` on n2 must then reply at least 5, and
+//! every `LRANGE` must show that value in the fifth position.
+//!
+//! The history is linearizable exactly if these positions agree with each other, with the content,
+//! and with real time. That needs no search, and a failure names two requests.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number};
-use crate::story::{at, see};
-use crate::verdict::{Promise, Sight};
+use crate::client::{Client, Outcome, RequestError, number};
+use crate::report::{Promise, Situation};
+use crate::story::{at, cover};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,60 +20,64 @@ use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance;
 use tombolo_world::now;
 
-/// Appends to all its keys, after as many commands as its second argument says.
+/// A script that appends its first argument to all its keys. It first runs as many `LLEN` commands
+/// as its second argument says.
 pub const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do redis.call('LLEN', KEYS[1]) end \
     local lengths = {} \
     for i, key in ipairs(KEYS) do lengths[i] = redis.call('RPUSH', key, ARGV[1]) end \
     return lengths";
 
-/// Number of commands that make a script long.
+/// Number of commands after which a node treats a script as long, and runs it without the table's
+/// lock.
 pub const LONG: &str = "6000";
 
 /// The promise of a database for its reads.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Reads {
     Linearizable,
-    /// From this time on, a read has every write that was answered. It may have others too, which
+    /// From this time on, a read sees every acknowledged write. It may see other writes too, which
     /// a later read on another node lacks.
     Local(Duration),
 }
 
-pub struct Ledger {
+pub struct AppendList {
     pub reads: Reads,
     /// One list, or two that every request changes or reads together.
     keys: Vec<String>,
-    known: RefCell<Knowledge>,
+    known: RefCell<ListObservations>,
 }
 
 #[derive(Default)]
-struct Knowledge {
-    /// For each place from 1 on, the first reply that showed it to be filled.
-    filled: Vec<Rc<Witness>>,
-    /// The greatest length that the reply to a write has shown.
+struct ListObservations {
+    /// For each position in the list, from 1, the first reply which showed that the position is
+    /// filled.
+    filled: Vec<Rc<Evidence>>,
+    /// The greatest length in the reply to a write.
     answered: usize,
-    /// The value in each place, as far as a reply has shown it.
-    values: BTreeMap<u64, (u64, Rc<Witness>)>,
-    /// The values that were sent and not refused. Each is also the moment of its request.
+    /// The value at each position, as far as a reply has shown it.
+    values: BTreeMap<u64, (u64, Rc<Evidence>)>,
+    /// The values that were sent and not refused. Values come from `next`, so each is also the
+    /// logical time of its request.
     sent: BTreeSet<u64>,
 }
 
-/// A reply, for the story.
-struct Witness {
+/// A reply with its logical time, and a description for the failure message.
+struct Evidence {
     moment: u64,
     text: String,
 }
 
 /// A request that is under way.
-struct Asked {
-    /// The length that the list is known to have had before.
+struct PendingRequest {
+    /// The length that the list certainly had when the request was sent.
     floor: usize,
     text: String,
 }
 
-impl Ledger {
-    pub fn new(database: u64, lists: u8, reads: Reads) -> Ledger {
+impl AppendList {
+    pub fn new(database: u64, lists: u8, reads: Reads) -> AppendList {
         let keys = (0..lists).map(|list| format!("ledger:{database}:{lists}:{list}")).collect();
-        Ledger { reads, keys, known: RefCell::default() }
+        AppendList { reads, keys, known: RefCell::default() }
     }
 
     pub async fn step(&self, database: &Database, client: &mut Client) {
@@ -84,17 +92,17 @@ impl Ledger {
         }
     }
 
-    fn ask(&self, client: &Client, what: &str) -> Asked {
+    fn ask(&self, client: &Client, what: &str) -> PendingRequest {
         let text = format!("{what} on {} at {}", client.node.name(), at(now()));
-        Asked { floor: self.known.borrow().filled.len(), text }
+        PendingRequest { floor: self.known.borrow().filled.len(), text }
     }
 
-    fn ask_to_read(&self, client: &Client, what: &str) -> Asked {
+    fn ask_to_read(&self, client: &Client, what: &str) -> PendingRequest {
         let asked = self.ask(client, what);
         match self.reads {
             Reads::Linearizable => asked,
-            Reads::Local(since) if now() < since => Asked { floor: 0, ..asked },
-            Reads::Local(_) => Asked { floor: self.known.borrow().answered, ..asked },
+            Reads::Local(since) if now() < since => PendingRequest { floor: 0, ..asked },
+            Reads::Local(_) => PendingRequest { floor: self.known.borrow().answered, ..asked },
         }
     }
 
@@ -104,7 +112,7 @@ impl Ledger {
         value
     }
 
-    /// Returns a command for each list. They are a transaction if there are two lists.
+    /// Returns a batch with the command for each list.
     fn for_each_list(&self, command: &str, rest: &[&str]) -> Batch {
         let mut batch = Batch::default();
         self.keys.iter().for_each(|key| batch.push([&[command, key], rest].concat()));
@@ -122,8 +130,8 @@ impl Ledger {
 
     fn same(&self, database: &Database, replies: &Reply) -> Outcome {
         let [first, others @ ..] = replies.elements() else {
-            see(Sight::WatchFailed);
-            return Err(Miss::Refused("a watched key has changed".to_owned()));
+            cover(Situation::WatchFailed);
+            return Err(RequestError::Refused("a watched key has changed".to_owned()));
         };
         if others.iter().any(|other| other != first) {
             let text = format!("a transaction is torn: {:?} answer {replies:?}", self.keys);
@@ -187,7 +195,7 @@ impl Ledger {
         let outcome = client.last_of(Batch::of(words)).await;
         let outcome = outcome.and_then(|replies| self.same(database, &replies));
         if self.appended(database, &asked, value, outcome).is_some() && is_long {
-            see(Sight::LongScript);
+            cover(Situation::LongScript);
         }
     }
 
@@ -211,7 +219,7 @@ impl Ledger {
     fn appended(
         &self,
         database: &Database,
-        asked: &Asked,
+        asked: &PendingRequest,
         value: u64,
         got: Outcome,
     ) -> Option<u64> {
@@ -221,7 +229,7 @@ impl Ledger {
                 self.placed(database, number(&length), value, &witness);
                 return Some(number(&length));
             }
-            Err(Miss::Refused(why)) => {
+            Err(RequestError::Refused(why)) => {
                 let mut known = self.known.borrow_mut();
                 known.sent.remove(&value);
                 if let Some((_, by)) = known.values.values().find(|(it, _)| *it == value) {
@@ -230,15 +238,22 @@ impl Ledger {
                     database.broken(Promise::OneOrder, text);
                 }
             }
-            Err(Miss::Uncertain(_)) => {}
+            Err(RequestError::Uncertain(_)) => {}
         }
         None
     }
 
-    /// Checks a reply that shows a length, of which the request itself has `added` some.
-    fn shown(&self, database: &Database, asked: &Asked, length: u64, added: u64) -> Rc<Witness> {
+    /// Checks a reply that shows the list's `length`. `added` is the number of values that the
+    /// request itself has appended.
+    fn shown(
+        &self,
+        database: &Database,
+        asked: &PendingRequest,
+        length: u64,
+        added: u64,
+    ) -> Rc<Evidence> {
         let text = format!("{} gave length {length} at {}", asked.text, at(now()));
-        let witness = Rc::new(Witness { moment: next(), text });
+        let witness = Rc::new(Evidence { moment: next(), text });
         let mut known = self.known.borrow_mut();
         if length < asked.floor as u64 + added {
             let earlier = asked.floor.checked_sub(1).and_then(|place| known.filled.get(place));
@@ -253,8 +268,8 @@ impl Ledger {
         witness
     }
 
-    /// Checks a reply that shows `value` in a place.
-    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Witness>) {
+    /// Checks a reply that shows `value` at the position `place`.
+    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Evidence>) {
         let known = &mut *self.known.borrow_mut();
         let (before, by) = known.values.entry(place).or_insert((value, Rc::clone(witness)));
         let filled = &known.filled[place as usize - 1];

@@ -1,4 +1,4 @@
-//! The promises that a run checks, the rare events that it counts, and its report.
+//! The promises that a run checks, the actions and situations that it counts, and its report.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,12 +23,12 @@ macro_rules! listed {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Promise {
     OneOrder,
-    OneHolder,
+    OneLockHolder,
     JobsOnce,
     AtMostOnce,
     OwnWrites,
-    Messages,
-    AsRedis,
+    NoMessageLost,
+    MatchesRedis,
     NothingLost,
     DeletesStay,
     IdleNode,
@@ -36,24 +36,24 @@ pub enum Promise {
     Convergence,
     BoundedTime,
     NoNeedlessWait,
-    Serves,
+    MajorityServes,
     SidesServe,
-    Pauses,
-    Detection,
+    FrozenFollowerHarmless,
+    FailureDetection,
     LocalSpeed,
     SiteOrder,
     CrossesOnce,
     SiteLag,
-    FarLocks,
+    StrictAcrossSites,
     Voters,
     Sentinel,
-    Alarm,
+    DiskAlarm,
     Expiry,
     Leases,
-    Rights,
-    Rest,
+    LeaseOwnerOnly,
+    NoTaskLeak,
     NoPanic,
-    Ends,
+    RunEnds,
 }
 
 impl Promise {
@@ -62,17 +62,19 @@ impl Promise {
             Promise::OneOrder => "a database has one order",
             Promise::AtMostOnce => "a request is executed at most once, and a refused one never",
             Promise::OwnWrites => "a connection reads its own writes",
-            Promise::Messages => "a listener gets every message, or loses its connection",
-            Promise::AsRedis => "a whole cluster has the events, turns and sums of one Redis",
-            Promise::SidesServe => "every side of a split serves the tables that merge",
-            Promise::Pauses => "a frozen follower harms nobody",
-            Promise::Detection => "a member is up exactly while a path of links leads to it",
+            Promise::NoMessageLost => "a listener gets every message, or loses its connection",
+            Promise::MatchesRedis => {
+                "a healthy cluster has the events, waiter order and sums of one Redis"
+            }
+            Promise::SidesServe => "every side of a partition serves the tables that merge",
+            Promise::FrozenFollowerHarmless => "a frozen follower harms nobody",
+            Promise::FailureDetection => "a node is up exactly while a path of links leads to it",
             Promise::LocalSpeed => "no site waits for another",
             Promise::SiteOrder => "a site is one Redis",
             Promise::CrossesOnce => "bytes reach another site once",
             Promise::SiteLag => "the status tells the lag of each site",
-            Promise::FarLocks => "strict tables need no tuning for distance",
-            Promise::OneHolder => "a lock has one holder",
+            Promise::StrictAcrossSites => "strict tables need no tuning for distance",
+            Promise::OneLockHolder => "a lock has one holder",
             Promise::JobsOnce => "each job goes to one worker",
             Promise::NothingLost => "an acknowledged write stays",
             Promise::DeletesStay => "an acknowledged delete stays",
@@ -83,22 +85,22 @@ impl Promise {
             Promise::Convergence => "all nodes converge",
             Promise::BoundedTime => "every request ends in bounded time",
             Promise::NoNeedlessWait => "no client waits 2 s for what its command does not need",
-            Promise::Serves => "a healthy majority serves",
+            Promise::MajorityServes => "a healthy majority serves",
             Promise::Voters => "the voters follow the nodes",
             Promise::Sentinel => "the Sentinels name a node that serves",
-            Promise::Alarm => "a voter whose disk fails raises an alarm",
+            Promise::DiskAlarm => "a voter whose disk fails raises an alarm",
             Promise::Expiry => "a key expires",
             Promise::Leases => "a record is shown for as long as its lease lasts",
-            Promise::Rights => "a lease serves only the user that has taken it",
-            Promise::Rest => "a node returns to its size at rest",
+            Promise::LeaseOwnerOnly => "a lease serves only the user that has taken it",
+            Promise::NoTaskLeak => "an idle node leaks no tasks",
             Promise::NoPanic => "nothing panics",
-            Promise::Ends => "the run ends",
+            Promise::RunEnds => "the run ends",
         }
     }
 }
 
 listed! {
-    /// A thing that the director does to the cluster.
+    /// A fault that the director injects, or an administrative task that it carries out.
     Action {
         Isolate,
         Split,
@@ -139,8 +141,9 @@ listed! {
 }
 
 listed! {
-    /// An event that a long run must have seen.
-    Sight {
+    /// A rare situation that a run of many seeds must reach at least once, or it has tested too
+    /// little.
+    Situation {
         Uncertain,
         Refused,
         OutOfMemory,
@@ -155,45 +158,45 @@ listed! {
         ReadElsewhere,
         SubscriberCutOff,
         Invalidated,
-        EventsJudged,
-        LineJudged,
-        SumJudged,
-        LeaseJudged,
-        CartJudged,
-        StrangerRefused,
-        NodeEventHeard,
-        OutageJudged,
-        DetourJudged,
+        EventsChecked,
+        WaiterOrderChecked,
+        FloatSumChecked,
+        LeaseChecked,
+        CartChecked,
+        OtherUserRefused,
+        NodeEventReceived,
+        OutageChecked,
+        RelayChecked,
         DraftOutdated,
         DraftsMerged,
         CreateRepeated,
         VotersChanged,
         SnapshotInstalled,
-        TornEnd,
+        TornLogTail,
         SnapshotLoaded,
         StallNoticed,
         MasterChanged,
-        DiskGivenUp,
-        DiskTakenUp,
-        Shadowed,
+        DiskAbandoned,
+        DiskUsableAgain,
+        TableShadowed,
         NodeRemoved,
         NameReused,
-        AbsenceJudged,
-        RenewedLeaseJudged,
+        AbsenceChecked,
+        RenewedLeaseChecked,
         NodeForgotten,
         SiteCutOff,
-        SitesParted,
+        TwoSitesCut,
         SiteSlowed,
-        SiteRefilled,
+        SiteNodeResynced,
         SiteKilled,
-        Rescoped,
+        ZonalToggled,
         NodeCaughtUp,
         SidesMerged,
         SiteRestarted,
         EmptySiteWaited,
         BurstCrossed,
-        SubscriptionsJudged,
-        ElectionJudged,
+        SubscriptionsChecked,
+        ElectionChecked,
     }
 }
 
@@ -206,7 +209,7 @@ pub struct Report {
     /// Hash of all bytes on all sockets and disks.
     pub digest: u64,
     pub actions: BTreeMap<Action, u64>,
-    pub sights: BTreeMap<Sight, u64>,
+    pub situations: BTreeMap<Situation, u64>,
     pub failure: Option<Failure>,
 }
 

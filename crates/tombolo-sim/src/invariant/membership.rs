@@ -1,4 +1,7 @@
-//! Rule 1: every running node is a member for every other, and all nodes forget the same members.
+//! Checks the membership at the end (rule "Joining a cluster").
+//!
+//! All nodes know the same nodes, including every running one, and so have also forgotten the same
+//! ones. Each reports exactly the running nodes as up, and its writers wait for all of them again.
 
 use super::{Checked, Violation};
 use crate::violation::Invariant;
@@ -24,7 +27,7 @@ pub(super) fn check(world: &World) -> Checked {
         if missing.is_some() || found != expected {
             let slots = vec![me.slot, world.procs[*first].slot];
             let text = format!("n{} knows {found:?}, another node {expected:?}", me.slot);
-            return Err(Violation { invariant: Invariant::SameMembers, slots, text });
+            return Err(Violation { invariant: Invariant::SameMembership, slots, text });
         }
         let reported = me.node.liveness().up();
         let running = |id: &NodeId| alive.iter().any(|other| world.procs[*other].id == *id);
@@ -33,13 +36,14 @@ pub(super) fn check(world: &World) -> Checked {
         {
             let text = format!("n{} reports {reported:?} as up, and is wrong about {id}", me.slot);
             let slots = vec![me.slot];
-            return Err(Violation { invariant: Invariant::RunningMembersUp, slots, text });
+            return Err(Violation { invariant: Invariant::RunningNodesUp, slots, text });
         }
     }
     Ok(())
 }
 
-/// Returns the members that a node knows and that have not said goodbye, itself included.
+/// Returns the nodes in the membership of a process that have not left, including the process
+/// itself.
 fn known(world: &World, process: usize) -> BTreeSet<NodeId> {
     let members = world.procs[process].node.nodes();
     let others = members.others().filter(|known| !known.node.left);

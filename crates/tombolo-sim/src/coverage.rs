@@ -1,13 +1,16 @@
-//! Coverage: situations that random schedules must sometimes reach, or they would test too little.
+//! Coverage: situations that random schedules must sometimes reach.
+//!
+//! An invariant about conflicts passes trivially if no schedule has a conflict. So the simulator
+//! counts interesting situations, and a long run fails if one of them never occurred.
 
 use crate::listed::listed;
 
 listed! {
     /// A situation that a schedule reached.
-    Sight;
+    Situation;
 
     /// Every situation that is counted for coverage.
-    SIGHTS;
+    SITUATIONS;
 
     /// A table with the policy `last_writer_wins` was written.
     LastWriterWins,
@@ -29,68 +32,68 @@ listed! {
     Bag,
     /// A table with `owner_down=hide` was written.
     Hide,
-    /// The outcome of a conflict replaced its siblings.
-    Outcome,
+    /// The resolution of a conflict replaced its siblings.
+    ConflictResolved,
     /// A conflict needed a decision by an operator.
-    Alarm,
-    /// A value that another island had written alone was replaced.
-    Override,
+    ConflictUnresolved,
+    /// A write of the side that lost a merge was overridden.
+    SideOverridden,
     /// A client changed only the expiry of a value.
-    Renewal,
-    /// A renewal was deleted, because its value was deleted concurrently.
-    Overtaken,
+    TtlUpdated,
+    /// A TTL update was deleted, because its value was deleted concurrently.
+    TtlUpdateDeleted,
     /// An op of another site was passed on.
-    FarOpPassedOn,
+    RemoteOpRelayed,
     /// A table was altered from ordered to zonal, or back.
-    Rescope,
+    ZonalToggled,
     /// A table was altered.
-    Alter,
-    /// Two islands altered a table in different ways.
-    AlteredApart,
-    /// The merge of two islands was held.
-    Hold,
-    /// Two islands merged after their merge had been held.
-    Rejoin,
+    TableAltered,
+    /// Two sides altered a table in different ways.
+    AlteredOnBothSides,
+    /// The merge of two sides was blocked.
+    MergeBlocked,
+    /// Two sides merged after their merge had been blocked.
+    MergeUnblocked,
     /// An operator approved a merge.
-    Approve,
+    MergeApproved,
     /// An operator chose a side.
-    Choose,
+    SideChosen,
     /// A node found its own clock wrong, or that of a peer.
     WrongClock,
     /// A node was refused because its time was wrong.
     TimeRefused,
-    /// A table was filled from several peers at once.
-    FillInParts,
-    /// A link was lost while the peer was filling a table.
-    FillCut,
+    /// The initial sync of a table used several peers at once.
+    ParallelInitialSync,
+    /// A link was lost during the initial sync of a table.
+    InitialSyncCut,
     /// A record was hidden because its owner was down.
-    Hidden,
+    RecordHidden,
     /// A record was removed because a newer process replaced its owner.
-    Banished,
-    /// A merge was recorded in a ledger.
-    Noted,
+    RemovedWithOwner,
+    /// A merge was recorded in a conflict log.
+    ConflictLogged,
     /// More than eight nodes ran at once.
-    Crowd,
+    LargeCluster,
     /// Two processes with the same node name ran at once.
-    Twins,
+    DuplicateNames,
     /// A client sent an atomic operation.
-    Request,
+    RequestSent,
     /// A leader executed an atomic operation.
-    Served,
+    RequestExecuted,
     /// A leader executed a call of the procedure.
-    Called,
+    CallExecuted,
     /// A call ran again, because a key that it had read was written meanwhile.
-    CalledAgain,
+    CallRetried,
     /// A client got the reply to its atomic operation.
-    Answered,
+    ReplyReceived,
     /// Several keys were written as a batch.
     Batch,
     /// An op waited for a write that it follows.
     OpWaits,
-    /// A table stopped catching up without writes that no running process had.
-    Lost,
+    /// A table stopped catching up, because no running process had the missing writes.
+    WritesLost,
     /// An op arrived at a paused table.
-    HeldBack,
+    OpAtPausedTable,
     /// A watcher resumed at its old position, several changes behind.
     WatchLagged,
     /// A watcher had to start over, because the feed had dropped its changes or its process had
@@ -104,25 +107,25 @@ listed! {
     AllStopped,
     /// All processes ended at once, and no client wrote until the cluster had settled again.
     Blackout,
-    /// A program declared a table differently from the existing declaration on its node.
-    DeclaredOtherwise,
-    /// A declaration lost against another that was made independently.
-    Overruled,
+    /// An application tried to create a table that its node had with another configuration.
+    ConfigMismatch,
+    /// A table configuration lost against another that was created concurrently.
+    ConfigOverruled,
     /// A table was dropped.
-    Drop,
+    TableDropped,
     /// A node learned that a table was dropped.
-    DropHeard,
+    DropLearned,
     /// A table was created again after a drop.
-    Anew,
+    TableRecreated,
     /// A client wrote a key of the database that had concurrent writes.
-    Merged,
+    ForkedKeyWritten,
     /// A client increased a number that had concurrent writes.
-    AddedUp,
+    ForkedCounterIncreased,
     /// A collection outgrew its page.
     LargeCollection,
-    /// A collection was deleted by a clear marker.
-    Cleared,
-    /// A direct transaction committed writes.
+    /// A collection was deleted by a range tombstone.
+    RangeTombstoneWritten,
+    /// A direct transaction, which edits the store in place, committed writes.
     DirectCommit,
     /// A direct transaction committed writes to several keys.
     DirectCommitOfSeveralKeys,
@@ -136,36 +139,36 @@ listed! {
     DirectRestart,
     /// A Lua script was executed.
     Script,
-    /// A leader made the writes of a program's transaction.
+    /// A leader committed the transaction of a Rust application.
     Proposal,
     /// `EXEC` ran, because its watched key was unchanged.
-    WatchHeld,
+    WatchPassed,
     /// `EXEC` did not run, because its watched key had changed.
     WatchAborted,
     /// A key was evicted.
     Evicted,
     /// A write was refused for lack of memory.
     MemoryFull,
-    /// The upkeep of collections wrote something.
-    Cleaned,
-    /// The upkeep reclaimed a record of an expired collection.
+    /// Garbage collection wrote an op.
+    GarbageCollected,
+    /// Garbage collection reclaimed a record of an expired collection.
     Reclaimed,
-    /// A node took back a record that it had reclaimed.
-    Restored,
+    /// A node got back a record that it had reclaimed.
+    ReclaimedRestored,
     /// A node without clients was away while the keys expired.
     IdleAbsence,
-    /// A table was held apart, because the merged one would not fit.
-    NoRoomToMerge,
-    /// A node evicted keys to make room for a sync.
+    /// A merge was blocked, because the merged table would not fit into memory.
+    MergeBlockedByMemory,
+    /// A node evicted keys to free memory for a sync.
     EvictionForSync,
-    /// The upkeep folded the sums of ended processes.
-    Folded,
-    /// The upkeep dropped members, because their key had another type.
+    /// Garbage collection compacted the counter shards of ended processes.
+    ShardsCompacted,
+    /// Garbage collection deleted elements, because their type had lost a conflict.
     TypeLost,
     /// A node that was catching up wrote to a stream.
     StreamWithHoles,
-    /// A writer folded the runs of a stream that had no entries left.
-    RunsFolded,
+    /// A writer compacted those runs of a stream that had no entries left.
+    RunsCompacted,
     /// At the end, a group delivered an entry below one that it had delivered before.
     DeliveredLate,
     /// A node got back a lease that it had freed.
@@ -178,39 +181,39 @@ listed! {
 
 /// Number of times that each situation occurred, and number of schedules in which it did.
 #[derive(Clone, Copy, Debug)]
-pub struct SightCounts {
-    times: [u64; SIGHTS.len()],
-    schedules: [u64; SIGHTS.len()],
+pub struct SituationCounts {
+    times: [u64; SITUATIONS.len()],
+    schedules: [u64; SITUATIONS.len()],
 }
 
-impl Default for SightCounts {
+impl Default for SituationCounts {
     fn default() -> Self {
-        SightCounts { times: [0; SIGHTS.len()], schedules: [0; SIGHTS.len()] }
+        SituationCounts { times: [0; SITUATIONS.len()], schedules: [0; SITUATIONS.len()] }
     }
 }
 
-impl SightCounts {
+impl SituationCounts {
     /// Counts a situation.
-    pub fn count(&mut self, sight: Sight) {
-        self.times[sight as usize] += 1;
-        self.schedules[sight as usize] = 1;
+    pub fn count(&mut self, situation: Situation) {
+        self.times[situation as usize] += 1;
+        self.schedules[situation as usize] = 1;
     }
 
     /// Returns the number of times that a situation occurred, and the number of schedules.
-    pub fn of(&self, sight: Sight) -> (u64, u64) {
-        (self.times[sight as usize], self.schedules[sight as usize])
+    pub fn of(&self, situation: Situation) -> (u64, u64) {
+        (self.times[situation as usize], self.schedules[situation as usize])
     }
 
     /// Adds the counts of another run.
-    pub fn add(&mut self, other: &SightCounts) {
-        for at in 0..SIGHTS.len() {
+    pub fn add(&mut self, other: &SituationCounts) {
+        for at in 0..SITUATIONS.len() {
             self.times[at] += other.times[at];
             self.schedules[at] += other.schedules[at];
         }
     }
 
     /// Returns the situations that never occurred.
-    pub fn missing(&self) -> Vec<Sight> {
-        SIGHTS.iter().copied().filter(|sight| self.of(*sight).0 == 0).collect()
+    pub fn missing(&self) -> Vec<Situation> {
+        SITUATIONS.iter().copied().filter(|situation| self.of(*situation).0 == 0).collect()
     }
 }

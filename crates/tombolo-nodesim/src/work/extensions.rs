@@ -1,14 +1,19 @@
-//! Programs for what no Redis has: presence with a lease, a cart that a function merges, and a
-//! draft that its writers merge.
+//! Applications that use features which Redis lacks:
 //!
-//! Each begins in a whole cluster, goes through any nodes and any faults, and is judged whenever
-//! the cluster is whole again.
+//! - *Presence* writes a record with a client lease. The record must be visible while the lease is
+//!   renewed, and must disappear afterwards.
+//! - *Cart* appends items to a key whose Lua conflict function forms the union.
+//! - *Draft* has two writers that merge the siblings of a key themselves.
+//!
+//! No acknowledged item of a cart or a draft may be lost. Each application starts in a healthy
+//! cluster, keeps running through random nodes and faults, and is checked whenever the cluster is
+//! healthy again.
 
 use super::next;
 use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::{Cluster, Holder};
-use crate::story::{fail, see};
-use crate::verdict::{Promise, Sight};
+use crate::report::{Promise, Situation};
+use crate::story::{cover, fail};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -16,7 +21,7 @@ use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 
-/// Time for a write to reach all nodes of a whole cluster, and for their clocks to differ.
+/// Time for a write to reach all nodes of a healthy cluster, and for their clocks to differ.
 const SLACK: Duration = Duration::from_secs(2);
 
 /// The tables of the presence, each with the commands that write and find the key `?`.
@@ -34,15 +39,15 @@ redis.register_function('union', function(_, carts)
   return all
 end)";
 
-/// One run of a program.
+/// One run of an application.
 struct Run {
     cluster: &'static Cluster,
-    /// The words behind TOMBOLO CREATE.
+    /// The arguments of `TOMBOLO CREATE`, starting with the table's name.
     table: &'static str,
     key: String,
 }
 
-/// The kinds of programs.
+/// The kinds of application.
 #[derive(Clone, Copy)]
 pub enum Program {
     Presence,
@@ -54,7 +59,7 @@ impl Program {
     pub const ALL: [Program; 3] = [Program::Presence, Program::Cart, Program::Draft];
 }
 
-/// Has one program after the other, until the run is over.
+/// Runs one instance of `program` after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster, program: Program) {
     // A jump of the clocks ends leases early.
     let takes_part = !cluster.plan.has_clock_jumps() && percent(40);
@@ -70,7 +75,7 @@ pub async fn programs(cluster: &'static Cluster, program: Program) {
     };
     while takes_part && !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
-        if cluster.whole_since().is_some_and(|since| since <= now()) {
+        if cluster.healthy_since().is_some_and(|since| since <= now()) {
             let run = Run { cluster, table, key: format!("user:{}", next()) };
             let _ = match program {
                 Program::Presence => run.be_present(write, find).await,
@@ -82,10 +87,10 @@ pub async fn programs(cluster: &'static Cluster, program: Program) {
 }
 
 impl Run {
-    /// Connects to any node. The table is created first if a program begins, as all nodes may have
-    /// lost it.
+    /// Connects to a random node. With `begins`, creates the table first, because all nodes may
+    /// have lost it.
     async fn client(&self, begins: bool) -> Outcome<Client> {
-        let mut client = Client::connect(self.cluster, self.cluster.any_member()).await?;
+        let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         if begins {
             client.last_of(Batch::of(["FUNCTION", "LOAD", "REPLACE", UNION])).await?;
             client.ask(&format!("TOMBOLO CREATE {}", self.table)).await?;
@@ -93,19 +98,19 @@ impl Run {
         client.select(self.table.split(' ').next().unwrap_or_default()).await.map(|()| client)
     }
 
-    /// Sends a command to any node. Returns the reply, and the process that has it.
+    /// Sends a command to a random node. Returns the reply, and the process that gave it.
     async fn ask(&self, line: &str) -> Outcome<(Reply, Holder)> {
         let mut client = self.client(false).await?;
         Ok((client.ask(&line.replace('?', &self.key)).await?, client.holder()))
     }
 
-    /// Asks any node, once all have had the time to hear of earlier writes. `None` unless the
-    /// cluster is whole meanwhile.
-    async fn ask_whole(&self, line: &str) -> Option<Reply> {
-        let since = self.cluster.whole_since().filter(|since| *since <= now())?;
+    /// Waits until earlier writes have reached all nodes, and sends a command to a random node.
+    /// Returns `None` unless the cluster was healthy all that time.
+    async fn ask_if_healthy(&self, line: &str) -> Option<Reply> {
+        let since = self.cluster.healthy_since().filter(|since| *since <= now())?;
         sleep(SLACK).await;
         let (reply, _) = self.ask(line).await.ok()?;
-        (self.cluster.whole_since() == Some(since)).then_some(reply)
+        (self.cluster.healthy_since() == Some(since)).then_some(reply)
     }
 
     async fn be_present(&self, write: &str, find: &str) -> Outcome<()> {
@@ -127,7 +132,7 @@ impl Run {
                 sleep(chance::millis(0..500)).await;
                 continue;
             };
-            let Some(found) = self.ask_whole(find).await else {
+            let Some(found) = self.ask_if_healthy(find).await else {
                 sleep(chance::millis(0..1_500)).await;
                 continue;
             };
@@ -138,13 +143,14 @@ impl Run {
         }
         if percent(40) {
             let (revoked, by) = self.ask(&format!("TOMBOLO LEASE REVOKE {id}")).await?;
-            if let Some(found) = self.ask_whole(find).await {
+            if let Some(found) = self.ask_if_healthy(find).await {
                 let is_over = number(&revoked) == 1 && self.cluster.keeps(&by);
                 self.expect(!is_over || number(&found) == 0, "has outlasted a revocation");
             }
         } else if terms < 4 {
             sleep(terms * term + SLACK).await;
-            // A node that stood still finds out by its next tick.
+            // Try once more: a node that was frozen notices the end of the term only at its next
+            // tick.
             if number(&self.ask(find).await?.0) == 1 {
                 sleep(SLACK).await;
                 self.expect(number(&self.ask(find).await?.0) == 0, "has outlasted its lease");
@@ -153,7 +159,7 @@ impl Run {
         Ok(())
     }
 
-    /// Tries a lease as another user, who has all rights.
+    /// Tries to use the lease as another user, who has all ACL permissions. That must fail.
     async fn intrude(&self, id: &str, write: &str) -> Outcome<()> {
         let mut stranger = self.client(false).await?;
         self.cluster.has_users.set(true);
@@ -164,10 +170,10 @@ impl Run {
         let line = chance::pick(tries).expect("there are three");
         match stranger.ask(&format!("TOMBOLO {line}")).await {
             Ok(reply) if !line.contains("REVOKE") || number(&reply) == 1 => {
-                fail(Promise::Rights, format!("a stranger gets {reply:?} for {line}"))
+                fail(Promise::LeaseOwnerOnly, format!("a stranger gets {reply:?} for {line}"))
             }
             Err(miss) if !miss.text().starts_with("NOLEASE") => {}
-            _ => see(Sight::StrangerRefused),
+            _ => cover(Situation::OtherUserRefused),
         }
         Ok(())
     }
@@ -176,10 +182,11 @@ impl Run {
         if !holds {
             fail(Promise::Leases, format!("{} in {} {otherwise}", self.key, self.table));
         }
-        see(Sight::LeaseJudged);
+        cover(Situation::LeaseChecked);
     }
 
-    /// Adds items to a cart through any nodes. No island sees the cart of another.
+    /// Adds items to a cart through random nodes. During a partition, each side appends to its own
+    /// copy.
     async fn shop(&self) -> Outcome<()> {
         self.client(true).await?;
         let mut items = Vec::new();
@@ -192,7 +199,8 @@ impl Run {
         Ok(())
     }
 
-    /// Lets two rivals add items to a draft. Each replaces only the siblings that it has merged.
+    /// Lets two concurrent writers add items to a draft. Each replaces only the siblings that it
+    /// has merged.
     async fn draft(&self) -> Outcome<()> {
         self.client(true).await?.ask(&format!("SET {} ,", self.key)).await?;
         let mut items = Vec::new();
@@ -214,14 +222,14 @@ impl Run {
         let line = format!("TOMBOLO RESOLVE drafts ? VALUE {merged} IF {dots}");
         let (reply, by) = self.ask(&line).await?;
         if text(&reply) != "OK" {
-            see(Sight::DraftOutdated);
+            cover(Situation::DraftOutdated);
             return Ok(None);
         }
-        (siblings.elements().len() > 1).then(|| see(Sight::DraftsMerged));
+        (siblings.elements().len() > 1).then(|| cover(Situation::DraftsMerged));
         Ok(Some((item, by)))
     }
 
-    /// Waits until the cluster is whole. The reply to `line` must have all items then.
+    /// Waits until the cluster is healthy. The reply to `line` must have all items then.
     async fn find_all(
         &self,
         items: &[(String, Holder)],
@@ -230,7 +238,7 @@ impl Run {
     ) {
         while !self.cluster.is_over.get() {
             sleep(SLACK).await;
-            let Some(found) = self.ask_whole(line).await.map(|reply| read(&reply)) else {
+            let Some(found) = self.ask_if_healthy(line).await.map(|reply| read(&reply)) else {
                 continue;
             };
             let is_lost =
@@ -239,7 +247,7 @@ impl Run {
                 let Run { key, table, .. } = self;
                 fail(Promise::NothingLost, format!("{key} in {table} lacks {item}, from {by}"));
             }
-            return see(Sight::CartJudged);
+            return cover(Situation::CartChecked);
         }
     }
 }
