@@ -29,7 +29,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::oneshot;
-use tombolo_core::{BeginRule, Limits, LivenessTimeouts, NodeId, Settings};
+use tombolo_core::{BootstrapRule, TableLimits, LivenessTimeouts, NodeId, Settings};
 use tombolo_discovery::{Discovery, Static};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::Runtime;
@@ -60,7 +60,7 @@ pub struct NodeBuilder {
     max_drift: Duration,
     forget_after: Duration,
     started_after: u64,
-    begin: BeginRule,
+    begin: BootstrapRule,
     reconnect: Option<u64>,
     timeouts: LivenessTimeouts,
     sync_rate: Option<u64>,
@@ -115,11 +115,11 @@ impl Default for NodeBuilder {
             max_drift: Duration::from_secs(1),
             forget_after: Duration::from_secs(3_600),
             started_after: 0,
-            begin: BeginRule::default(),
+            begin: BootstrapRule::default(),
             reconnect: None,
             timeouts: LivenessTimeouts::default(),
             sync_rate: None,
-            conflict_log_bytes: Limits::default().conflict_log_bytes,
+            conflict_log_bytes: TableLimits::default().conflict_log_bytes,
             max_memory: None,
             functions: Arc::default(),
             hooks: Vec::new(),
@@ -589,7 +589,7 @@ impl NodeBuilder {
         let common = Common::new(mesh, Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
         let limits =
-            Limits { max_drift, conflict_log_bytes: self.conflict_log_bytes, ..Limits::default() };
+            TableLimits { max_drift, conflict_log_bytes: self.conflict_log_bytes, ..TableLimits::default() };
         let host = Host {
             me: id.incarnation(),
             // The scan seed derives from the secret, so outsiders cannot craft keys that collide.

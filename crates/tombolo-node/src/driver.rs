@@ -7,8 +7,8 @@ use parking_lot::{MutexGuard, RwLockWriteGuard};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use tokio::sync::Notify;
-use tombolo_core::{Event, Incarnation, JoinState, Member, Node, NodeId};
-use tombolo_wire::hello::Lane;
+use tombolo_core::{Event, Incarnation, JoinState, NodeInfo, Node, NodeId};
+use tombolo_wire::hello::ConnectionKind;
 
 /// The node machine.
 pub(crate) struct Driver {
@@ -118,11 +118,11 @@ impl Driver {
 
     /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
     /// data lane carries the full list.
-    pub(crate) fn members_for(&self, lane: Lane) -> Vec<Member> {
+    pub(crate) fn members_for(&self, lane: ConnectionKind) -> Vec<NodeInfo> {
         let node = self.lock();
         match lane {
-            Lane::Data => node.members().to_tell(),
-            Lane::Control | Lane::Topics => vec![node.members().me().member.clone()],
+            ConnectionKind::Data => node.members().to_gossip(),
+            ConnectionKind::Control | ConnectionKind::Topics => vec![node.members().me().member.clone()],
         }
     }
 

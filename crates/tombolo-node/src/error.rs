@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::SystemTime;
-use tombolo_core::{AdminError, DeclareError, Kind, Refused};
+use tombolo_core::{AdminError, CreateTableError, Kind, Refused};
 use tombolo_data::{Refusal, TransactionError};
 use tombolo_discovery::AddressError;
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME};
@@ -385,7 +385,7 @@ pub(crate) enum Unchanged {
     Uncertain(String),
     /// The state of the cluster does not allow the change. The text has the remedy.
     Refused(String),
-    Declared(DeclareError),
+    Declared(CreateTableError),
     Stopped,
 }
 

@@ -11,9 +11,9 @@ use std::sync::LazyLock;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
 use tombolo_core::{
-    BTreeStore, Epochs, Incarnation, Limits, Message, Millis, NodeId, Table, TableConfig,
+    BTreeStore, ConfigHistory, Incarnation, TableLimits, Message, Millis, NodeId, Table, TableConfig,
 };
-use tombolo_wire::hello::{Lane, MAGIC, Secret};
+use tombolo_wire::hello::{ConnectionKind, MAGIC, Secret};
 
 /// Reads `bytes` as a snapshot and as a backup, with and without a valid container around them.
 pub fn file(bytes: &[u8]) {
@@ -35,7 +35,7 @@ fn replay(mut block: &[u8]) {
     let store = BTreeStore::default();
     let declaration = TableConfig::last_writer_wins();
     let mut table =
-        Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
+        Table::new(Incarnation(1), store, TableLimits::default(), &declaration, ConfigHistory::default());
     while let Ok(Some((piece, rest))) = message(block) {
         if let Message::Sync { body, .. } = piece {
             table.replay(Millis(1), body);
@@ -118,7 +118,7 @@ pub fn handshake(input: &[u8]) {
         assert!(accepted.await.is_err());
         let (_far, mut near) = said(input).await;
         assert!(
-            handshake::dial(TIME_LIMIT, &mut near, &local, Lane::Data, 1, || Ok(Vec::new()))
+            handshake::dial(TIME_LIMIT, &mut near, &local, ConnectionKind::Data, 1, || Ok(Vec::new()))
                 .await
                 .is_err()
         );

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tombolo_core::{
-    Consistency, Dot, EntryRef, Epochs, Incarnation, Mark, Member, Message, NodeId, OpRef, Stamp,
+    Consistency, Dot, EntryRef, ConfigHistory, Incarnation, WriteMeta, NodeInfo, Message, NodeId, OpRef, Timestamp,
     TableConfig, TableId,
 };
 use tombolo_data::Order;
-use tombolo_data::encoding::{PartKey, Role};
+use tombolo_data::encoding::{PartKey, RecordRole};
 use tombolo_status::ClusterState;
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::hello::{Hello, Lane, Refusal, Secret};
+use tombolo_wire::hello::{Hello, ConnectionKind, Refusal, Secret};
 use tombolo_wire::{
     Frame, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops, encode_message,
 };
@@ -74,10 +74,10 @@ impl Insider {
     async fn link_as(
         node: &Node,
         id: NodeId,
-        members: &[Member],
+        members: &[NodeInfo],
     ) -> Result<Insider, HandshakeError> {
         let mut lanes = Vec::new();
-        for lane in Lane::ALL {
+        for lane in ConnectionKind::ALL {
             let stream = TcpStream::connect(node.status().address).await.unwrap();
             let confirm = || Ok(members.to_vec());
             lanes.push(security::dial(stream.into(), &local(&id), lane, 7, confirm).await?);
@@ -86,7 +86,7 @@ impl Insider {
         Ok(Insider { id, lanes })
     }
 
-    async fn send(&mut self, lane: Lane, write: impl FnOnce(&mut Vec<u8>)) {
+    async fn send(&mut self, lane: ConnectionKind, write: impl FnOnce(&mut Vec<u8>)) {
         let mut packet = Vec::new();
         tombolo_wire::packet(&mut packet, write);
         let of = |(_, peer): &&mut (Connection, Peer)| peer.lane == lane;
@@ -95,8 +95,8 @@ impl Insider {
     }
 }
 
-fn member(id: NodeId) -> Member {
-    Member {
+fn member(id: NodeId) -> NodeInfo {
+    NodeInfo {
         address: "127.0.0.1:1".to_owned(),
         id,
         left: false,
@@ -120,24 +120,24 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         message(Message::Members((0..count).map(|number| member(id(number))).collect()))
     };
     let nonsense = [
-        ("longer", Lane::Data, vec![200, 0, 0, 0, 9]),
-        ("unknown", Lane::Control, vec![1, 0, 0, 0, 200]),
-        ("crowd", Lane::Control, made_up(100_000, 1)),
-        ("late", Lane::Control, made_up(1, u64::MAX)),
-        ("later", Lane::Control, made_up(1, u64::MAX / 2)),
-        ("far", Lane::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
+        ("longer", ConnectionKind::Data, vec![200, 0, 0, 0, 9]),
+        ("unknown", ConnectionKind::Control, vec![1, 0, 0, 0, 200]),
+        ("crowd", ConnectionKind::Control, made_up(100_000, 1)),
+        ("late", ConnectionKind::Control, made_up(1, u64::MAX)),
+        ("later", ConnectionKind::Control, made_up(1, u64::MAX / 2)),
+        ("far", ConnectionKind::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
         // A frame of ops whose only record continues an op that has not begun.
-        ("ops", Lane::Data, frame(TableId::of("t"), 1, &[0])),
+        ("ops", ConnectionKind::Data, frame(TableId::of("t"), 1, &[0])),
         (
             "names",
-            Lane::Data,
+            ConnectionKind::Data,
             message(Message::Declare {
                 name: "t\u{1}1\u{1}1".to_owned(),
                 declaration: TableConfig::last_writer_wins(),
-                epochs: Epochs::default(),
+                epochs: ConfigHistory::default(),
             }),
         ),
-        ("topics", Lane::Topics, message(Message::Ack { table: TableId::of("t"), seq: 1 })),
+        ("topics", ConnectionKind::Topics, message(Message::Ack { table: TableId::of("t"), seq: 1 })),
     ];
     let insiders = nonsense.len();
     for (name, lane, frame) in nonsense {
@@ -168,14 +168,14 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me().incarnation()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let peer = Member { address, ..member(id.clone()) };
+    let peer = NodeInfo { address, ..member(id.clone()) };
     let friend = NodeId { name: "friend".to_owned(), started: now };
     let _friend = Insider::link_as(&a, friend, &[peer]).await.unwrap();
 
     // The node dials the peer, which links by itself before the last lane is there.
     let admit = |_: &Hello| Ok(Vec::new());
     let mut lanes = Vec::new();
-    for _ in 1..Lane::ALL.len() {
+    for _ in 1..ConnectionKind::ALL.len() {
         let (stream, _) = listener.accept().await.unwrap();
         lanes.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
     }
@@ -194,16 +194,16 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
     // It speaks for itself, and for b.
     let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer.clone()];
-    let mut told: Vec<Member> = rivals.iter().cloned().map(member).collect();
-    told.extend(peers.map(|id| Member {
+    let mut told: Vec<NodeInfo> = rivals.iter().cloned().map(member).collect();
+    told.extend(peers.map(|id| NodeInfo {
         linked_to: rivals.iter().map(NodeId::incarnation).collect(),
         links_version: 1_000,
         ..member(id)
     }));
-    insider.send(Lane::Control, |out| encode_message(out, &Message::Members(told))).await;
+    insider.send(ConnectionKind::Control, |out| encode_message(out, &Message::Members(told))).await;
     // A lane keeps its order. So if a node refuses this frame, it has applied the members before
     // it.
-    insider.send(Lane::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
+    insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
     until("it is cut off", || !a.status().refusals.is_empty()).await;
     for (node, other) in [(&a, "b"), (&b, "a")] {
         let status = node.status();
@@ -226,8 +226,8 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let key = b"key";
     let entry = EntryRef {
         dot: Dot { origin: insider.id.incarnation(), seq: 1 },
-        stamp: Stamp(u64::MAX),
-        mark: Mark::default(),
+        stamp: Timestamp(u64::MAX),
+        mark: WriteMeta::default(),
         expires: None,
         value: Some(b"future"),
     };
@@ -235,7 +235,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let declare = Message::Declare {
         name: "t".to_owned(),
         declaration: TableConfig::last_writer_wins(),
-        epochs: Epochs::default(),
+        epochs: ConfigHistory::default(),
     };
     let write = |out: &mut Vec<u8>| {
         encode_message(out, &declare);
@@ -244,7 +244,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
         ops.add(&op);
         out.extend_from_slice(&ops.finish()[PACKET_HEAD..]);
     };
-    insider.send(Lane::Data, write).await;
+    insider.send(ConnectionKind::Data, write).await;
     until("the record came", || table.get(key).is_some()).await;
     for (node, value) in [(&a, b"one"), (&b, b"two"), (&a, b"now")] {
         node.raw_table("t").unwrap().insert(key, value, None).unwrap();
@@ -266,7 +266,7 @@ async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_for
             encode_message(out, &Message::Members((first..first + 500).map(invented).collect()));
         }
     };
-    insider.send(Lane::Control, frames).await;
+    insider.send(ConnectionKind::Control, frames).await;
     let is_named = || a.status().refusals.iter().any(|it| it.peer == "liar");
     until("it is named", is_named).await;
     until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
@@ -282,7 +282,7 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
     let marker = NodeId { name: "marker".to_owned(), started: 1 };
     let rumour = Message::Members(vec![member(late), member(marker)]);
-    insider.send(Lane::Control, |out| encode_message(out, &rumour)).await;
+    insider.send(ConnectionKind::Control, |out| encode_message(out, &rumour)).await;
     until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
     Insider::link(&a, "c").await.unwrap();
 }
@@ -320,8 +320,8 @@ impl Listener {
         let table = nodes[0].raw_table_with("t", declaration.clone()).await.unwrap();
         let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
         let declare =
-            Message::Declare { name: "t".to_owned(), declaration, epochs: Epochs::default() };
-        insider.send(Lane::Data, |out| encode_message(out, &declare)).await;
+            Message::Declare { name: "t".to_owned(), declaration, epochs: ConfigHistory::default() };
+        insider.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
         let mut listener = Listener { insider, table, _nodes: nodes };
         while !matches!(
             decode_frame(&listener.next_frame().await).unwrap(),
@@ -334,7 +334,7 @@ impl Listener {
     /// with no other frame.
     async fn next_frame(&mut self) -> Vec<u8> {
         let lanes = &mut self.insider.lanes;
-        let ((stream, _), _) = lanes.iter_mut().find(|(_, it)| it.lane == Lane::Data).unwrap();
+        let ((stream, _), _) = lanes.iter_mut().find(|(_, it)| it.lane == ConnectionKind::Data).unwrap();
         let mut packet = vec![0; PACKET_HEAD];
         let read = async {
             stream.read_exact(&mut packet).await.unwrap();
@@ -413,14 +413,14 @@ async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
 #[test]
 fn all_records_of_a_key_share_an_op_whatever_their_role() {
     for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {
-        let name = |role| if role == Role::Lifetime { &b""[..] } else { b"name" };
-        let parts = Role::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
+        let name = |role| if role == RecordRole::Ttl { &b""[..] } else { b"name" };
+        let parts = RecordRole::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
         let keys: Vec<&[u8]> = parts.iter().chain([&key]).map(Vec::as_slice).collect();
         let mut encoder = OpsEncoder::new(TableId(1));
         for (seq, key) in (1..).zip(&keys) {
             let dot = Dot { origin: Incarnation(1), seq };
-            let mark = Mark::default();
-            let entry = EntryRef { dot, stamp: Stamp(seq), mark, expires: None, value: None };
+            let mark = WriteMeta::default();
+            let entry = EntryRef { dot, stamp: Timestamp(seq), mark, expires: None, value: None };
             encoder.add(&OpRef { key, entry, replaces: &[], after: &[], request: None });
         }
         let packet = encoder.finish();

@@ -34,7 +34,7 @@ pub(super) enum Item<'a> {
 /// Appends a table.
 pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
     out.push(TABLE);
-    tombolo_wire::encode_backup_declaration(out, name, declaration);
+    tombolo_wire::encode_backup_config(out, name, declaration);
 }
 
 /// Appends what precedes a piece of the table with this number.
@@ -53,9 +53,9 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
 }
 
 fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
-    let frame = tombolo_wire::split(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
+    let frame = tombolo_wire::split_frame(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
     let (frame, length) = frame.ok_or_else(|| content("a table has no configuration"))?;
-    let table = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
+    let table = tombolo_wire::decode_backup_config(frame).map_err(content)?;
     Ok((Item::Table(table), &bytes[length..]))
 }
 

@@ -12,7 +12,7 @@
 use crate::node::Node;
 use std::collections::BTreeSet;
 use tombolo_core::{Policy, TableConfig};
-use tombolo_data::saved::{Piece, Saving};
+use tombolo_data::saved::{Piece, CollectionSaver};
 use tombolo_wire::BackupTable;
 
 /// Name of the table of the assigned database numbers. Its keys are decimal numbers, and its values
@@ -33,7 +33,7 @@ pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Ve
         numbers.look(|at| {
             at.value(key, |name| {
                 let mut piece = Vec::new();
-                Saving::begin(key, name, &mut piece);
+                CollectionSaver::begin(key, name, &mut piece);
                 piece
             })
         })
@@ -72,7 +72,7 @@ pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, V
         at.value(digest, |text| {
             let mut piece = Vec::new();
             let is_there = !text.is_missing();
-            Saving::begin(digest, text, &mut piece);
+            CollectionSaver::begin(digest, text, &mut piece);
             is_there.then_some(piece)
         })
     })?;

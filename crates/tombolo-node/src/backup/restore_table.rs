@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 use tombolo_core::{LeaseId, Policy};
 use tombolo_data::Value;
-use tombolo_data::saved::{Comparison, Found, Piece, Saving};
+use tombolo_data::saved::{Comparison, KeyState, Piece, CollectionSaver};
 use tombolo_platform::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -138,15 +138,15 @@ impl Target {
         }
         let found = open.comparison.found();
         *match found {
-            Found::Same => &mut self.report.same,
-            Found::Missing => &mut self.report.added,
-            Found::Different => &mut self.report.changed,
-            Found::Expired => &mut self.report.expired,
+            KeyState::Same => &mut self.report.same,
+            KeyState::Missing => &mut self.report.added,
+            KeyState::Different => &mut self.report.changed,
+            KeyState::Expired => &mut self.report.expired,
         } += 1;
-        if let Some(saved) = self.saved.as_mut().filter(|_| found != Found::Expired) {
+        if let Some(saved) = self.saved.as_mut().filter(|_| found != KeyState::Expired) {
             saved.insert(xxh3_128(piece.key));
         }
-        if matches!(found, Found::Missing | Found::Different) {
+        if matches!(found, KeyState::Missing | KeyState::Different) {
             for pieces in open.pieces {
                 self.write(pieces).await?;
             }
@@ -197,7 +197,7 @@ impl Target {
             for key in keys.into_iter().filter(|key| known.insert(xxh3_128(key))) {
                 self.report.deleted += 1;
                 let mut delete = Pieces { bytes: Vec::new(), writes: 1 };
-                Saving::begin(&key, Value::Missing, &mut delete.bytes);
+                CollectionSaver::begin(&key, Value::Missing, &mut delete.bytes);
                 self.write(delete).await?;
             }
             cursor = next;

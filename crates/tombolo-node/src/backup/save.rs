@@ -11,8 +11,8 @@ use crate::table::{RawTable, capture_all};
 use std::collections::VecDeque;
 use tombolo_core::Millis;
 use tombolo_data::Value;
-use tombolo_data::saved::Saving;
-use tombolo_store::Capture;
+use tombolo_data::saved::CollectionSaver;
+use tombolo_store::CowSnapshot;
 use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
 /// Number of keys after which the next table has its turn.
@@ -47,7 +47,7 @@ struct Source {
     number: u32,
     capture: TableCapture,
     /// The rest of a large collection.
-    saving: Option<Saving>,
+    saving: Option<CollectionSaver>,
 }
 
 impl Source {
@@ -63,7 +63,7 @@ impl Source {
         for _ in 0..KEYS {
             let has_more = capture.step(|key, value| {
                 format::begin_piece(writer.raw(), *number);
-                *saving = Saving::begin(key, value, writer.raw());
+                *saving = CollectionSaver::begin(key, value, writer.raw());
                 writer.settle(out);
             })?;
             if !has_more {
@@ -210,7 +210,7 @@ pub enum BackupError {
 /// limits of a [`Backup`](crate::backup::Backup).
 pub struct TableCapture {
     name: String,
-    capture: Capture,
+    capture: CowSnapshot,
     /// The time of the table when the capture began.
     at: Millis,
     offset: ClockOffset,
@@ -300,7 +300,7 @@ impl Node {
         }
         let (captures, now) = capture_all(tables)
             .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
-        let begun = |(table, capture): (&RawTable, Capture)| {
+        let begun = |(table, capture): (&RawTable, CowSnapshot)| {
             let at = if table.is_strict() { table.now() } else { now };
             TableCapture {
                 name: table.name().to_owned(),

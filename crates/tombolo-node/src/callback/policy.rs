@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Kind, Millis, Policy, TableConfig};
-use tombolo_data::encoding::{Objects, SecondKey};
-use tombolo_data::{Merged, Subject};
-use tombolo_store::{Shown, View};
+use tombolo_data::encoding::{BagFormat, SecondKey};
+use tombolo_data::{MergedSiblings, Subject};
+use tombolo_store::{ViewResult, SiblingView};
 
 /// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
 /// that never decides.
@@ -54,7 +54,7 @@ pub(crate) struct Judge {
     /// True if the policy calls a function of the program.
     pub(crate) calls_program: bool,
     /// The form of the records if the table is a bag.
-    pub(crate) objects: Objects,
+    pub(crate) objects: BagFormat,
     is_bag: bool,
     trouble: Trouble,
 }
@@ -91,7 +91,7 @@ impl Judge {
             Arc::new(move |object: &[u8]| Some(path.find(object)?.to_bytes())) as SecondKey
         });
         Judge {
-            objects: Objects(second),
+            objects: BagFormat(second),
             is_bag: declared.kind == Kind::Bag,
             table: table.to_owned(),
             policy: policy.clone(),
@@ -116,8 +116,8 @@ impl Judge {
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         if let Some(merged) = Subject::merge(key, values) {
             return match merged {
-                Merged::Keep(at) => Verdict::Keep(at),
-                Merged::Value(value) => Verdict::Value(value),
+                MergedSiblings::Keep(at) => Verdict::Keep(at),
+                MergedSiblings::Value(value) => Verdict::Value(value),
             };
         }
         #[deny(clippy::wildcard_enum_match_arm)]
@@ -246,22 +246,22 @@ impl Judge {
     }
 }
 
-impl View for Judge {
-    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+impl SiblingView for Judge {
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
         if siblings.iter().all(|entry| entry.mark.outcome) {
-            return Shown::Sibling(siblings.len() - 1);
+            return ViewResult::Sibling(siblings.len() - 1);
         }
         if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
-            return Shown::Unresolved;
+            return ViewResult::Unresolved;
         }
         match self.judge(key, siblings) {
-            Verdict::Keep(at) => Shown::Sibling(at),
+            Verdict::Keep(at) => ViewResult::Sibling(at),
             Verdict::Value(value) => {
-                Shown::Value { value: value.into(), expires: common_expiry(siblings) }
+                ViewResult::Value { value: value.into(), expires: common_expiry(siblings) }
             }
-            Verdict::Delete => Shown::Nothing,
-            Verdict::Unresolved(_) => Shown::Unresolved,
+            Verdict::Delete => ViewResult::Nothing,
+            Verdict::Unresolved(_) => ViewResult::Unresolved,
         }
     }
 
@@ -269,7 +269,7 @@ impl View for Judge {
         self.calls_program || self.policy == Policy::MergeOnly
     }
 
-    fn objects(&self) -> Option<Objects> {
+    fn objects(&self) -> Option<BagFormat> {
         self.is_bag.then(|| self.objects.clone())
     }
 }

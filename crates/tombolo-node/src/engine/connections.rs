@@ -18,11 +18,11 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio_util::sync::DropGuard;
-use tombolo_core::{Event, Incarnation, Member, Met, NodeId};
+use tombolo_core::{Event, Incarnation, NodeInfo, DialResult, NodeId};
 use tombolo_platform::net::{Listener, Stream};
 use tombolo_platform::random;
 use tombolo_platform::task::TaskSet;
-use tombolo_wire::hello::{Hello, Lane, Refusal};
+use tombolo_wire::hello::{Hello, ConnectionKind, Refusal};
 
 impl Engine {
     /// Adds a link whose lanes are all connected.
@@ -230,14 +230,14 @@ fn unreachable(cause: String) -> HandshakeError {
 }
 
 /// Translates the outcome of an attempt for the node machine.
-fn met(dialled: Dialled) -> Met {
+fn met(dialled: Dialled) -> DialResult {
     match dialled {
-        Ok(peer) => Met::Node(peer),
-        Err(HandshakeError::Closed(_)) => Met::Closed,
-        Err(HandshakeError::Unreachable(_)) => Met::Silence,
-        Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => Met::Stranger,
-        Err(error) if is_refusal(&error) => Met::Refusal,
-        Err(_) => Met::Process,
+        Ok(peer) => DialResult::Node(peer),
+        Err(HandshakeError::Closed(_)) => DialResult::Closed,
+        Err(HandshakeError::Unreachable(_)) => DialResult::NoResponse,
+        Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => DialResult::NotTombolo,
+        Err(error) if is_refusal(&error) => DialResult::Refusal,
+        Err(_) => DialResult::Process,
     }
 }
 
@@ -363,7 +363,7 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     let number: u64 = random();
     let members = |lane| move || Ok(engine.driver.members_for(lane));
     let (data, peer) =
-        security::dial(first, engine.admission.local(), Lane::Data, number, members(Lane::Data))
+        security::dial(first, engine.admission.local(), ConnectionKind::Data, number, members(ConnectionKind::Data))
             .await?;
     let is_linked = || engine.mesh().link(peer.id.incarnation()).is_some();
     if is_linked() {
@@ -378,9 +378,9 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
         return Ok(peer.id);
     };
     let (control, second) =
-        dial_lane(engine, address, Lane::Control, number, members(Lane::Control)).await?;
-    let confirm = || turn.confirm(is_linked).map(|()| engine.driver.members_for(Lane::Topics));
-    let last = dial_lane(engine, address, Lane::Topics, number, confirm).await;
+        dial_lane(engine, address, ConnectionKind::Control, number, members(ConnectionKind::Control)).await?;
+    let confirm = || turn.confirm(is_linked).map(|()| engine.driver.members_for(ConnectionKind::Topics));
+    let last = dial_lane(engine, address, ConnectionKind::Topics, number, confirm).await;
     let (topics, third) = match last {
         Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {
             return Ok(peer.id);
@@ -403,9 +403,9 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
 async fn dial_lane(
     engine: &Arc<Engine>,
     address: SocketAddr,
-    lane: Lane,
+    lane: ConnectionKind,
     number: u64,
-    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+    confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
     let stream = connect(engine, address).await?;
     security::dial(stream, engine.admission.local(), lane, number, confirm).await
@@ -426,7 +426,7 @@ const HANDSHAKES: (usize, usize) = (128, 64);
 const LAST_LANE: Duration = Duration::from_secs(5);
 
 /// Lanes that wait for the other lanes of their link, by peer and link number.
-type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<Lane, (Connection, Peer)>>>;
+type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<ConnectionKind, (Connection, Peer)>>>;
 
 /// The port for other nodes. Fields are dropped in their order, so it is free when that is told.
 pub(crate) struct Port {
@@ -513,7 +513,7 @@ async fn lane(
     let lanes = waiting.entry(key).or_default();
     let is_first = lanes.is_empty();
     lanes.insert(peer.lane, (connection, peer));
-    if lanes.len() == Lane::ALL.len() {
+    if lanes.len() == ConnectionKind::ALL.len() {
         let lanes = waiting.remove(&key).unwrap_or_default();
         drop(waiting);
         link(engine, key.0, lanes);
@@ -533,11 +533,11 @@ async fn lane(
 fn link(
     engine: &Arc<Engine>,
     dialled_by: Incarnation,
-    mut lanes: BTreeMap<Lane, (Connection, Peer)>,
+    mut lanes: BTreeMap<ConnectionKind, (Connection, Peer)>,
 ) {
     let mut take = |lane| lanes.remove(&lane);
     let (Some((data, peer)), Some((control, _)), Some((topics, _))) =
-        (take(Lane::Data), take(Lane::Control), take(Lane::Topics))
+        (take(ConnectionKind::Data), take(ConnectionKind::Control), take(ConnectionKind::Topics))
     else {
         return;
     };

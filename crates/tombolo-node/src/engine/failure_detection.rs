@@ -21,7 +21,7 @@ use std::time::Duration;
 use tombolo_core::{
     Event, Incarnation, LinkSample, Millis, PeerState, TICK, TableId, VersionVector,
 };
-use tombolo_data::Pressure;
+use tombolo_data::MemoryPressure;
 
 /// Interval at which a node that catches up pings its peers, and checks their answers.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
@@ -166,7 +166,7 @@ impl Engine {
     /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
     /// if the peer is in another site, because no writer ever waits for them.
     fn skipped_bytes(&self, link: &Link) -> u64 {
-        let is_awaited = |table: RawTable| !table.peek(|machine| machine.is_far(link.incarnation));
+        let is_awaited = |table: RawTable| !table.peek(|machine| machine.is_remote(link.incarnation));
         let backlogs = link.data.backlogs_of_ops().into_iter();
         let awaited = backlogs.filter(|(id, _)| self.table(*id).is_some_and(is_awaited));
         awaited.map(|(_, bytes)| bytes as u64).sum()
@@ -391,7 +391,7 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
 
 /// Returns false if a longer deferral would keep memory from clients.
 fn may_wait(table: &RawTable) -> bool {
-    table.pressure() < Pressure::Full
+    table.pressure() < MemoryPressure::Full
 }
 
 /// Returns true if the peer has answered a ping that was sent on the data lane after `woken`.

@@ -14,8 +14,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tombolo_core::{Asking, Done, Incarnation, Node, Refused, Reply, RequestId, TableId};
-use tombolo_data::{AtomicOp, Call, Pressure, SharedCall};
+use tombolo_core::{NewRequest, ExecutedReply, Incarnation, Node, Refused, Reply, RequestId, TableId};
+use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
 /// Milliseconds for which the withdrawal of a request waits for a leader.
 const WITHDRAWAL_WAITS: u32 = 5_000;
@@ -82,8 +82,8 @@ impl Engine {
         // A request outlasts a broken link. But it may wait behind others, and those behind the one
         // to drop.
         let call = Call::withdrawal(id.number, part);
-        let mut effects = node.send_aside(table.id(), Arc::clone(&call));
-        let asking = Asking {
+        let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
+        let asking = NewRequest {
             call,
             copies: Some(1),
             timeout: WITHDRAWAL_WAITS,
@@ -144,7 +144,7 @@ impl Engine {
             Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
         };
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let asking = Asking { call, copies, timeout, after: table.acks().written() };
+        let asking = NewRequest { call, copies, timeout, after: table.acks().written() };
         let (id, effects) = node.request(steady(), table.id(), asking);
         let Some(caller) = self.sequencer.callers().join(id) else {
             node.give_up(table.id(), id);
@@ -237,7 +237,7 @@ impl Engine {
         // An unresolved conflict makes the leader refuse an entire request. And near a memory
         // limit, some calls may fit although all of them together do not.
         let rules = table.rules();
-        if rules.has_function || rules.max_bytes < usize::MAX || table.pressure() >= Pressure::Full
+        if rules.has_function || rules.max_bytes < usize::MAX || table.pressure() >= MemoryPressure::Full
         {
             return None;
         }
@@ -306,12 +306,12 @@ impl Part<'_> {
         let result = match found {
             Some(Some(result)) => result,
             Some(None) => return (Reply::Refused(Refused::Memory), None),
-            None => return (Reply::Done(Done { lost: true, ..Done::default() }), None),
+            None => return (Reply::Done(ExecutedReply { lost: true, ..ExecutedReply::default() }), None),
         };
         let told = Some(result.encoded.into());
         let own = match result.has_written {
-            true => Done { told, by: done.by.clone(), missing: done.missing.clone(), ..*done },
-            false => Done { told, dot: None, by: done.by.clone(), missing: Vec::new(), ..*done },
+            true => ExecutedReply { told, by: done.by.clone(), missing: done.missing.clone(), ..*done },
+            false => ExecutedReply { told, dot: None, by: done.by.clone(), missing: Vec::new(), ..*done },
         };
         (Reply::Done(own), None)
     }

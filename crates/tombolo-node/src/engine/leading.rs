@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    AtomicMessage, Done, Event, Incarnation, Message, Reply, Request, RequestId, Served, TableId,
+    AtomicMessage, ExecutedReply, Event, Incarnation, Message, Reply, Request, RequestId, ServeResult, TableId,
 };
 
 /// The only term. A commit checks the leases under the table's lock, so no job needs another.
@@ -41,7 +41,7 @@ impl Backend for Engine {
     /// The leader that may have executed the request.
     type Note = Option<Incarnation>;
     type Chores = ();
-    type Computed = Vec<(Ticket, Served)>;
+    type Computed = Vec<(Ticket, ServeResult)>;
 
     fn sequencer(&self) -> &Sequencer<Engine> {
         &self.sequencer
@@ -67,7 +67,7 @@ impl Backend for Engine {
         true
     }
 
-    fn compute(self: &Arc<Self>, round: &mut Round<Engine>) -> Vec<(Ticket, Served)> {
+    fn compute(self: &Arc<Self>, round: &mut Round<Engine>) -> Vec<(Ticket, ServeResult)> {
         let table = round.table().clone();
         let mut served = Vec::new();
         round.execute(|job, execution| {
@@ -78,26 +78,26 @@ impl Backend for Engine {
         // A relayed request is repeated while it runs, and only a write is remembered. Without a
         // write, the asker heeds only the reply to its latest attempt.
         if round.is_long()
-            && let [(ran, Served::Reply(reply @ (Reply::Done(_) | Reply::Refused(_))))] =
+            && let [(ran, ServeResult::Reply(reply @ (Reply::Done(_) | Reply::Refused(_))))] =
                 &served[..]
         {
-            let asks = |ticket: &Ticket| (ticket.request.id, ticket.request.is_recall);
+            let asks = |ticket: &Ticket| (ticket.request.id, ticket.request.is_lookup_only);
             let repeats = round.take_waiting(|job| asks(&job.ticket) == asks(ran));
             let latest = repeats.map(|job| job.ticket).max_by_key(|it| it.request.attempt);
-            let repeated = latest.map(|latest| (latest, Served::Reply(reply.clone())));
+            let repeated = latest.map(|latest| (latest, ServeResult::Reply(reply.clone())));
             served.extend(repeated);
         }
         served
     }
 
-    async fn commit(self: &Arc<Self>, round: &Round<Engine>, served: Vec<(Ticket, Served)>) {
+    async fn commit(self: &Arc<Self>, round: &Round<Engine>, served: Vec<(Ticket, ServeResult)>) {
         for (Ticket { asker, request }, served) in served {
             self.answer_served(round.table(), asker, &request, served);
         }
     }
 
     fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Ticket>, reply: Reply) {
-        self.answer_served(table, job.ticket.asker, &job.ticket.request, Served::Reply(reply));
+        self.answer_served(table, job.ticket.asker, &job.ticket.request, ServeResult::Reply(reply));
     }
 
     /// The leader steps down while a job hangs, and other nodes execute the jobs that waited.
@@ -117,13 +117,13 @@ impl Engine {
         table: &RawTable,
         asker: Incarnation,
         request: &Request,
-        served: Served,
+        served: ServeResult,
     ) {
         let Request { id, attempt, copies, patience, .. } = *request;
         let (receipt, told, lost) = match served {
-            Served::Reply(reply) => return self.reply(table.id(), asker, (id, attempt), reply),
-            Served::Stale => return,
-            Served::Done { dot, told, lost } => {
+            ServeResult::Reply(reply) => return self.reply(table.id(), asker, (id, attempt), reply),
+            ServeResult::Stale => return,
+            ServeResult::Executed { dot, told, lost } => {
                 (Receipt { origin: dot.origin, seq: dot.seq }, told, lost)
             }
         };
@@ -194,7 +194,7 @@ impl Engine {
                 let dot = Some(receipt.dot());
                 let told = told.clone();
                 let by = Arc::clone(&by);
-                let done = Done { dot, read: None, told, lost, by, missing: missing.to_vec() };
+                let done = ExecutedReply { dot, read: None, told, lost, by, missing: missing.to_vec() };
                 self.reply(table.id(), asker, (id, attempt), Reply::Done(done));
             }
         }

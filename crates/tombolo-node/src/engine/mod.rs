@@ -38,7 +38,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tombolo_core::{
-    DeclareError, Effect, Event, LivenessTimeouts, Millis, Node, NodeId, TableConfig,
+    CreateTableError, Effect, Event, LivenessTimeouts, Millis, Node, NodeId, TableConfig,
     TableConfigMismatch, TableId, TableView,
 };
 use tombolo_platform::task::Runtime;
@@ -225,7 +225,7 @@ impl Engine {
         self: &Arc<Self>,
         name: &str,
         declaration: TableConfig,
-    ) -> Result<Option<RawTable>, DeclareError> {
+    ) -> Result<Option<RawTable>, CreateTableError> {
         // The node machine may wait for a large transaction, and most tables are open already.
         let is_same = |table: &RawTable| table.declaration() == declaration;
         if let Some(table) = self.tables.named(name).filter(is_same) {
@@ -242,7 +242,7 @@ impl Engine {
             let theirs = table.declaration();
             let peer = self.me().name.clone();
             let found = TableConfigMismatch { table: name.into(), peer, ours: declaration, theirs };
-            return Err(DeclareError::Mismatch(Box::new(found)));
+            return Err(CreateTableError::Mismatch(Box::new(found)));
         }
         if node.declared(id).is_none() && (declaration.is_strict() || self.table(id).is_some()) {
             return Ok(None);

@@ -11,7 +11,7 @@ use crate::registry::Host;
 use crate::table::{FunctionState, RawTable};
 use std::sync::Arc;
 use tombolo_core::{
-    DownCause, Incarnation, Node, NodeId, Notice, Policy, Shortage, SyncReport,
+    DownCause, Incarnation, Node, NodeId, Notice, Policy, MemoryShortfall, SyncReport,
     TableConfigMismatch, TableId,
 };
 use tombolo_status::ClockOffset;
@@ -87,7 +87,7 @@ impl Engine {
             Notice::Differs { table, peer } => self.differs(table, peer),
             Notice::Lost { table, .. } => self.lost(table),
             Notice::Syncing { table, peer } => self.bracket(table, peer, true),
-            Notice::Filled { table, peer, report } => self.remember(table, peer, report),
+            Notice::PartReceived { table, peer, report } => self.remember(table, peer, report),
             Notice::Synced { table, peer, report } => self.synced(table, peer, report),
             Notice::Up { node } => self.node_up(node),
             Notice::Down { node, cause } => self.node_down(machine, node, cause),
@@ -104,9 +104,9 @@ impl Engine {
                 self.tables.note_dropped();
                 self.callbacks.tell(NodeEvent::Dropped { table });
             }
-            Notice::Apart { table, peer } => self.merge_blocked(table, peer),
-            Notice::Short { table, peer, shortage } => self.short(table, peer, shortage),
-            Notice::Rejoined { table, peer } => {
+            Notice::MergeBlocked { table, peer } => self.merge_blocked(table, peer),
+            Notice::NotEnoughMemory { table, peer, shortage } => self.short(table, peer, shortage),
+            Notice::MergeUnblocked { table, peer } => {
                 let (table, peer) = self.names(table, peer);
                 tracing::info!(
                     table,
@@ -159,7 +159,7 @@ impl Engine {
         self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
     }
 
-    fn short(&self, table: TableId, peer: Incarnation, shortage: Shortage) {
+    fn short(&self, table: TableId, peer: Incarnation, shortage: MemoryShortfall) {
         let (table, peer) = self.names(table, peer);
         let node = if shortage.is_here { &self.me().name } else { &peer };
         tracing::error!(table, peer, "{}", cannot_merge(&table, &peer, node, shortage.bytes));

@@ -26,7 +26,7 @@ impl Engine {
         names: BTreeSet<String>,
     ) {
         node.tables().shadow(names.clone());
-        let effects = node.set_logged(steady(), names);
+        let effects = node.set_strict_names(steady(), names);
         self.carry_out(node, effects);
     }
 

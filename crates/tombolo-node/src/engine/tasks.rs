@@ -10,7 +10,7 @@ use crate::transport::heartbeat::Pulse;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Answer, Event, TICK};
+use tombolo_core::{ResponseProgress, Event, TICK};
 use tombolo_discovery::Discovery;
 use tombolo_platform::net::Listener;
 
@@ -156,12 +156,12 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     {
         let mut node = engine.driver.lock();
         // Ends of syncs to this node (step 4d of rule 4) need no room on a link.
-        if let Some(effects) = node.finish_some(steady()) {
+        if let Some(effects) = node.finish_sync_step(steady()) {
             engine.carry_out(&node, effects);
             busy = true;
         }
     }
-    let asking = engine.driver.lock().asking_peers();
+    let asking = engine.driver.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
         // Each table whose ops were dropped tells the peer with which op it continues.
         if link.data.has_resumed() {
@@ -182,10 +182,10 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             continue;
         }
         let has_room = |table| link.data.has_room_for_piece(table);
-        match node.answer_some_of(link.incarnation, window, has_room) {
-            Answer::Idle => continue,
-            Answer::Walked => busy = true,
-            Answer::Send(message) => {
+        match node.respond_step_within(link.incarnation, window, has_room) {
+            ResponseProgress::Idle => continue,
+            ResponseProgress::Walked => busy = true,
+            ResponseProgress::Send(message) => {
                 engine.links.send_piece(link, &message);
                 busy = true;
             }

@@ -24,7 +24,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use tombolo_core::{Done, Refused, Reply, RequestId, TableId};
+use tombolo_core::{ExecutedReply, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Transaction};
 use tombolo_platform::task;
 
@@ -121,7 +121,7 @@ impl<B: Backend> Sequencer<B> {
             if let Some(queue) = self.queues.lock().get_mut(&table.id()) {
                 queue.withdraw(id, part);
             }
-            return backend.reply(table, &job, Reply::Done(Done::default()));
+            return backend.reply(table, &job, Reply::Done(ExecutedReply::default()));
         }
         let is_long = call.is_long;
         let at_once = |execution: &Execution<'_>| backend.execute_at_once(table, &job, execution);

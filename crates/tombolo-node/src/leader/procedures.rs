@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tombolo_core::{Millis, Refused, TableId};
-use tombolo_data::{Call, Halt, Transaction};
+use tombolo_data::{Call, HaltReason, Transaction};
 
 /// A function of the program that executes calls. It gets the argument, and returns the answer.
 pub(crate) type Procedure = Arc<dyn Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync>;
@@ -76,11 +76,11 @@ impl Procedures {
             }
         };
         if call.is_long {
-            transaction.announce_commit();
+            transaction.charge_commit();
         }
         // The asker would close a link that brings more than its memory holds.
         let fits = answer.len() <= table.memory().room();
-        let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(Halt::Denied));
+        let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(HaltReason::Denied));
         if fits && !is_denied { Ok(answer) } else { Err(Refused::TooLarge) }
     }
 

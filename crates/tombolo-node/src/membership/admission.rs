@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
-use tombolo_core::{Incarnation, Member};
+use tombolo_core::{Incarnation, NodeInfo};
 use tombolo_status::Refusal as RefusalStatus;
 use tombolo_wire::hello::{Hello, Refusal};
 
@@ -63,7 +63,7 @@ impl Admission {
         driver: &Driver,
         links: &Links,
         hello: &Hello,
-    ) -> Result<Vec<Member>, Refusal> {
+    ) -> Result<Vec<NodeInfo>, Refusal> {
         let id = &hello.id;
         let taken = |started, address: &str, heard_millis_ago| Refusal::NameTaken {
             name: id.name.clone(),

@@ -299,7 +299,7 @@ impl Membership {
                 ages.fill(None);
             }
             // Ask outside of `with`, because the lock order puts the node's lock before a table's.
-            let apart = driver.lock().apart_from(table.id());
+            let apart = driver.lock().unsynced_peers(table.id());
             table.with(|machine| {
                 for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
                     let is_relayed = machine.gateway_to(peer.incarnation).is_some();
@@ -432,7 +432,7 @@ pub(crate) const LOOK: Duration = Duration::from_secs(1);
 
 /// Returns the state of the newest process of each other member, and of the latest former members.
 pub(crate) fn of(machine: &Node<Host>, me: &NodeId) -> BTreeMap<NodeId, PeerState> {
-    let others = machine.members().to_tell().into_iter().filter(|member| member.id != *me);
+    let others = machine.members().to_gossip().into_iter().filter(|member| member.id != *me);
     others.map(|it| (it.id.clone(), machine.liveness().state(it.id.incarnation()))).collect()
 }
 

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
-use tombolo_core::{Incarnation, JoinState, Known, Members};
+use tombolo_core::{Incarnation, JoinState, NodeEntry, MembershipList};
 use tombolo_platform::disk;
 use tombolo_wire::{Release, Releases};
 
@@ -135,7 +135,7 @@ impl Upgrade {
 
     /// Returns the members that the status lists, this node first. Until the level is the highest,
     /// that includes those which left before this node started: they may return with any release.
-    pub(crate) fn listed(&self, members: &Members) -> Vec<Known> {
+    pub(crate) fn listed(&self, members: &MembershipList) -> Vec<NodeEntry> {
         let mut all: Vec<_> = [members.me()].into_iter().chain(members.others()).cloned().collect();
         if self.level() < *self.speaks.end() {
             all.extend(members.departed());

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::{fmt, io};
 use tombolo_core::MAX_RECORD;
-use tombolo_data::Pressure;
+use tombolo_data::MemoryPressure;
 use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 
 // MERGED: The memory limit of a node, and the sums of its accounts.
@@ -136,14 +136,14 @@ impl Memory {
 
     /// Returns the shortage of memory. Every write asks for it.
     #[inline]
-    pub(crate) fn pressure(&self) -> Pressure {
+    pub(crate) fn pressure(&self) -> MemoryPressure {
         let limit = self.limit.load(Relaxed);
         match self.used() {
             // Tables that evict leave a part of the limit to those that do not.
-            used if used < limit - limit / 32 => Pressure::None,
-            used if used < limit => Pressure::Short,
-            used if used < limit.saturating_add(limit / 16) => Pressure::Full,
-            _ => Pressure::Over,
+            used if used < limit - limit / 32 => MemoryPressure::None,
+            used if used < limit => MemoryPressure::High,
+            used if used < limit.saturating_add(limit / 16) => MemoryPressure::Full,
+            _ => MemoryPressure::Over,
         }
     }
 

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    DeclareError, Kind, Millis, TableConfig, TableConfigError, TableConfigMismatch,
+    CreateTableError, Kind, Millis, TableConfig, TableConfigError, TableConfigMismatch,
 };
 use tombolo_data::Transaction;
 use tombolo_platform::timer;
@@ -111,13 +111,13 @@ pub enum CreateError {
     Stopped,
 }
 
-impl From<DeclareError> for CreateError {
-    fn from(error: DeclareError) -> CreateError {
+impl From<CreateTableError> for CreateError {
+    fn from(error: CreateTableError) -> CreateError {
         match error {
-            DeclareError::Invalid(error) => CreateError::Invalid(error),
-            DeclareError::Mismatch(error) => CreateError::Mismatch(error),
-            DeclareError::TooMany(_) => CreateError::TooMany(error.to_string()),
-            DeclareError::Dropped(_) => unreachable!("only tables of a snapshot can be dropped"),
+            CreateTableError::Invalid(error) => CreateError::Invalid(error),
+            CreateTableError::Mismatch(error) => CreateError::Mismatch(error),
+            CreateTableError::TooMany(_) => CreateError::TooMany(error.to_string()),
+            CreateTableError::Dropped(_) => unreachable!("only tables of a snapshot can be dropped"),
         }
     }
 }

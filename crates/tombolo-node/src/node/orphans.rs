@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, PeerState, VersionVector};
 use tombolo_data::{Order, Records, Transaction};
 use tombolo_platform::timer::sleep;
-use tombolo_store::Kept;
+use tombolo_store::OwnedRecord;
 
 /// Number of records of one step of a search.
 const PAGE: usize = 1_024;
@@ -218,7 +218,7 @@ impl Cleaner {
         (orphans.collect(), next)
     }
 
-    fn is_orphan(&self, plan: &Plan, stored: &[u8], siblings: &[Kept]) -> bool {
+    fn is_orphan(&self, plan: &Plan, stored: &[u8], siblings: &[OwnedRecord]) -> bool {
         let engine = self.raw.engine();
         let gone =
             plan.iter().filter(|(_, old)| siblings.iter().all(|it| old.has(engine, &it.entry())));
@@ -258,6 +258,6 @@ impl Cleaner {
     }
 }
 
-fn dots(siblings: &[Kept]) -> Vec<Dot> {
+fn dots(siblings: &[OwnedRecord]) -> Vec<Dot> {
     siblings.iter().map(|kept| kept.entry().dot).collect()
 }

@@ -7,7 +7,7 @@ use crate::persistence::snapshot::{Keeper, unsaved_writes};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Dot, EntryRef, Event, Mark, OpRef, Stamp, TableConfig};
+use tombolo_core::{Dot, EntryRef, Event, WriteMeta, OpRef, Timestamp, TableConfig};
 
 async fn start() -> Node {
     let node = Node::builder().name("n").listen("127.0.0.1:0".parse().unwrap());
@@ -48,8 +48,8 @@ async fn catching_up(dir: &std::path::Path, declaration: TableConfig) -> (Node, 
     let table = node.raw_table_with("t", declaration).await.unwrap();
     // The source stays linked and never sends the first write, so the table cannot catch up.
     let dot = Dot { origin: source.engine().me().incarnation(), seq: 2 };
-    let mark = Mark::default();
-    let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(b"part") };
+    let mark = WriteMeta::default();
+    let entry = EntryRef { dot, stamp: Timestamp(1), mark, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
         table.with(|machine| machine.take_in(dot.origin, &op));

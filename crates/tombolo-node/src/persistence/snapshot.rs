@@ -27,12 +27,12 @@ use std::time::Duration;
 use tokio::sync::RwLock;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tombolo_core::{
-    DeclareError, Dropped, Message, Millis, Replayed, TableId, VersionVector, split_name,
+    CreateTableError, Dropped, Message, Millis, ReplayStep, TableId, VersionVector, split_name,
 };
 use tombolo_platform::disk::{self, File, Kind, disk};
 use tombolo_platform::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
-use tombolo_store::Recording;
+use tombolo_store::SnapshotStream;
 
 /// Time limit for the previous process of the node to release the directory.
 const LOCK_PATIENCE: Duration = Duration::from_secs(3);
@@ -279,7 +279,7 @@ fn save_table(
                 let state =
                     State { seen: VersionVector::default(), fingerprint: 0, epoch, forgotten };
                 let is_due = before != Some(&state);
-                return (state, is_due.then(Recording::empty));
+                return (state, is_due.then(SnapshotStream::empty));
             }
             let state = State {
                 seen: machine.seen(),
@@ -296,7 +296,7 @@ fn save_table(
                 || engine.life().has_ended() && machine.last_written() > saved;
             let is_due = before != Some(&state) && (machine.is_whole() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();
-            (state, is_due.then(|| Recording::begin(machine, room)))
+            (state, is_due.then(|| SnapshotStream::begin(machine, room)))
         });
         let Some(recording) = recording else { return Ok(None) };
         // Entries of a new epoch would need a declaration that the file does not have.
@@ -325,12 +325,12 @@ fn header(engine: &Engine) -> Header {
 }
 
 /// Returns the declaration of a table, as a message, and the members.
-fn declared(engine: &Engine, table: &RawTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
+fn declared(engine: &Engine, table: &RawTable) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
     let node = engine.driver().lock();
     // The file of a table that the log owns has the members, and says that the name is taken.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_withdrawn()).then(|| table.declare());
-    Some((node.declared(table.id()).or_else(logged)?, node.members().to_tell()))
+    Some((node.declared(table.id()).or_else(logged)?, node.members().to_gossip()))
 }
 
 /// Locks the directory. Waits a while for the previous process to end.
@@ -416,7 +416,7 @@ impl Keeper {
             let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
             if let Some(name) = logged_name(&checked) {
                 let mut node = engine.driver().lock();
-                let effects = node.restore_members(steady(), &checked.members);
+                let effects = node.restore_nodes(steady(), &checked.members);
                 engine.carry_out(&node, effects);
                 let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
                 let key = (name.to_owned(), TableId::of(&checked.name));
@@ -430,7 +430,7 @@ impl Keeper {
                     let seen = table.peek(|table| table.seen());
                     self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
                 }
-                Err(Unusable::TableConfig(DeclareError::Dropped(table))) => {
+                Err(Unusable::TableConfig(CreateTableError::Dropped(table))) => {
                     tracing::info!(
                         table,
                         "skipping the snapshot, because the table was dropped after it was written"
@@ -478,9 +478,9 @@ fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable
         }
         if let Message::Sync { body, .. } = message {
             match table.with(|machine| machine.replay(steady(), body)) {
-                Replayed::More => {}
-                Replayed::Complete(report) => complete = Some(report.brought),
-                Replayed::Refused => return Err(Unusable::Order),
+                ReplayStep::More => {}
+                ReplayStep::Complete(report) => complete = Some(report.brought),
+                ReplayStep::Refused => return Err(Unusable::Order),
             }
         }
         Ok(())

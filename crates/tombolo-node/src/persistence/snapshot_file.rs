@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use tombolo_core::{Epochs, Member, Message, SyncBody, TableConfig, TableId};
+use tombolo_core::{ConfigHistory, NodeInfo, Message, SyncBody, TableConfig, TableId};
 use tombolo_platform::disk::{NewFile, disk};
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::{Frame, MAX_FRAME};
@@ -42,7 +42,7 @@ pub(super) enum Unusable {
     #[error("it contains the table {0:?}, whose snapshot has another file name")]
     OtherTable(String),
     #[error("its table cannot be created: {0}")]
-    TableConfig(tombolo_core::DeclareError),
+    TableConfig(tombolo_core::CreateTableError),
 }
 
 impl Unusable {
@@ -118,8 +118,8 @@ pub(super) struct Checked {
     pub(super) header: Header,
     pub(super) name: String,
     pub(super) declaration: TableConfig,
-    pub(super) epochs: Epochs,
-    pub(super) members: Vec<Member>,
+    pub(super) epochs: ConfigHistory,
+    pub(super) members: Vec<NodeInfo>,
 }
 
 /// The message that must come next in a snapshot.
@@ -154,7 +154,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
             }
             (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
             | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
-            (Stage::Walk, Message::Sync { body: SyncBody::Done(_), .. }) => Stage::End,
+            (Stage::Walk, Message::Sync { body: SyncBody::End(_), .. }) => Stage::End,
             _ => Err(content(format!("it has an unexpected message in place of its {stage:?}")))?,
         };
         Ok(())
@@ -207,7 +207,7 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> 
     }
     let cut = || Damage::Content("a message extends beyond its block".to_owned());
     let (frame, length) =
-        tombolo_wire::split(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
+        tombolo_wire::split_frame(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
     match tombolo_wire::decode_frame(frame) {
         Ok(Frame::Message(message)) => Ok(Some((message, &bytes[length..]))),
         Ok(_) => Err(Damage::Content("a frame does not contain a valid message".to_owned())),

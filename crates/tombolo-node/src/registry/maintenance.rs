@@ -12,7 +12,7 @@ use crate::schedule::Turn;
 use crate::table::RawTable;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tombolo_core::{Cursor, EntryRef, Evict, Resolvable, Resolved, Store, Sweep, TableId};
+use tombolo_core::{WalkCursor, EntryRef, Evict, ResolvableKey, Resolution, Store, SweepScope, TableId};
 use tombolo_platform::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
@@ -35,7 +35,7 @@ pub(crate) struct Resting {
 impl Tables {
     /// Does one round of upkeep, in short steps. A table with more to do goes to the end of the
     /// queue, so that it does not hold up the others.
-    pub(crate) async fn keep_up(&self, life: &Life, resting: &mut Resting, may_sweep: Sweep) {
+    pub(crate) async fn keep_up(&self, life: &Life, resting: &mut Resting, may_sweep: SweepScope) {
         self.wipe_dropped(life);
         let unkept = self.with_ids(&self.lists.unkept.take());
         if resting.tables.is_empty() {
@@ -65,7 +65,7 @@ impl Tables {
         // Freeing a large table would hold up the other tasks of this thread.
         life.runtime().spawn_blocking(move || {
             for table in dropped {
-                let mut next = Some(Cursor::START);
+                let mut next = Some(WalkCursor::START);
                 while let Some(from) = next {
                     next = table.peek(|machine| machine.wipe(&from));
                 }
@@ -115,8 +115,8 @@ impl Tables {
 }
 
 /// Returns true if the policy decides the key. Writes the outcome only if this node `leads`.
-fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &Resolvable, leads: bool) -> bool {
-    let write = |resolved: Resolved<'_>| {
+fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &ResolvableKey, leads: bool) -> bool {
+    let write = |resolved: Resolution<'_>| {
         table.with_writer(|writer| writer.resolve(resolvable, resolved));
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
@@ -161,16 +161,16 @@ fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &Resolvable, lead
             // Two nodes may choose differently, and each would delete the value that the other
             // keeps.
             let resolved = match (&kept.value, judge.calls_program) {
-                (Some(value), true) => Resolved::Value { value, expires: kept.expires },
+                (Some(value), true) => Resolution::Value { value, expires: kept.expires },
                 _ => table.peek(|machine| machine.keeping(kept)),
             };
             write(resolved);
         }
         Verdict::Value(value) => {
             let expires = common_expiry(&siblings);
-            write(Resolved::Value { value: &value, expires });
+            write(Resolution::Value { value: &value, expires });
         }
-        Verdict::Delete => write(Resolved::Delete),
+        Verdict::Delete => write(Resolution::Delete),
     }
     true
 }
@@ -218,7 +218,7 @@ impl Tables {
         let memory = self.memory_status();
         let elsewhere = tombolo_store::allocated_elsewhere();
         let limit = memory.limit.map_or(usize::MAX, |limit| limit as usize);
-        tombolo_store::set_room(limit.saturating_sub(elsewhere));
+        tombolo_store::set_heap_limit(limit.saturating_sub(elsewhere));
         if trimming.as_ref().is_none_or(Blocking::is_finished) {
             // Returning memory can take long, and would hold up the other tasks of this thread.
             let trim = || life.runtime().spawn_blocking(tombolo_store::trim_elsewhere);

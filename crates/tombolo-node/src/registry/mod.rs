@@ -16,11 +16,11 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Cursor, EntryRef, Incarnation, Kind, Limits, MemoryUse, NewTable, SyncReport, Table, TableId,
+    WalkCursor, EntryRef, Incarnation, Kind, TableLimits, MemoryUse, NewTable, SyncReport, Table, TableId,
 };
 use tombolo_status::SyncStatus;
-use tombolo_store::{ConcurrentStore, Order, Records};
-use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord};
+use tombolo_store::{ConcurrentStore, KeyOrder, TableMemory};
+use tombolo_wire::{DumpRequest, DumpPage, DumpPart, DumpRecord};
 
 /// Every table of the node, and the work that waits for them.
 pub(crate) struct Tables {
@@ -241,7 +241,7 @@ pub(crate) struct Host {
     /// Seed of the order in which tables are scanned. It is the same on all nodes of the cluster,
     /// so that a cursor is valid on each of them.
     pub(crate) scan_seed: u64,
-    pub(crate) limits: Limits,
+    pub(crate) limits: TableLimits,
     pub(crate) registry: Arc<Registry>,
     pub(crate) common: Common,
 }
@@ -251,11 +251,11 @@ impl Host {
     fn add(&self, new: NewTable<'_>) -> RawTable {
         let NewTable { id, declaration, epochs, .. } = new;
         let order = match declaration.kind {
-            Kind::Set => Order::Hashed,
-            Kind::OrderedSet => Order::Ordered,
-            Kind::Bag => Order::Bag,
+            Kind::Set => KeyOrder::Hashed,
+            Kind::OrderedSet => KeyOrder::Ordered,
+            Kind::Bag => KeyOrder::Bag,
         };
-        let (store, records) = Records::open(order, self.scan_seed);
+        let (store, records) = TableMemory::open(order, self.scan_seed);
         let machine = Table::new(self.me, store, self.limits, declaration, epochs.clone());
         let table = RawTable::new(new, machine, records, self.common.clone());
         let before = self.registry.by_id.pin().insert(id, table.clone()).is_some();
@@ -346,7 +346,7 @@ impl Host {
     }
 }
 
-impl tombolo_core::Tables for Host {
+impl tombolo_core::TableHost for Host {
     type Store = ConcurrentStore;
 
     fn create(&mut self, new: NewTable<'_>) {
@@ -397,16 +397,16 @@ const OPEN: usize = 1_024;
 /// expect.
 #[derive(Default)]
 struct Dumps {
-    places: BTreeMap<u64, Cursor>,
+    places: BTreeMap<u64, WalkCursor>,
     last: u64,
 }
 
 impl Dumps {
-    fn take(&mut self, number: u64) -> Option<Cursor> {
-        if number == 0 { Some(Cursor::START) } else { self.places.remove(&number) }
+    fn take(&mut self, number: u64) -> Option<WalkCursor> {
+        if number == 0 { Some(WalkCursor::START) } else { self.places.remove(&number) }
     }
 
-    fn keep(&mut self, place: Cursor) -> u64 {
+    fn keep(&mut self, place: WalkCursor) -> u64 {
         if self.places.len() == OPEN {
             self.places.pop_first();
         }
@@ -418,8 +418,8 @@ impl Dumps {
 
 impl Tables {
     /// Returns the next part of a dump. It takes no lock of the table.
-    pub(crate) fn dump(&self, ask: DumpAsk) -> DumpPart {
-        let DumpAsk { table, call, cursor } = ask;
+    pub(crate) fn dump(&self, ask: DumpRequest) -> DumpPart {
+        let DumpRequest { table, call, cursor } = ask;
         let from = self.dumps.lock().take(cursor);
         let page = self.get(table).zip(from).map(|(table, from)| {
             let mut bytes = 0;

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
-    Budget, HeldView, Incarnation, JoinState, Known, LinkView, MemberLiveness, Millis, Node,
+    Budget, BlockedMergeView, Incarnation, JoinState, NodeEntry, LinkView, MemberLiveness, Millis, Node,
     NodeId, NodeState, Store, Table, TableView,
 };
 use tombolo_status::{
@@ -130,10 +130,10 @@ fn tables_and_lags(
 }
 
 /// A member that the status lists, with its state.
-type ListedMember = (Known, MemberLiveness);
+type ListedMember = (NodeEntry, MemberLiveness);
 
 fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
-    let with_state = |known: Known| {
+    let with_state = |known: NodeEntry| {
         let liveness = node.liveness().report(&known.member);
         (known, liveness)
     };
@@ -153,7 +153,7 @@ fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
 /// Returns the names of the linked nodes that are being filled.
 fn unfilled(node: &Node<Host>) -> Vec<String> {
     let peers = node.link_views().into_iter().map(|link| link.peer);
-    peers.filter(|peer| node.is_being_filled(peer.incarnation())).map(|peer| peer.name).collect()
+    peers.filter(|peer| node.is_peer_in_initial_sync(peer.incarnation())).map(|peer| peer.name).collect()
 }
 
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
@@ -353,7 +353,7 @@ pub(crate) fn progress<S: Store>(
     Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
 }
 
-fn held_status(held: &HeldView, names: &Names, me: &str) -> PendingMerge {
+fn held_status(held: &BlockedMergeView, names: &Names, me: &str) -> PendingMerge {
     let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
     PendingMerge {
         peer: names.name(held.peer),

@@ -4,7 +4,7 @@ use crate::engine::Engine;
 use crate::memory::warnings::{cannot_merge, mebibytes};
 use crate::status_report;
 use std::time::Duration;
-use tombolo_core::{TableId, TableView, Unready};
+use tombolo_core::{TableId, TableView, UnreadyReason};
 use tombolo_platform::{current, timer};
 use tombolo_status::{ProgressStatus, Reach};
 
@@ -26,10 +26,10 @@ const LOOK: Duration = Duration::from_millis(250);
 pub(crate) async fn shut_out(engine: &Engine) -> String {
     let discovery = engine.discovery();
     let failing = discovery.bootstrap_timeout().unwrap_or(FAILING).max(REFUSED);
-    let limit = |obstacle: &Unready| match obstacle {
-        Unready::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
-        Unready::Address { met: true, .. } => Some(failing),
-        Unready::Discovery => discovery.discovered().error.map(|_| failing),
+    let limit = |obstacle: &UnreadyReason| match obstacle {
+        UnreadyReason::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
+        UnreadyReason::Address { met: true, .. } => Some(failing),
+        UnreadyReason::Discovery => discovery.discovered().error.map(|_| failing),
         _ => None,
     };
     let mut since = current().steady();
@@ -37,7 +37,7 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
         timer::sleep(LOOK).await;
         let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
         // Waiting does help a node that will restart its site.
-        let will_restart = obstacles.iter().any(|it| matches!(it, Unready::SiteRestart { .. }));
+        let will_restart = obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
         match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
             None => since = current().steady(),
             Some(limit) if current().steady() - since >= limit => {
@@ -72,20 +72,20 @@ fn required_tables(engine: &Engine) -> Vec<String> {
     engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()
 }
 
-fn text(engine: &Engine, unready: &Unready) -> String {
+fn text(engine: &Engine, unready: &UnreadyReason) -> String {
     let table = |id: &TableId| engine.tables().name_of(*id);
     match unready {
-        Unready::NameTaken => {
+        UnreadyReason::NameTaken => {
             format!(
                 "another running process has the name {}; give each node a unique name",
                 engine.me().name
             )
         }
-        Unready::Discovery => match engine.discovery().discovered().error {
+        UnreadyReason::Discovery => match engine.discovery().discovered().error {
             Some(error) => format!("discovery has not found the other nodes yet: {error}"),
             None => "discovery has not found the other nodes yet".to_owned(),
         },
-        Unready::Address { address, met } => {
+        UnreadyReason::Address { address, met } => {
             let cause = match engine.discovery().reach(address) {
                 Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
                 _ => "still connecting".to_owned(),
@@ -93,17 +93,17 @@ fn text(engine: &Engine, unready: &Unready) -> String {
             let who = if *met { "the process at " } else { "" };
             format!("{who}{address} is not linked: {cause}")
         }
-        Unready::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
-        Unready::Expected { here, expected } => format!(
+        UnreadyReason::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
+        UnreadyReason::Expected { here, expected } => format!(
             "waiting for more nodes: {here} of {expected} expected nodes are linked, counting this \
              one; this node continues automatically once the others are running and reachable"
         ),
-        Unready::SiteRestart { timeout } => format!(
+        UnreadyReason::SiteRestart { timeout } => format!(
             "no running node of the cluster is reachable; if that lasts for {:?} \
              (bootstrap-timeout), this site starts serving from its snapshots automatically",
             Duration::from_millis(*timeout)
         ),
-        Unready::Filling(id) => match progress(engine, *id) {
+        UnreadyReason::InitialSync(id) => match progress(engine, *id) {
             Some(progress) => {
                 let short = lack_of_memory(engine, &progress);
                 format!("table {} is syncing: {}{short}", table(id), how_far(&progress))
@@ -111,8 +111,8 @@ fn text(engine: &Engine, unready: &Unready) -> String {
             None => shortage(engine, *id)
                 .unwrap_or_else(|| format!("table {} is waiting for its initial sync", table(id))),
         },
-        Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
-        Unready::Mismatch(id) => {
+        UnreadyReason::Paused(id) => format!("table {} is paused on this node", table(id)),
+        UnreadyReason::Mismatch(id) => {
             let declared = view_of(engine, *id).and_then(|view| {
                 let (peer, theirs) = view.mismatches.first()?;
                 let peer = engine.links().name_of(*peer);

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use tombolo_core::{
-    ChunkKey, Done, Dot, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
+    ChunkKey, ExecutedReply, Dot, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
 };
-use tombolo_data::{Entry, Position};
+use tombolo_data::{LogEntry, LogPosition};
 use tombolo_raft::{Capture, Stage};
-use tombolo_store::{ConcurrentStore, Recording};
+use tombolo_store::{ConcurrentStore, SnapshotStream};
 
 impl Strict {
     /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
@@ -53,11 +53,11 @@ impl Strict {
         let answered = |id: RequestId, answer: &[u8], seq| {
             if id.origin == me {
                 let dot = Some(Dot { origin: Incarnation::LOG, seq });
-                own.push((id.number, Done { dot, told: Some(answer.into()), ..Done::default() }));
+                own.push((id.number, ExecutedReply { dot, told: Some(answer.into()), ..ExecutedReply::default() }));
             }
         };
         let applied =
-            Entry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
+            LogEntry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
         self.timeline.lock().note_entry(table.now().0 as i64);
         own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Done(done), 0));
         // A table that is dropped meanwhile loses its records.
@@ -218,7 +218,7 @@ impl Strict {
         let begin = |table: RawTable| {
             // The replaced records are at most the table as it is now.
             let (position, recording) = table.with_writer(|writer| {
-                (writer.position(), Recording::begin(writer.table, usize::MAX))
+                (writer.position(), SnapshotStream::begin(writer.table, usize::MAX))
             });
             (frame(&table.declare()), position, recording)
         };
@@ -266,7 +266,7 @@ impl Strict {
         // They stay until the log has caught up, because it may create them again.
         for table in before.iter().filter(|table| !installed.contains(&table.id())) {
             let nothing = table.begin_install();
-            table.end_install(&nothing, Position::default());
+            table.end_install(&nothing, LogPosition::default());
         }
         self.show_if_current();
         self.begin_reign(reign, &Reply::Uncertain);
@@ -298,7 +298,7 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
             return Err(malformed());
         };
         match body {
-            SyncBody::Done(_) => break,
+            SyncBody::End(_) => break,
             SyncBody::Chunk(chunk) => {
                 let chunk = chunk.without_pages::<ConcurrentStore>().or(Err(malformed()))?;
                 table.peek(|machine| {

@@ -5,7 +5,7 @@ use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use tombolo_core::{Epochs, Message, NewTable, TableConfig, TableId, split_name};
+use tombolo_core::{ConfigHistory, Message, NewTable, TableConfig, TableId, split_name};
 
 /// Number of retired seats that are remembered.
 const RETIRED: usize = 1_024;
@@ -91,7 +91,7 @@ pub(super) type Outcome = Result<u64, Void>;
 pub(super) struct Named {
     pub(super) full_name: String,
     pub(super) declaration: TableConfig,
-    pub(super) epochs: Epochs,
+    pub(super) epochs: ConfigHistory,
 }
 
 impl Named {
@@ -231,7 +231,7 @@ impl Catalog {
                 it.id()
             }
             Some(other) => return Err(Void::Mismatch(frame(&other.declare()))),
-            None if self.tables.len() >= tombolo_core::DeclareError::MOST => {
+            None if self.tables.len() >= tombolo_core::CreateTableError::MAX_TABLES => {
                 return Err(Void::Full);
             }
             None => {

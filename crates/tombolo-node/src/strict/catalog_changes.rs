@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    DeclareError, Epochs, FIRST_LOGGED, Reply, RequestId, TableConfig, TableConfigMismatch,
+    CreateTableError, ConfigHistory, FIRST_STRICT_GENERATION, Reply, RequestId, TableConfig, TableConfigMismatch,
     full_name,
 };
 use tombolo_platform::random;
@@ -198,16 +198,16 @@ impl Strict {
             let peer = self.engine.me().name.clone();
             let found =
                 TableConfigMismatch { table: name.into(), peer, ours: declaration.clone(), theirs };
-            Unchanged::Declared(DeclareError::Mismatch(Box::new(found)))
+            Unchanged::Declared(CreateTableError::Mismatch(Box::new(found)))
         };
         if let Some(other) = self.engine.tables().named(name).filter(|table| !table.is_strict()) {
             return Err(mismatch(other.declaration()));
         }
         let (number, mut reserved) = number.map_or((None, None), |(it, held)| (Some(it), held));
         // A count could repeat after a recovery.
-        let full_name = full_name(name, random() as u32 | FIRST_LOGGED);
+        let full_name = full_name(name, random() as u32 | FIRST_STRICT_GENERATION);
         let named =
-            Named { full_name, declaration: declaration.clone(), epochs: Epochs::default() };
+            Named { full_name, declaration: declaration.clone(), epochs: ConfigHistory::default() };
         let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
         let create = Change::Create { table: named.into_frame(), number, reservation };
         let outcome = self.change_for_all(create, patience).await?;
@@ -217,7 +217,7 @@ impl Strict {
                 mismatch(Named::parse(&frame).expect("this node has encoded it").declaration)
             }
             Void::Taken(by) => taken(&by),
-            Void::Full => Unchanged::Declared(DeclareError::TooMany(name.to_owned())),
+            Void::Full => Unchanged::Declared(CreateTableError::TooMany(name.to_owned())),
             Void::Outdated => Unchanged::NoMajority(
                 "the reservation of the database number has expired; try again".into(),
             ),
@@ -246,7 +246,7 @@ impl Strict {
         self: &Arc<Self>,
         table: &RawTable,
         declaration: TableConfig,
-        epochs: Epochs,
+        epochs: ConfigHistory,
         patience: Duration,
     ) -> Result<bool, Unchanged> {
         let named = Named { full_name: table.full_name(), declaration, epochs };

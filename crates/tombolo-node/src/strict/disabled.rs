@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Epochs, Reply, TableConfig};
+use tombolo_core::{ConfigHistory, Reply, TableConfig};
 use tombolo_status::StrictStatus;
 
 const ABSENT: &str = "this application was built without strict tables; enable the Cargo feature \
@@ -115,7 +115,7 @@ impl Strict {
         &self,
         _: &RawTable,
         _: TableConfig,
-        _: Epochs,
+        _: ConfigHistory,
         _: Duration,
     ) -> Result<bool, Unchanged> {
         absent()

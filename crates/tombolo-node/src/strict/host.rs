@@ -231,7 +231,7 @@ impl Host for Node {
         // that this node has not heard of. So no fencing token is given twice.
         let least = now().0 * 1_000;
         for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
-            table.peek(|it| it.skip_logged(least.saturating_sub(it.logged()).max(LOST)));
+            table.peek(|it| it.skip_log_seqs(least.saturating_sub(it.logged()).max(LOST)));
         }
         Ok(())
     }

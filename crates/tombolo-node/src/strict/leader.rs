@@ -241,7 +241,7 @@ impl Backend for Strict {
             true => Default::default(),
             false => self.sequencer.change_chores(self, table, take),
         };
-        if wants_upkeep && table.with_writer(|writer| writer.clean_in(&mut entry)) {
+        if wants_upkeep && table.with_writer(|writer| writer.collect_garbage_into(&mut entry)) {
             self.want_upkeep(table);
         }
         // A job that has come since would get a time that lags.
@@ -279,7 +279,7 @@ impl Backend for Strict {
 /// Executes a request in an entry. Returns its reply, unless it has written or is not wanted.
 fn execute(
     table: &RawTable,
-    entry: &mut tombolo_data::NewEntry<'_>,
+    entry: &mut tombolo_data::LogEntryBuilder<'_>,
     id: RequestId,
     Execution { call, run, is_wanted }: &Execution<'_>,
 ) -> Option<Reply> {

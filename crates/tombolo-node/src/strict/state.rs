@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Done, Incarnation, Refused, Reply, RequestId, TableId};
+use tombolo_core::{ExecutedReply, Incarnation, Refused, Reply, RequestId, TableId};
 use tombolo_raft::{Group, Stage};
 
 /// A time in which one process executes the requests.
@@ -94,7 +94,7 @@ impl Refusal {
 
 /// Returns the reply to a request that was executed, and wrote nothing.
 pub(super) fn answered(answer: &[u8]) -> Reply {
-    Reply::Done(Done { told: Some(answer.into()), ..Done::default() })
+    Reply::Done(ExecutedReply { told: Some(answer.into()), ..ExecutedReply::default() })
 }
 
 pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::Millis;
-use tombolo_data::{Order, Rules};
+use tombolo_data::{Order, TableRules};
 use tombolo_status::PauseStatus;
 
 /// The place where a write is executed; from `Access::route`.
@@ -67,7 +67,7 @@ impl Access {
     /// Decides where a write runs that asks for `order`. One that needs the leader runs here only
     /// if this node holds the leases, and no request waits that it would overtake.
     #[inline]
-    pub(crate) fn route(&self, rules: Rules, order: Order) -> Route {
+    pub(crate) fn route(&self, rules: TableRules, order: Order) -> Route {
         if !rules.needs_leader(order) {
             return Route::Local;
         }

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use tombolo_core::{
-    Encoding, Epochs, Incarnation, Kind, Millis, NewTable, TableConfig, TableId, full_name,
+    Encoding, ConfigHistory, Incarnation, Kind, Millis, NewTable, TableConfig, TableId, full_name,
 };
-use tombolo_data::Rules;
+use tombolo_data::TableRules;
 use tombolo_store::Reader;
 
 /// The settings that an alteration changes. Readers take no lock.
 pub(crate) struct Declared {
     declaration: ArcSwap<TableConfig>,
-    epochs: ArcSwap<Epochs>,
-    rules: ArcSwap<Rules>,
+    epochs: ArcSwap<ConfigHistory>,
+    rules: ArcSwap<TableRules>,
     judge: ArcSwap<Judge>,
     judging: Judging,
 }
@@ -28,7 +28,7 @@ impl Declared {
     pub(crate) fn new(
         name: &str,
         declaration: &TableConfig,
-        epochs: &Epochs,
+        epochs: &ConfigHistory,
         functions: &Arc<Functions>,
         records: &Reader,
     ) -> Declared {
@@ -46,12 +46,12 @@ impl Declared {
         &self,
         name: &str,
         declaration: &TableConfig,
-        epochs: Epochs,
+        epochs: ConfigHistory,
         functions: &Arc<Functions>,
         records: &Reader,
     ) {
         let clock_offset = self.rules().clock_offset;
-        self.rules.store(Arc::new(Rules { clock_offset, ..rules(declaration) }));
+        self.rules.store(Arc::new(TableRules { clock_offset, ..rules(declaration) }));
         let before = self.declaration.swap(Arc::new(declaration.clone()));
         debug_assert_eq!(before.kind, declaration.kind, "no alteration changes the kind");
         debug_assert_eq!(before.is_strict(), declaration.is_strict(), "a table keeps its back end");
@@ -63,19 +63,19 @@ impl Declared {
     /// Sets the offset of the table's time. The caller holds the table's lock.
     #[cfg(feature = "strict")]
     pub(crate) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
-        self.rules.store(Arc::new(Rules { clock_offset, ..self.rules() }));
+        self.rules.store(Arc::new(TableRules { clock_offset, ..self.rules() }));
     }
 
     pub(crate) fn declaration(&self) -> Arc<TableConfig> {
         self.declaration.load_full()
     }
 
-    pub(crate) fn epochs(&self) -> Arc<Epochs> {
+    pub(crate) fn epochs(&self) -> Arc<ConfigHistory> {
         self.epochs.load_full()
     }
 
     #[inline]
-    pub(crate) fn rules(&self) -> Rules {
+    pub(crate) fn rules(&self) -> TableRules {
         **self.rules.load()
     }
 
@@ -98,13 +98,13 @@ fn connect(
 ) -> Arc<Judge> {
     let judge = Arc::new(Judge::new(name, declaration, functions));
     records.set_view(Arc::clone(&judge) as _);
-    records.set_notes_use(declaration.evict.goes_by_use());
+    records.set_tracks_usage(declaration.evict.goes_by_use());
     judge
 }
 
 /// Returns the rules that transactions follow in a table with this declaration.
-pub(crate) fn rules(declaration: &TableConfig) -> Rules {
-    Rules { has_function: has_function(&declaration.policy), ..Rules::of(declaration) }
+pub(crate) fn rules(declaration: &TableConfig) -> TableRules {
+    TableRules { has_function: has_function(&declaration.policy), ..TableRules::of(declaration) }
 }
 
 // MERGED: The names of a table, and the facts about it that never change.

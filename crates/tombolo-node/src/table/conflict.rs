@@ -364,8 +364,8 @@ impl RawTable {
         }
         match subject.aspect {
             Aspect::String => {}
-            Aspect::Lifetime | Aspect::Cleared => return text(subject.key),
-            Aspect::Member(_, name) | Aspect::Increments(_, name) => {
+            Aspect::Ttl | Aspect::RangeTombstone => return text(subject.key),
+            Aspect::Element(_, name) | Aspect::Increments(_, name) => {
                 return format!("{} {}", text(subject.key), text(name));
             }
         }

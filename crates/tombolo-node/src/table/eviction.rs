@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tombolo_core::{Evict, TableId};
-use tombolo_data::{Neighbours, Records, Victim};
+use tombolo_data::{NeighbourTables, Records, Victim};
 
 /// Longest wait for the lock of a table that has victims. This thread may hold that lock itself, if
 /// a program writes to one table during a transaction of another.
@@ -38,7 +38,7 @@ impl Caches {
     }
 }
 
-impl Neighbours for RawTable {
+impl NeighbourTables for RawTable {
     fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
         let caches = self.state.common.caches.0.read();
         for table in caches.values().filter_map(RawTable::upgrade).filter(|it| it.id() != self.id())
@@ -66,7 +66,7 @@ impl RawTable {
         let uses = self.state.records.take_uses();
         let links = self.state.machine.lock().peers().links().to_vec();
         for link in links.iter().filter(|link| !uses.is_empty() && link.topics.waiting() == 0) {
-            link.topics.push_message(|out| tombolo_wire::encode_used(out, self.id(), &uses));
+            link.topics.push_message(|out| tombolo_wire::encode_key_usage(out, self.id(), &uses));
             link.flush_topics();
         }
     }

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tombolo_core::{Incarnation, Reply, RequestId};
-use tombolo_data::{AtomicOp, Call, Pressure, SharedCall};
+use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
 /// The unsent requests of one table, oldest first. Only the newest takes further calls.
 #[derive(Default)]
@@ -130,7 +130,7 @@ impl UnsentRequests {
 
 impl SharedRequest {
     /// Encodes the call. `None` if all its parts were cancelled.
-    pub(crate) fn seal(&self, pressure: Pressure) -> Option<Arc<[u8]>> {
+    pub(crate) fn seal(&self, pressure: MemoryPressure) -> Option<Arc<[u8]>> {
         let Content { call, is_sealed, .. } = &mut *self.content.lock();
         *is_sealed = true;
         let mut argument = Vec::new();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
-use tombolo_data::{Meter, Overseer};
+use tombolo_data::{Meter, Supervisor};
 use tombolo_platform::task;
 use tombolo_store::allocated_by_thread;
 
@@ -104,7 +104,7 @@ impl Oversight {
     }
 }
 
-impl Overseer for Oversight {
+impl Supervisor for Oversight {
     fn begin_removal(&self) {
         self.removals.lock().began_with = Some(self.held());
     }

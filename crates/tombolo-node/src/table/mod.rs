@@ -75,12 +75,12 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, Sweep, Table,
+    ConfigHistory, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, SweepScope, Table,
     TableConfig, TableId, TooOld,
 };
-use tombolo_data::{Due, Rules};
+use tombolo_data::{DueCollection, TableRules};
 use tombolo_status::PauseStatus;
-use tombolo_store::{Capture, ConcurrentStore, Grain, Reader};
+use tombolo_store::{CowSnapshot, ConcurrentStore, SnapshotUnit, Reader};
 use watch::hub::Hub;
 use work_lists::Lists;
 
@@ -446,7 +446,7 @@ impl RawTable {
         self.state.identity.set_shadowed(is_shadowed);
     }
 
-    pub(crate) fn epochs(&self) -> Arc<Epochs> {
+    pub(crate) fn epochs(&self) -> Arc<ConfigHistory> {
         self.state.declared.epochs()
     }
 
@@ -479,7 +479,7 @@ impl RawTable {
 
     /// Returns the current rules of transactions.
     #[inline]
-    pub(crate) fn rules(&self) -> Rules {
+    pub(crate) fn rules(&self) -> TableRules {
         self.state.declared.rules()
     }
 
@@ -575,7 +575,7 @@ impl RawTable {
 /// The table's life cycle, and steps under its lock.
 impl RawTable {
     /// Adopts an altered declaration.
-    pub(crate) fn adopt(&self, declaration: &TableConfig, epochs: Epochs) {
+    pub(crate) fn adopt(&self, declaration: &TableConfig, epochs: ConfigHistory) {
         let mut machine = self.state.machine.lock();
         machine.table_mut().adopt(declaration, epochs.clone());
         let functions = &self.state.common.functions;
@@ -681,10 +681,10 @@ impl RawTable {
     }
 
     /// Does one step of upkeep. Returns true if the current round has more to do.
-    pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
+    pub(crate) fn upkeep(&self, may_sweep: SweepScope) -> bool {
         let mut machine = self.state.machine.lock();
         let (now, steady) = self.read_clock(machine.table_mut());
-        if self.pressure() > tombolo_data::Pressure::None {
+        if self.pressure() > tombolo_data::MemoryPressure::None {
             machine.table_mut().relieve_memory_pressure();
         }
         let has_more = machine.upkeep(steady, now, may_sweep);
@@ -693,18 +693,18 @@ impl RawTable {
     }
 
     /// Returns the first deadline of a collection, or the first that follows `after`.
-    pub(crate) fn next_deadline(&self, after: Option<&Due>) -> Option<Millis> {
+    pub(crate) fn next_deadline(&self, after: Option<&DueCollection>) -> Option<Millis> {
         Some(tombolo_data::Records::due(&self.state.records, after, Millis(u64::MAX), 1).pop()?.0)
     }
 
     /// Does one step of the upkeep of collections.
-    pub(crate) fn clean(&self) -> tombolo_data::Upkeep {
+    pub(crate) fn clean(&self) -> tombolo_data::GcProgress {
         let mut machine = self.state.machine.lock();
         if !self.is_withdrawn() {
             machine.list_collections();
         }
         if !self.is_writable() {
-            return tombolo_data::Upkeep::default();
+            return tombolo_data::GcProgress::default();
         }
         self.write_to(&mut machine, |writer| writer.upkeep())
     }
@@ -975,7 +975,7 @@ const LEAST_ROOM: usize = 16 << 20;
 ///
 /// This is the only place that holds the locks of several tables, and it never waits long for one
 /// while it holds another.
-pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<Capture>, Millis), &RawTable> {
+pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Millis), &RawTable> {
     let mut machines = Vec::with_capacity(tables.len());
     while let Some(table) = tables.get(machines.len()) {
         match table.state.machine.try_lock_for(PATIENCE) {
@@ -990,7 +990,7 @@ pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<Capture>, Millis),
         return Err(&tables[at]);
     }
     let begin = |(table, machine): (&RawTable, &mut BellGuard<'_, Machine>)| {
-        let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
+        let grain = if table.rules().has_collections { SnapshotUnit::Keys } else { SnapshotUnit::Records };
         machine.table_mut().store_mut().capture(grain, room(table))
     };
     Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))

@@ -26,8 +26,8 @@ use std::ops::{Bound, ControlFlow, Deref};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Encoding, EntryRef, Kind};
-use tombolo_data::{Aspect, AtomicOp, Edit, Start, Subject, Text, Transaction, stored};
-use tombolo_store::{Kept, Parts};
+use tombolo_data::{Aspect, AtomicOp, Edit, TransactionContext, Subject, StringValue, Transaction, stored};
+use tombolo_store::{OwnedRecord, RecordFilter};
 use tracing::Instrument;
 
 /// Number of runs of a long read.
@@ -46,7 +46,7 @@ pub struct Value {
 #[derive(Clone)]
 enum Bytes {
     /// Bytes in the memory of this node's table.
-    Kept(Kept),
+    Kept(OwnedRecord),
     /// A copy, for example from another node's table.
     Own(Arc<[u8]>),
 }
@@ -194,7 +194,7 @@ impl RawTable {
         let mut shown = 0;
         let mut passed = 0;
         // The keys of members have no special meaning in tables without collections.
-        let parts = if self.takes_collections() { Parts::Counters } else { Parts::All };
+        let parts = if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
             match show(self, key, entry, &mut see) {
                 true => shown += 1,
@@ -215,16 +215,16 @@ impl RawTable {
         if self.state.records.collections().is_empty() {
             return self.state.records.read_plain(key, || self.now(), look);
         }
-        look(self.get_record(key).as_ref().map(Kept::entry))
+        look(self.get_record(key).as_ref().map(OwnedRecord::entry))
     }
 
     /// Returns the record that readers see under `key`, without copying its value.
     #[inline(never)]
-    pub fn get_record(&self, key: &[u8]) -> Option<Kept> {
+    pub fn get_record(&self, key: &[u8]) -> Option<OwnedRecord> {
         if !self.state.records.collections().has(key) {
             return self.state.records.get(key, || self.now());
         }
-        let keep = |text: Option<Text<'_>>| Some(Kept::new(key, text?.into()));
+        let keep = |text: Option<StringValue<'_>>| Some(OwnedRecord::new(key, text?.into()));
         self.look(|transaction| transaction.string(key, keep)).ok().flatten()
     }
 
@@ -342,11 +342,11 @@ impl RawTable {
 
     /// Returns the conditions of a transaction that reads the table now.
     #[inline]
-    fn reading(&self) -> Start {
+    fn reading(&self) -> TransactionContext {
         let (now, nanos) = now_and_nanos();
         let now = self.state.time.logged().unwrap_or(now);
         // Picking a random member needs no better seed, and most reads need none.
-        Start::reading(self.rules(), now, nanos)
+        TransactionContext::reading(self.rules(), now, nanos)
     }
 }
 

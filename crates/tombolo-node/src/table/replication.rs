@@ -15,13 +15,13 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::{
-    Arrival, Cursor, Incarnation, Kind, Message, OpRef, Store, Table, TableId, VersionVector,
+    OpArrival, WalkCursor, Incarnation, Kind, Message, OpRef, Store, Table, TableId, VersionVector,
     fingerprint_of, part_of,
 };
 use tombolo_data::encoding::composite;
 use tombolo_platform::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
-use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
+use tombolo_wire::{DumpRequest, DumpPage, DumpRecord};
 
 impl RawTable {
     /// Number of a peer's records that are applied under one hold of the lock. Only a single
@@ -29,7 +29,7 @@ impl RawTable {
     pub(crate) const RECORDS_PER_HOLD: usize = 64;
 
     /// Applies `transactions` of `origin` that the peer `from` has sent, and passes them on if that
-    /// is due. Readers see all of a transaction or nothing. Returns [`Arrival::InOrder`] only if
+    /// is due. Readers see all of a transaction or nothing. Returns [`OpArrival::InOrder`] only if
     /// every transaction followed the one before it.
     ///
     /// All of that happens under one hold of the lock, so the caller passes at most
@@ -38,7 +38,7 @@ impl RawTable {
         &self,
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
-    ) -> Arrival {
+    ) -> OpArrival {
         // Load the records into the CPU cache first, all at once and without the lock. This makes
         // the time under the lock a third shorter. More records would displace each other.
         let records = transactions.iter().copied().flatten();
@@ -54,7 +54,7 @@ impl RawTable {
             if writes > 0 && !self.records().collections().is_empty() {
                 let make_room = |done: usize| {
                     self.peek(|table| {
-                        table.make_room_for_ops(from, Self::RECORDS_PER_HOLD.min(writes - done))
+                        table.free_cleared_for_ops(from, Self::RECORDS_PER_HOLD.min(writes - done))
                     })
                 };
                 _ = (0..writes).step_by(Self::RECORDS_PER_HOLD).all(make_room);
@@ -67,10 +67,10 @@ impl RawTable {
         &self,
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
-    ) -> Arrival {
+    ) -> OpArrival {
         let mut machine = self.state.machine.lock();
         self.set_clock(machine.table_mut());
-        let mut worst = Arrival::InOrder;
+        let mut worst = OpArrival::InOrder;
         let mut passed = Vec::new();
         for records in transactions {
             // The resolution of a conflict is a commit of its own.
@@ -79,7 +79,7 @@ impl RawTable {
             }
             let (arrival, is_passed) = machine.take_in((origin, from), records);
             passed.extend(is_passed.then_some(*records));
-            if arrival != Arrival::InOrder {
+            if arrival != OpArrival::InOrder {
                 worst = arrival;
             }
         }
@@ -503,7 +503,7 @@ impl RawTable {
     /// `lasting`. Hidden values are included.
     fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
         let lasting = self.clock_offset().stored(lasting);
-        let mut next = Some(Cursor::START);
+        let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
             next = self.peek(|table| {
                 table.store().walk(&from, &mut |key, entry| {
@@ -641,7 +641,7 @@ impl RawTable {
         let mut records = Vec::new();
         // There is no link to this node itself, so its own records are read directly.
         if node == engine.me().name {
-            let mut next = Some(Cursor::START);
+            let mut next = Some(WalkCursor::START);
             while let Some(from) = next {
                 let mut left = COPIED;
                 next = self.records().resume(&from, self.now(), |stored, entry| {
@@ -709,8 +709,8 @@ impl RawTable {
         let node = || link.peer.name.clone();
         let begun = Instant::now();
         let asking = link.dumps.ask(|call| {
-            let ask = DumpAsk { table, call, cursor };
-            link.data.push_message(|out| tombolo_wire::encode_dump_ask(out, &ask));
+            let ask = DumpRequest { table, call, cursor };
+            link.data.push_message(|out| tombolo_wire::encode_dump_request(out, &ask));
             // Flush now, because there may be no later write to flush the request.
             self.engine().mesh().flush_data(link);
         });

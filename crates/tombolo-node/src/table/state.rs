@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_core::{
-    Arrival, Budget, Evict, Incarnation, Millis, OpRef, Overruns, Sweep, Table, TableId,
+    OpArrival, Budget, Evict, Incarnation, Millis, OpRef, Overruns, SweepScope, Table, TableId,
 };
-use tombolo_data::{Keyspace, Outbox, Rules};
+use tombolo_data::{Keyspace, Outbox, TableRules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::OpsEncoder;
 
@@ -63,7 +63,7 @@ impl Outbox for Peers {
         if self.receivers.is_empty() {
             return;
         }
-        if !self.outgoing.has_room_for(op) {
+        if !self.outgoing.can_append(op) {
             self.queue_ops();
         }
         self.outgoing.add(op);
@@ -121,7 +121,7 @@ impl Machine {
         id: TableId,
         table: Table<ConcurrentStore>,
         records: Reader,
-        rules: Rules,
+        rules: TableRules,
         lists: &Lists,
         leads: Arc<AtomicBool>,
     ) -> Machine {
@@ -200,7 +200,7 @@ impl Machine {
     /// Lists the table for the next upkeep of collections, if it has any, or leases of clients.
     #[inline]
     pub(crate) fn list_collections(&self) {
-        if !self.records.collections().is_empty() || self.table.needs_lease_upkeep() {
+        if !self.records.collections().is_empty() || self.table.needs_lease_gc() {
             self.collected.enter();
         }
     }
@@ -246,10 +246,10 @@ impl Machine {
         &mut self,
         (origin, from): (Incarnation, Incarnation),
         records: &[OpRef<'_>],
-    ) -> (Arrival, bool) {
+    ) -> (OpArrival, bool) {
         let arrival = match records {
             [record] => self.table.take_in(from, record),
-            _ => self.table.take_in_batch(from, records),
+            _ => self.table.apply_batch(from, records),
         };
         (arrival, !self.table.relays(origin, from, arrival).is_empty())
     }
@@ -263,11 +263,11 @@ impl Machine {
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
     ) {
-        let children = self.table.relays(origin, from, Arrival::InOrder);
+        let children = self.table.relays(origin, from, OpArrival::InOrder);
         let links = || self.peers.links.iter().filter(|link| children.contains(&link.incarnation));
         let mut relayed = OpsEncoder::relaying(self.peers.outgoing.table());
         for records in transactions {
-            if !relayed.has_room_for(&records[0]) {
+            if !relayed.can_append(&records[0]) {
                 send_ops(&mut relayed, links());
             }
             records.iter().for_each(|record| relayed.add(record));
@@ -310,7 +310,7 @@ impl Machine {
     }
 
     /// Does one step of the core's upkeep. Returns true if the current round has more to do.
-    pub(crate) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: Sweep) -> bool {
+    pub(crate) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: SweepScope) -> bool {
         let has_more = self.table.upkeep(steady, now, sweep);
         if has_more {
             return true;
@@ -318,7 +318,7 @@ impl Machine {
         // Every change lists the table for garbage collection, so this follows the last write.
         self.table.store_mut().free_removed();
         self.peers.free_encoder();
-        if self.table.needs_upkeep() {
+        if self.table.needs_gc() {
             self.unkept.enter();
         }
         false

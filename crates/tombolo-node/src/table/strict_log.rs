@@ -2,8 +2,8 @@
 
 use super::RawTable;
 use crate::clock::ClockOffset;
-use tombolo_core::{Cursor, Installed, Millis, RequestId};
-use tombolo_data::{Entry, Misplaced, NewEntry, Position, Records};
+use tombolo_core::{WalkCursor, InstalledDots, Millis, RequestId};
+use tombolo_data::{LogEntry, LogMismatch, LogEntryBuilder, LogPosition, Records};
 
 /// Number of bytes of an entry that hold about one write.
 const WRITE: usize = 32;
@@ -32,7 +32,7 @@ impl RawTable {
     }
 
     /// Begins a round at `time`, whose entry is appended to `entry`.
-    pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> NewEntry<'_> {
+    pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
         let room = (self.memory().left_for_clients() / COPIES).max(LEAST_ROOM);
         self.with_writer(|writer| {
             writer.room = writer.room.min(room);
@@ -43,10 +43,10 @@ impl RawTable {
     /// Applies an entry of `bytes` bytes.
     pub(crate) fn apply(
         &self,
-        entry: Entry<'_>,
+        entry: LogEntry<'_>,
         bytes: usize,
         answered: impl FnMut(RequestId, &[u8], u64),
-    ) -> Result<(), Misplaced> {
+    ) -> Result<(), LogMismatch> {
         self.hold(bytes / WRITE, 0, || {
             self.with_writer(|writer| {
                 self.state.time.set(entry.time);
@@ -55,14 +55,14 @@ impl RawTable {
         })
     }
 
-    pub(crate) fn begin_install(&self) -> Installed {
+    pub(crate) fn begin_install(&self) -> InstalledDots {
         self.state.time.note_reload();
         self.peek(|table| table.begin_install())
     }
 
     /// Removes the records that a snapshot has not brought, and continues the log after it.
-    pub(crate) fn end_install(&self, installed: &Installed, position: Position) {
-        let mut next = Some(Cursor::START);
+    pub(crate) fn end_install(&self, installed: &InstalledDots, position: LogPosition) {
+        let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
             next = self.peek(|table| table.uninstall(installed, &from));
         }

@@ -76,10 +76,10 @@ use std::iter::once;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
-use tombolo_core::{Done, Kind, Millis, Refused, Reply, Request, Served};
+use tombolo_core::{ExecutedReply, Kind, Millis, Refused, Reply, Request, ServeResult};
 use tombolo_data as data;
 use tombolo_data::{
-    AtomicOp, AtomicResult, Draft, Edit, Order, Pressure, Procedure, Reads, Refusal, Rules, Start,
+    AtomicOp, AtomicResult, ReadWriteSet, Edit, Order, MemoryPressure, Procedure, ReadSet, Refusal, TableRules, TransactionContext,
     Transaction,
 };
 use tombolo_platform::timer;
@@ -124,8 +124,8 @@ impl<'a> Call<'a> {
     /// Converts the call to the form that is sent to the leader. Fails with [`Refused::Changed`] if
     /// this node already knows that a watched key has changed.
     fn with_condition(&self) -> Result<data::Call<'a>, Refused> {
-        let both = |all: Reads, watch: &&KeyWatch| Some(all.and(watch.condition()?));
-        let condition = self.unless_changed.iter().try_fold(Reads::default(), both);
+        let both = |all: ReadSet, watch: &&KeyWatch| Some(all.and(watch.condition()?));
+        let condition = self.unless_changed.iter().try_fold(ReadSet::default(), both);
         let condition = condition.ok_or(Refused::Changed)?;
         let Call { procedure, argument, long, .. } = *self;
         Ok(data::Call { procedure, argument, is_long: long, condition, ..data::Call::default() })
@@ -829,7 +829,7 @@ impl RawTable {
             return Err(WriteError::TableDropped);
         }
         match reply {
-            Reply::Done(Done { lost: true, .. }) => Err(WriteError::Lost),
+            Reply::Done(ExecutedReply { lost: true, .. }) => Err(WriteError::Lost),
             Reply::Done(mut done) => {
                 let output = done.told.take().unwrap_or_default();
                 let acked = self.acknowledged_after_reply(done, ack, timeout).await;
@@ -848,7 +848,7 @@ impl RawTable {
     /// before it replies, so this node rarely has to wait for more.
     async fn acknowledged_after_reply(
         &self,
-        Done { dot, by, missing, .. }: Done,
+        ExecutedReply { dot, by, missing, .. }: ExecutedReply,
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, AckTimeout> {
@@ -925,7 +925,7 @@ impl RawTable {
     fn draft<R, E>(
         &self,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Result<(Draft, Result<R, E>), WriteError> {
+    ) -> Result<(ReadWriteSet, Result<R, E>), WriteError> {
         let start = self.with_writer(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(&self.state.records, start);
         self.apply_guard(&mut transaction);
@@ -942,7 +942,7 @@ impl RawTable {
         &self,
         call: Call<'_>,
         reason: ProposalReason,
-    ) -> Result<(Draft, Result<Vec<u8>, WriteError>), WriteError> {
+    ) -> Result<(ReadWriteSet, Result<Vec<u8>, WriteError>), WriteError> {
         let procedures = Arc::clone(self.engine().procedures());
         if procedures.find(call.procedure).is_none() {
             return Err(match reason {
@@ -976,11 +976,11 @@ pub(crate) struct Execution<'a> {
 impl RawTable {
     /// Executes a forwarded write or a proposal, if this node still holds the leader's lease and
     /// has not executed the request before.
-    pub(crate) fn serve(&self, request: &Request, execution: &Execution<'_>) -> Served {
+    pub(crate) fn serve(&self, request: &Request, execution: &Execution<'_>) -> ServeResult {
         let Execution { call, run, is_wanted } = *execution;
         // Checked under the lock, so that a cancelled request cannot take effect after a later
         // write of its caller.
-        let cancelled = || (!is_wanted()).then_some(Served::Stale);
+        let cancelled = || (!is_wanted()).then_some(ServeResult::Stale);
         if !call.is_long {
             let serve = |writer: &mut Writer<'_, '_>| writer.serve(request, call, run);
             return self.with_writer(|writer| cancelled().unwrap_or_else(|| serve(writer)));
@@ -1002,7 +1002,7 @@ impl RawTable {
                 }
                 // As for a short call, the requester runs the call itself, and proposes it.
                 Err(UnresolvedConflict) => {
-                    Some(Served::Reply(Reply::Refused(Refused::UnresolvedConflict)))
+                    Some(ServeResult::Reply(Reply::Refused(Refused::UnresolvedConflict)))
                 }
             },
         )
@@ -1060,7 +1060,7 @@ impl TransactionBatch<'_> {
         locking: Locking,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
-        commit: impl Fn(&mut Writer<'_, '_>, Draft, Result<R, UnresolvedConflict>) -> Option<T>,
+        commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, Result<R, UnresolvedConflict>) -> Option<T>,
     ) -> T {
         let mut checked_run = |transaction: &mut Transaction<'_>| {
             let output = run(transaction);
@@ -1080,7 +1080,7 @@ fn run_locked<R, T>(
     writer: &mut Writer<'_, '_>,
     admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
     mut run: impl FnMut(&mut Transaction<'_>) -> R,
-    commit: impl Fn(&mut Writer<'_, '_>, Draft, R) -> Option<T>,
+    commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, R) -> Option<T>,
 ) -> T {
     if let Some(early) = admit(writer) {
         return early;
@@ -1099,7 +1099,7 @@ impl RawTable {
         locking: Locking,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         run: &mut dyn FnMut(&mut Transaction<'_>) -> R,
-        commit: impl Fn(&mut Writer<'_, '_>, Draft, R) -> Option<T>,
+        commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, R) -> Option<T>,
     ) -> T {
         for _ in 0..OPTIMISTIC_RUNS {
             let admitted =
@@ -1204,9 +1204,9 @@ impl RawTable {
 
     /// Returns the shortage of memory that this node's writes to the table meet.
     #[inline]
-    pub(crate) fn pressure(&self) -> Pressure {
+    pub(crate) fn pressure(&self) -> MemoryPressure {
         let is_exempt = self.state.access.writes_when_full();
-        if is_exempt { Pressure::None } else { self.memory().pressure() }
+        if is_exempt { MemoryPressure::None } else { self.memory().pressure() }
     }
 }
 
@@ -1237,7 +1237,7 @@ impl RawTable {
 /// before it waits, or uses any table in another way.
 pub struct TransactionBatch<'t> {
     table: &'t RawTable,
-    rules: Rules,
+    rules: TableRules,
     /// The table's lock, with the time at which it was taken.
     lock: Option<(BellGuard<'t, Machine>, WriteTime)>,
     /// The time of the reads without the lock.
@@ -1325,7 +1325,7 @@ impl<'t> TransactionBatch<'t> {
 
     /// Returns the table's rules, as of the beginning of the batch or its latest lock.
     #[inline]
-    pub(crate) fn rules(&self) -> Rules {
+    pub(crate) fn rules(&self) -> TableRules {
         self.rules
     }
 
@@ -1348,7 +1348,7 @@ impl<'t> TransactionBatch<'t> {
 
     /// Returns the conditions of the next read, which finds the records at `version`.
     #[inline]
-    pub(crate) fn start_of_read(&mut self, version: RecordsVersion) -> Start {
+    pub(crate) fn start_of_read(&mut self, version: RecordsVersion) -> TransactionContext {
         // Such a read may call the application's resolver, which must not run under the lock.
         if self.rules.has_function {
             self.unlock();
@@ -1359,7 +1359,7 @@ impl<'t> TransactionBatch<'t> {
         }
         self.seed = self.seed.wrapping_add(1);
         let now = self.lock.as_ref().map_or(self.read_time, |(_, time)| time.now);
-        Start::reading(self.rules, now, self.seed)
+        TransactionContext::reading(self.rules, now, self.seed)
     }
 
     #[inline(never)]

@@ -21,7 +21,7 @@ use tombolo_core::{
     TableId,
 };
 use tombolo_platform::net::Stream;
-use tombolo_wire::{DumpAsk, DumpPart};
+use tombolo_wire::{DumpRequest, DumpPart};
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
 const MUCH: u64 = 128 * 1024;
@@ -290,7 +290,7 @@ impl Link {
             Message::Atomic { table, .. } if message.goes_with_ops() => {
                 self.push_behind_ops(*table, encode)
             }
-            Message::Sync { table, body: SyncBody::Chunk(_) | SyncBody::Done(_), .. } => {
+            Message::Sync { table, body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => {
                 self.data.push_in_flow(FlowId::Sync(*table), encode)
             }
             // Membership messages and reports must arrive in time, even while a large sync fills
@@ -399,7 +399,7 @@ impl Link {
     pub(crate) fn took_piece(&self, length: usize) {
         let bytes = weight_of_piece(length);
         let taken = self.counters.pieces_in.fetch_add(bytes, Relaxed) + bytes;
-        self.control.push_message(|out| tombolo_wire::encode_taken(out, taken));
+        self.control.push_message(|out| tombolo_wire::encode_sync_processed(out, taken));
         self.flush_control();
     }
 
@@ -458,7 +458,7 @@ impl Link {
     pub(crate) fn pong(&self, sent: u64) {
         if self.counters.owes_receipt.swap(false, Relaxed) {
             let taken = self.counters.pieces_in.load(Relaxed);
-            self.control.push_message(|out| tombolo_wire::encode_taken(out, taken));
+            self.control.push_message(|out| tombolo_wire::encode_sync_processed(out, taken));
         }
         self.control.push_message(|out| tombolo_wire::encode_pong(out, sent));
     }
@@ -534,13 +534,13 @@ pub(crate) struct Dumps {
     asked: Mutex<Option<(u64, oneshot::Sender<DumpPart>)>>,
     /// The peer's request that waits for this node's response. A newer one takes its place, so that
     /// a peer cannot make this node keep more than one.
-    wanted: Mutex<Option<DumpAsk>>,
+    wanted: Mutex<Option<DumpRequest>>,
     came: Notify,
 }
 
 impl Dumps {
     /// Takes in a request of the peer.
-    pub(crate) fn on_ask(&self, ask: DumpAsk) {
+    pub(crate) fn on_ask(&self, ask: DumpRequest) {
         *self.wanted.lock() = Some(ask);
         self.came.notify_one();
     }
@@ -551,7 +551,7 @@ impl Dumps {
     }
 
     /// Returns the newest request of the peer, if it has no response yet.
-    pub(crate) fn take_wanted(&self) -> Option<DumpAsk> {
+    pub(crate) fn take_wanted(&self) -> Option<DumpRequest> {
         self.wanted.lock().take()
     }
 

@@ -11,10 +11,10 @@
 use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
 use super::noise::{self, Cipher, Forged};
 use tokio::time::timeout;
-use tombolo_core::Member;
+use tombolo_core::NodeInfo;
 use tombolo_platform::net::Stream;
 use tombolo_status::CertificateStatus;
-use tombolo_wire::hello::{Hello, Lane, Refusal};
+use tombolo_wire::hello::{Hello, ConnectionKind, Refusal};
 
 /// First byte that a TLS client sends. A node without the feature `tls` checks for it too, to
 /// explain the refusal.
@@ -79,9 +79,9 @@ impl Opener {
 pub(crate) async fn dial(
     mut stream: Stream,
     local: &Local,
-    lane: Lane,
+    lane: ConnectionKind,
     link: u64,
-    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+    confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
     // A node that has a secret dials with it, even while the cluster changes to certificates.
     #[cfg(feature = "tls")]
@@ -102,7 +102,7 @@ pub(crate) async fn dial(
 pub(crate) async fn accept(
     mut stream: Stream,
     local: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+    admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
     // The first byte tells which handshake it is. Peeking leaves it for that handshake to read.
     let first = timeout(TIME_LIMIT, stream.peek()).await.map_err(|_| HandshakeError::Timeout)??;

@@ -110,7 +110,7 @@ use crate::rng::Rng;
 use crate::tables::PlannedWrite;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{Checkpoint, Event, TableConfig, TableId};
+use tombolo_core::{SyncStage, Event, TableConfig, TableId};
 use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.
@@ -316,14 +316,14 @@ fn running(world: &World, slot: usize) -> usize {
     world.current[slot].expect("the node runs")
 }
 
-fn sync_stage(word: &str) -> Checkpoint {
+fn sync_stage(word: &str) -> SyncStage {
     match word {
-        "requested" => Checkpoint::Asked,
-        "begun" => Checkpoint::Begun,
-        "receiving" => Checkpoint::Receiving,
-        "ended" => Checkpoint::Ended,
-        "removing" => Checkpoint::Removing,
-        "closed" => Checkpoint::Closed,
+        "requested" => SyncStage::Requested,
+        "begun" => SyncStage::Begun,
+        "receiving" => SyncStage::Receiving,
+        "ended" => SyncStage::Ended,
+        "removing" => SyncStage::Removing,
+        "closed" => SyncStage::Closed,
         other => panic!("{other} is no stage of a sync"),
     }
 }

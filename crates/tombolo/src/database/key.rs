@@ -7,7 +7,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_data::{
-    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
+    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, StringValue,
 };
 use tombolo_node::WriteError::{self, Lost};
 use tombolo_node::encoding::error::KeyForm;
@@ -95,7 +95,7 @@ impl Place {
         &self,
         source: &impl Source,
     ) -> Result<Option<T>, ReadError> {
-        let decode = |text: Option<Text<'_>>| text.map(|text| self.decode(text.bytes()));
+        let decode = |text: Option<StringValue<'_>>| text.map(|text| self.decode(text.bytes()));
         let found = source.look(&self.raw, |at| at.string(&self.key, decode));
         Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
     }

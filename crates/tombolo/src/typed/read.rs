@@ -9,7 +9,7 @@ use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 use tombolo_data::encoding::composite;
 use tombolo_node::{DumpError, ReadError};
-use tombolo_store::Kept;
+use tombolo_store::OwnedRecord;
 
 /// Reads use this node's copy of the table. They take no lock and send no message, so they may miss
 /// a recent write on another node. In a strict table, `table.latest().await?.get(key)` is a
@@ -228,7 +228,7 @@ where
 /// the key is overwritten or deleted.
 #[derive(Clone)]
 pub struct Ref<'t> {
-    record: Kept,
+    record: OwnedRecord,
     codec: &'t Codec,
 }
 

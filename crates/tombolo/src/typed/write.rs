@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
 use tombolo_node::clock::{millis, moment, now};
 use tombolo_node::{Acked, FlushClaim, RawTable, Receipt, Route, WriteError};
-use tombolo_store::Spot;
+use tombolo_store::KeyHash;
 
 impl<K, V> Table<K, V>
 where
@@ -267,7 +267,7 @@ pub(super) trait Writes {
 pub(super) struct One<R> {
     pub(super) key: Vec<u8>,
     pub(super) rest: R,
-    spot: Spot,
+    spot: KeyHash,
 }
 
 impl<R> One<R> {

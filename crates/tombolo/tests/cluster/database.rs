@@ -71,7 +71,7 @@ async fn write_on_both_sides(consistency: Consistency) {
 /// Returns the expiry in the first record of a lifetime that the watch begins with.
 async fn first_lifetime(mut watch: Watch) -> Option<SystemTime> {
     while let Some(WatchEvent::Insert { key, value, .. }) = watch.next().await {
-        if Subject::of(&key).aspect == Aspect::Lifetime {
+        if Subject::of(&key).aspect == Aspect::Ttl {
             return Subject::of(&key).expiry(&value);
         }
     }
@@ -179,7 +179,7 @@ async fn a_watch_of_one_key_begins_with_the_members_under_it() {
 
     let mut likes = shop.as_ref().watch(Filter::Key(b"likes".to_vec()));
     let Some(WatchEvent::Insert { key, .. }) = likes.next().await else { panic!("ada is there") };
-    assert_eq!(Subject::of(&key).aspect, Aspect::Member(CollectionType::Set, b"ada"));
+    assert_eq!(Subject::of(&key).aspect, Aspect::Element(CollectionType::Set, b"ada"));
     assert_eq!(likes.next().await, Some(WatchEvent::Current));
 
     let mut visits = shop.as_ref().watch(Filter::Key(b"visits".to_vec()));

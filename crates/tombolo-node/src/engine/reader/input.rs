@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::AsyncReadExt;
 use tombolo_platform::net::Stream;
 use tombolo_wire::{
-    DecodeError, Fragment, MAX_FRAME, PacketError, Problem, packet_size, split_packet,
+    DecodeError, Fragment, MAX_FRAME, PacketError, DecodeProblem, packet_size, split_packet,
 };
 
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
@@ -49,7 +49,7 @@ pub(crate) enum LaneError {
 impl From<DecodeError> for LaneError {
     fn from(error: DecodeError) -> LaneError {
         match error.problem {
-            Problem::Expands { size } => LaneError::TooLarge(size),
+            DecodeProblem::Expands { size } => LaneError::TooLarge(size),
             _ => LaneError::Unreadable(error.to_string()),
         }
     }

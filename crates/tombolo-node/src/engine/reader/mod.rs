@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Arrival, AtomicMessage, Event, Message, OpRef, SyncBody, TableId};
+use tombolo_core::{OpArrival, AtomicMessage, Event, Message, OpRef, SyncBody, TableId};
 use tombolo_platform::task::{self, TaskSet};
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::{Follows, Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
+use tombolo_wire::{FrameOrdering, Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
 
 /// Number of frames for which the list of one read has room from the start.
 const USUAL_FRAMES: usize = 64;
@@ -217,12 +217,12 @@ fn take_in_ops(
 }
 
 /// Requests a sync if ops of this link are missing.
-fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: Arrival) {
+fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: OpArrival) {
     match arrival {
-        Arrival::InOrder => {}
-        Arrival::Gap => engine.handle(Event::Gap { from: link.incarnation, table: table.id() }),
+        OpArrival::InOrder => {}
+        OpArrival::Gap => engine.handle(Event::Gap { from: link.incarnation, table: table.id() }),
         // The ops that a paused table did not take are fetched by a sync after the pause.
-        Arrival::Paused => {}
+        OpArrival::Paused => {}
     }
 }
 
@@ -241,7 +241,7 @@ fn on_frame(
         // The data lane handles ops earlier, and no node sends them on the control lane.
         Frame::Ops(_) => {}
         // These frames belong on the lane for topics.
-        Frame::Published { .. } | Frame::Subscribers(_) | Frame::Used { .. } => {}
+        Frame::Published { .. } | Frame::Subscribers(_) | Frame::KeyUsage { .. } => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
         Frame::Strict(message) => {
@@ -255,7 +255,7 @@ fn on_frame(
         Frame::Busy => excuse(engine, link),
         Frame::Memory { used, limit } => *link.counters.memory.lock() = Some((used, limit)),
         Frame::Functions(tables) => link.functions.receive(tables),
-        Frame::DumpAsk(ask) => link.dumps.on_ask(ask),
+        Frame::DumpRequest(ask) => link.dumps.on_ask(ask),
         Frame::DumpPart(part) => link.dumps.on_part(part),
         Frame::Message(Message::Ack { table, seq }) => {
             if let Some(table) = engine.table(table) {
@@ -268,7 +268,7 @@ fn on_frame(
         {
             engine.serve(table, link.incarnation, request);
         }
-        Frame::Taken { bytes } => {
+        Frame::SyncProcessed { bytes } => {
             if link.on_taken(bytes) {
                 engine.mesh().note_room();
             }
@@ -290,7 +290,7 @@ fn on_frame(
 /// Returns true if the message is a piece of a sync's response.
 fn is_piece(message: &Message) -> bool {
     let Message::Sync { body, .. } = message else { return false };
-    matches!(body, SyncBody::Chunk(_) | SyncBody::Done(_))
+    matches!(body, SyncBody::Chunk(_) | SyncBody::End(_))
 }
 
 /// Loads the records of a sync piece's keys into the CPU cache, as a table does for ops.
@@ -326,7 +326,7 @@ pub(crate) async fn run_topics(
     end: ReadingEnd,
 ) -> LaneError {
     let on_frame = |frame: &[u8]| match decode_frame(frame)? {
-        Frame::Used { table, uses } => {
+        Frame::KeyUsage { table, uses } => {
             engine.table(table).iter().for_each(|table| table.records().add_uses(&uses));
             Ok(())
         }
@@ -439,18 +439,18 @@ impl<'a> Backlog<'a> {
         if is_calm && !frames.iter().any(|frame| is_large(frame)) {
             return Ok(diverted);
         }
-        if frames.iter().any(|frame| Follows::of(frame) == Follows::Everything) {
+        if frames.iter().any(|frame| FrameOrdering::of(frame) == FrameOrdering::Everything) {
             return self.drain().await.map(|()| diverted);
         }
         let is_held = |id| self.engine.table(id).is_some_and(|it| it.congestion().is_there());
         frames.retain(|frame| {
             let has_line = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
-            let line = match Follows::of(frame) {
-                Follows::Table(id) if has_line(Some(id)) || is_large(frame) || is_held(id) => {
+            let line = match FrameOrdering::of(frame) {
+                FrameOrdering::Table(id) if has_line(Some(id)) || is_large(frame) || is_held(id) => {
                     Some(id)
                 }
-                Follows::Ops => None,
-                Follows::Table(_) | Follows::Nothing | Follows::Everything => return true,
+                FrameOrdering::Ops => None,
+                FrameOrdering::Table(_) | FrameOrdering::Nothing | FrameOrdering::Everything => return true,
             };
             diverted.entry(line).or_default().push(frame.to_vec());
             false

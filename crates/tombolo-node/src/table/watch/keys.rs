@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tombolo_data::{Reads, Records, Watched};
+use tombolo_data::{ReadSet, Records, WatchedKeys};
 use tombolo_platform::timer;
 
 /// The first and the longest pause before another attempt to get an element that this node has.
@@ -20,7 +20,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// transaction of the same table.
 pub struct KeyWatch {
     table: RawTable,
-    watched: Watched,
+    watched: WatchedKeys,
     /// The client's place in the lines of the keys, once it has waited.
     place: Option<Arc<Notify>>,
     /// The number of the client's line at each key.
@@ -41,7 +41,7 @@ impl RawTable {
         // Collected first, so that the iterator of the caller does not run under the lock.
         let keys = keys.into_iter().collect::<Vec<_>>().into_iter();
         let records = self.records();
-        let watched = self.watching(|table, _| Watched::new(table, records, keys, self.now()));
+        let watched = self.watching(|table, _| WatchedKeys::new(table, records, keys, self.now()));
         KeyWatch {
             table: self.without_node(),
             watched,
@@ -118,7 +118,7 @@ impl KeyWatch {
     }
 
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.
-    pub(crate) fn condition(&self) -> Option<Reads> {
+    pub(crate) fn condition(&self) -> Option<ReadSet> {
         let records = self.table.records();
         self.table.watching(|table, _| self.watched.condition(table, records, self.table.now()))
     }

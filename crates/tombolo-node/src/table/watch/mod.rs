@@ -30,7 +30,7 @@ use tombolo_core::{
 use tombolo_data::encoding::composite;
 use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, stored};
 use tombolo_platform::timer::{self, sleep};
-use tombolo_store::Kept;
+use tombolo_store::OwnedRecord;
 
 /// An event of a `TableWatch`.
 ///
@@ -609,7 +609,7 @@ fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<
         return None;
     }
     let found = table.get_record(key);
-    let entry = found.as_ref().map(Kept::entry);
+    let entry = found.as_ref().map(OwnedRecord::entry);
     let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
     // A number is new if one record alone holds all its increments, and nobody has set it.
     let is_new = change.kind == ChangeKind::Insert
@@ -639,7 +639,7 @@ fn is_silent(table: &RawTable, change: &KeyChange) -> bool {
     let Some(key) = counted_key(&change.key) else { return false };
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
-    if subject.is_fold(&change.value) {
+    if subject.is_compaction(&change.value) {
         // A sealed sum is also deleted when its number has expired, and may be new to this node.
         return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
     }
@@ -743,7 +743,7 @@ enum At {
     /// Continue after this key, in an ordered table.
     After(Vec<u8>),
     /// Continue at this scan cursor.
-    Cursor(tombolo_core::Cursor),
+    Cursor(tombolo_core::WalkCursor),
 }
 
 impl Content {
@@ -803,7 +803,7 @@ impl Content {
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
         let from =
-            if let At::Cursor(cursor) = &self.at { cursor } else { &tombolo_core::Cursor::START };
+            if let At::Cursor(cursor) = &self.at { cursor } else { &tombolo_core::WalkCursor::START };
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
         let next = table.records().resume(from, table.now(), |key, entry| {

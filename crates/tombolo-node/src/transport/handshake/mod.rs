@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
-use tombolo_core::{Member, Millis, NodeId};
+use tombolo_core::{NodeInfo, Millis, NodeId};
 use tombolo_status::FailoverScope;
 use tombolo_wire::hello::{
-    self, Handshake, Hello, Identity, Lane, Proof, Refusal, Role, Secret, Welcome,
+    self, Handshake, Hello, Identity, ConnectionKind, Proof, Refusal, Role, Secret, Welcome,
 };
-use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME};
+use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_NODE_LIST_FRAME};
 
 /// Time limit of a handshake.
 pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(5);
@@ -99,11 +99,11 @@ pub(crate) struct Peer {
     pub(crate) level: u16,
     pub(crate) profile: Profile,
     /// The lane that this connection carries.
-    pub(crate) lane: Lane,
+    pub(crate) lane: ConnectionKind,
     /// The dialer's number of the link, the same for all lanes.
     pub(crate) link: u64,
     /// The members that the peer knows.
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<NodeInfo>,
     /// Flags for an old secret or cluster name that the link had to fall back to.
     pub(crate) outdated: Outdated,
     /// Encryption of the lane, if one of the nodes wants it.
@@ -205,9 +205,9 @@ pub(crate) async fn dial(
     limit: Duration,
     stream: &mut dyn Stream,
     local: &Local,
-    lane: Lane,
+    lane: ConnectionKind,
     link: u64,
-    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+    confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
     let mut talk = Talk::on(stream, local.speaks.clone());
     let dialling = dialling(&mut talk, local, lane, link, confirm);
@@ -226,7 +226,7 @@ pub(crate) async fn accept(
     limit: Duration,
     stream: &mut dyn Stream,
     local: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+    admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
     let mut talk = Talk::on(stream, local.speaks.clone());
     let result = timeout(limit, accepting(&mut talk, local, admit)).await;
@@ -236,9 +236,9 @@ pub(crate) async fn accept(
 async fn dialling(
     talk: &mut Talk<'_>,
     local: &Local,
-    lane: Lane,
+    lane: ConnectionKind,
     link: u64,
-    confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
+    confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
     let mine = local.identity();
     let began = Instant::now();
@@ -266,7 +266,7 @@ async fn dialling(
     let secret = hello::recognise(&local.secrets, Role::Acceptor, &hello, &welcome, &proofs)?;
     talk.proved = true;
     hello::check_node(&mine, &welcome.id, welcome.clock, then, local.max_drift)?;
-    let theirs = match talk.hear(MAX_MEMBERS_FRAME).await? {
+    let theirs = match talk.hear(MAX_NODE_LIST_FRAME).await? {
         Handshake::Accepted { members } => members,
         other => return Err(out_of_turn(&other, "the acceptance")),
     };
@@ -288,7 +288,7 @@ async fn dialling(
 async fn accepting(
     talk: &mut Talk<'_>,
     local: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+    admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
     let hello = match talk.hear(MAX_HELLO_FRAME).await? {
         Handshake::Hello(hello) => hello,
@@ -321,7 +321,7 @@ async fn accepting(
     hello::check_node(&mine, &hello.id, hello.clock, now.min(hello.clock), local.max_drift)?;
     let told = admit(&hello)?;
     talk.say_members(told, |members| Handshake::Accepted { members }).await?;
-    let members = match talk.hear(MAX_MEMBERS_FRAME).await? {
+    let members = match talk.hear(MAX_NODE_LIST_FRAME).await? {
         Handshake::Confirm { members } => members,
         other => return Err(out_of_turn(&other, "a confirmation")),
     };
@@ -414,8 +414,8 @@ impl<'a> Talk<'a> {
     /// Sends proofs, padded to a full packet on the data lane. A path may pass small packets and
     /// drop large ones. Without this test the link would come up, and stall at the first large
     /// record.
-    async fn say_proofs(&mut self, proofs: Vec<Proof>, lane: Lane) -> io::Result<()> {
-        let least = if lane == Lane::Data { FULL_PACKET } else { 0 };
+    async fn say_proofs(&mut self, proofs: Vec<Proof>, lane: ConnectionKind) -> io::Result<()> {
+        let least = if lane == ConnectionKind::Data { FULL_PACKET } else { 0 };
         self.say_padded(&Handshake::Prove { proofs }, least).await
     }
 
@@ -431,8 +431,8 @@ impl<'a> Talk<'a> {
     /// rest follows on the link.
     async fn say_members(
         &mut self,
-        mut members: Vec<Member>,
-        message: impl Fn(Vec<Member>) -> Handshake,
+        mut members: Vec<NodeInfo>,
+        message: impl Fn(Vec<NodeInfo>) -> Handshake,
     ) -> io::Result<()> {
         let length = |message: &Handshake| {
             let mut frame = Vec::new();
@@ -440,7 +440,7 @@ impl<'a> Talk<'a> {
             frame.len()
         };
         // Halving takes few steps. The first member is this node itself, and is always sent.
-        while length(&message(members.clone())) > MAX_MEMBERS_FRAME - SEALED_BYTES
+        while length(&message(members.clone())) > MAX_NODE_LIST_FRAME - SEALED_BYTES
             && members.len() > 1
         {
             members.truncate(members.len() / 2);
@@ -477,7 +477,7 @@ impl<'a> Talk<'a> {
         let mut buffer = Vec::new();
         let message = loop {
             let frame = if self.heard {
-                tombolo_wire::split(&buffer, limit).map_err(Refusal::from)?
+                tombolo_wire::split_frame(&buffer, limit).map_err(Refusal::from)?
             } else {
                 hello::split_opening(&buffer)?
             };
@@ -522,7 +522,7 @@ impl<'a> Talk<'a> {
                 let clear = cipher.opener.open_all(&records)?;
                 // Padding may follow the frame.
                 let frame =
-                    tombolo_wire::split(&clear, MAX_MEMBERS_FRAME).map_err(Refusal::from)?;
+                    tombolo_wire::split_frame(&clear, MAX_NODE_LIST_FRAME).map_err(Refusal::from)?;
                 Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame), &self.speaks)?)
             }
             // An attacker could have forged this unencrypted message, so its sender no longer
