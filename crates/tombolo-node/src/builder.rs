@@ -29,7 +29,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::oneshot;
-use tombolo_core::{BootstrapRule, TableLimits, LivenessTimeouts, NodeId, Settings};
+use tombolo_core::{BootstrapRule, LivenessTimeouts, NodeId, Settings, TableLimits};
 use tombolo_discovery::{Discovery, Static};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::Runtime;
@@ -588,8 +588,11 @@ impl NodeBuilder {
         let mesh = Mesh::new(!self.on_current_runtime);
         let common = Common::new(mesh, Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
-        let limits =
-            TableLimits { max_drift, conflict_log_bytes: self.conflict_log_bytes, ..TableLimits::default() };
+        let limits = TableLimits {
+            max_drift,
+            conflict_log_bytes: self.conflict_log_bytes,
+            ..TableLimits::default()
+        };
         let host = Host {
             me: id.incarnation(),
             // The scan seed derives from the secret, so outsiders cannot craft keys that collide.

@@ -7,7 +7,7 @@ use parking_lot::{MutexGuard, RwLockWriteGuard};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use tokio::sync::Notify;
-use tombolo_core::{Event, Incarnation, JoinState, NodeInfo, Node, NodeId};
+use tombolo_core::{Event, Incarnation, JoinState, Node, NodeId, NodeInfo};
 use tombolo_wire::hello::ConnectionKind;
 
 /// The node machine.
@@ -73,7 +73,7 @@ impl Driver {
     pub(crate) fn lock_to_handle(&self, tables: &Tables, event: &Event) -> NodeGuard<'_> {
         let table = match event {
             Event::Received { message, .. } => message.table(),
-            Event::Answered { table, .. } => Some(*table),
+            Event::Replied { table, .. } => Some(*table),
             _ => None,
         };
         match table.filter(|_| self.holds.are_there()) {
@@ -110,8 +110,8 @@ impl Driver {
     /// more writes.
     pub(crate) fn other_members(&self) -> Vec<(Incarnation, String)> {
         let node = self.lock();
-        let awaited = node.members().awaited();
-        let ids = node.members().others().map(|known| &known.member.id);
+        let awaited = node.nodes().awaited();
+        let ids = node.nodes().others().map(|known| &known.node.id);
         let counted = ids.filter(|id| awaited.contains(&id.incarnation()));
         counted.map(|id| (id.incarnation(), id.name.clone())).collect()
     }
@@ -121,8 +121,10 @@ impl Driver {
     pub(crate) fn members_for(&self, lane: ConnectionKind) -> Vec<NodeInfo> {
         let node = self.lock();
         match lane {
-            ConnectionKind::Data => node.members().to_gossip(),
-            ConnectionKind::Control | ConnectionKind::Topics => vec![node.members().me().member.clone()],
+            ConnectionKind::Data => node.nodes().to_gossip(),
+            ConnectionKind::Control | ConnectionKind::Topics => {
+                vec![node.nodes().me().node.clone()]
+            }
         }
     }
 
@@ -130,11 +132,11 @@ impl Driver {
     pub(crate) fn linked_at(&self, address: SocketAddr) -> Option<NodeId> {
         let address = address.to_string();
         let node = self.lock();
-        let mut others = node.members().others();
+        let mut others = node.nodes().others();
         let known = others.find(|known| {
-            known.member.address == address && node.liveness().is_linked(&known.member.id)
+            known.node.address == address && node.liveness().is_linked(&known.node.id)
         })?;
-        Some(known.member.id.clone())
+        Some(known.node.id.clone())
     }
 }
 

@@ -11,7 +11,8 @@ use std::sync::LazyLock;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
 use tombolo_core::{
-    BTreeStore, ConfigHistory, Incarnation, TableLimits, Message, Millis, NodeId, Table, TableConfig,
+    BTreeStore, ConfigHistory, Incarnation, Message, Millis, NodeId, Table, TableConfig,
+    TableLimits,
 };
 use tombolo_wire::hello::{ConnectionKind, MAGIC, Secret};
 
@@ -34,8 +35,13 @@ pub fn file(bytes: &[u8]) {
 fn replay(mut block: &[u8]) {
     let store = BTreeStore::default();
     let declaration = TableConfig::last_writer_wins();
-    let mut table =
-        Table::new(Incarnation(1), store, TableLimits::default(), &declaration, ConfigHistory::default());
+    let mut table = Table::new(
+        Incarnation(1),
+        store,
+        TableLimits::default(),
+        &declaration,
+        ConfigHistory::default(),
+    );
     while let Ok(Some((piece, rest))) = message(block) {
         if let Message::Sync { body, .. } = piece {
             table.replay(Millis(1), body);
@@ -118,9 +124,11 @@ pub fn handshake(input: &[u8]) {
         assert!(accepted.await.is_err());
         let (_far, mut near) = said(input).await;
         assert!(
-            handshake::dial(TIME_LIMIT, &mut near, &local, ConnectionKind::Data, 1, || Ok(Vec::new()))
-                .await
-                .is_err()
+            handshake::dial(TIME_LIMIT, &mut near, &local, ConnectionKind::Data, 1, || Ok(
+                Vec::new()
+            ))
+            .await
+            .is_err()
         );
     });
 }

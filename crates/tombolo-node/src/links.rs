@@ -188,7 +188,7 @@ impl Links {
         let Some(link) = self.mesh.link(to) else { return };
         link.send(message);
         unflushed.control |= link.control.waiting() > 0;
-        if let Message::AskClock { .. } | Message::Clock { .. } = message {
+        if let Message::ClockRequest { .. } | Message::ClockReply { .. } = message {
             link.say_memory(tables.memory().used(), tables.memory().limit());
             unflushed.timed.push(link);
         } else {

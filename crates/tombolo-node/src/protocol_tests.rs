@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tombolo_core::{
-    Consistency, Dot, EntryRef, ConfigHistory, Incarnation, WriteMeta, NodeInfo, Message, NodeId, OpRef, Timestamp,
-    TableConfig, TableId,
+    ConfigHistory, Consistency, Dot, EntryRef, Incarnation, Message, NodeId, NodeInfo, OpRef,
+    TableConfig, TableId, Timestamp, WriteMeta,
 };
 use tombolo_data::Order;
 use tombolo_data::encoding::{PartKey, RecordRole};
 use tombolo_status::ClusterState;
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::hello::{Hello, ConnectionKind, Refusal, Secret};
+use tombolo_wire::hello::{ConnectionKind, Hello, Refusal, Secret};
 use tombolo_wire::{
     Frame, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops, encode_message,
 };
@@ -125,7 +125,11 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         ("crowd", ConnectionKind::Control, made_up(100_000, 1)),
         ("late", ConnectionKind::Control, made_up(1, u64::MAX)),
         ("later", ConnectionKind::Control, made_up(1, u64::MAX / 2)),
-        ("far", ConnectionKind::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
+        (
+            "far",
+            ConnectionKind::Data,
+            message(Message::Attach { table: TableId::of("t"), seq: u64::MAX }),
+        ),
         // A frame of ops whose only record continues an op that has not begun.
         ("ops", ConnectionKind::Data, frame(TableId::of("t"), 1, &[0])),
         (
@@ -137,7 +141,11 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
                 epochs: ConfigHistory::default(),
             }),
         ),
-        ("topics", ConnectionKind::Topics, message(Message::Ack { table: TableId::of("t"), seq: 1 })),
+        (
+            "topics",
+            ConnectionKind::Topics,
+            message(Message::Ack { table: TableId::of("t"), seq: 1 }),
+        ),
     ];
     let insiders = nonsense.len();
     for (name, lane, frame) in nonsense {
@@ -319,8 +327,11 @@ impl Listener {
         let declaration = TableConfig::database(Consistency::Eventual);
         let table = nodes[0].raw_table_with("t", declaration.clone()).await.unwrap();
         let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
-        let declare =
-            Message::Declare { name: "t".to_owned(), declaration, epochs: ConfigHistory::default() };
+        let declare = Message::Declare {
+            name: "t".to_owned(),
+            declaration,
+            epochs: ConfigHistory::default(),
+        };
         insider.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
         let mut listener = Listener { insider, table, _nodes: nodes };
         while !matches!(
@@ -334,7 +345,8 @@ impl Listener {
     /// with no other frame.
     async fn next_frame(&mut self) -> Vec<u8> {
         let lanes = &mut self.insider.lanes;
-        let ((stream, _), _) = lanes.iter_mut().find(|(_, it)| it.lane == ConnectionKind::Data).unwrap();
+        let ((stream, _), _) =
+            lanes.iter_mut().find(|(_, it)| it.lane == ConnectionKind::Data).unwrap();
         let mut packet = vec![0; PACKET_HEAD];
         let read = async {
             stream.read_exact(&mut packet).await.unwrap();
@@ -414,7 +426,8 @@ async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
 fn all_records_of_a_key_share_an_op_whatever_their_role() {
     for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {
         let name = |role| if role == RecordRole::Ttl { &b""[..] } else { b"name" };
-        let parts = RecordRole::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
+        let parts =
+            RecordRole::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
         let keys: Vec<&[u8]> = parts.iter().chain([&key]).map(Vec::as_slice).collect();
         let mut encoder = OpsEncoder::new(TableId(1));
         for (seq, key) in (1..).zip(&keys) {

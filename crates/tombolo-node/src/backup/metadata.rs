@@ -12,7 +12,7 @@
 use crate::node::Node;
 use std::collections::BTreeSet;
 use tombolo_core::{Policy, TableConfig};
-use tombolo_data::saved::{Piece, CollectionSaver};
+use tombolo_data::saved::{CollectionSaver, Piece};
 use tombolo_wire::BackupTable;
 
 /// Name of the table of the assigned database numbers. Its keys are decimal numbers, and its values

@@ -282,7 +282,7 @@ impl Restore {
 
     /// Opens a table of the backup, or creates it.
     async fn open(&mut self, table: BackupTable) -> Result<Target, RestoreError> {
-        let BackupTable { name, declaration: saved, had_fragments } = table;
+        let BackupTable { name, config: saved, had_fragments } = table;
         // Any other run finds a table of the cluster when it tries to create it.
         if self.options.dry_run {
             self.node.look_up(Some(&name)).await.map_err(RestoreError::TablesUnknown)?;

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 use tombolo_core::{LeaseId, Policy};
 use tombolo_data::Value;
-use tombolo_data::saved::{Comparison, KeyState, Piece, CollectionSaver};
+use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
 use tombolo_platform::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -136,7 +136,7 @@ impl Target {
             self.open = Some(open);
             return Ok(());
         }
-        let found = open.comparison.found();
+        let found = open.comparison.state();
         *match found {
             KeyState::Same => &mut self.report.same,
             KeyState::Missing => &mut self.report.added,

@@ -56,7 +56,7 @@ impl Source {
         let Source { number, capture, saving } = self;
         if let Some(rest) = saving.take() {
             format::begin_piece(writer.raw(), *number);
-            *saving = rest.go_on(writer.raw());
+            *saving = rest.save_next(writer.raw());
             writer.settle(out);
             return Ok(true);
         }
@@ -227,7 +227,7 @@ impl TableCapture {
     pub fn step(&mut self, see: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
         let Some(captured) = self.capture.next() else { return Ok(false) };
         let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
-        self.capture.show(captured, self.at, self.offset, see);
+        self.capture.for_each_value(captured, self.at, self.offset, see);
         Ok(true)
     }
 

@@ -300,9 +300,9 @@ impl Guard {
     pub(crate) fn spares(&self, table: TableId, offset: ClockOffset, entry: &EntryRef<'_>) -> bool {
         let owner = entry.owner();
         // A renewal keeps the owner of its value, and the log of a strict table names no owner.
-        let is_anonymous = entry.mark.original.is_some() || owner == Incarnation::LOG;
+        let is_anonymous = entry.meta.original.is_some() || owner == Incarnation::LOG;
         let is_of_successor = self.successor.as_ref().is_some_and(|next| {
-            let is_later = offset.to_cluster(entry.stamp.millis()).0 >= next.started / 1_000;
+            let is_later = offset.to_cluster(entry.timestamp.millis()).0 >= next.started / 1_000;
             owner == next.incarnation() || is_anonymous && is_later && !self.others.contains(&owner)
         });
         let is_old = self.seen.get(&table).is_some_and(|seen| seen.covers(entry.dot));
@@ -310,6 +310,6 @@ impl Guard {
         let is_of_others = self.others.contains(&owner)
             && (!is_anonymous || self.others.contains(&entry.dot.origin));
         // An outcome belongs to the node that wrote it, whoever has written the merged values.
-        is_of_successor || !is_old && (!is_of_others || entry.mark.outcome)
+        is_of_successor || !is_old && (!is_of_others || entry.meta.is_resolution)
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tombolo_core::{EntryRef, Kind, Millis, Policy, TableConfig};
 use tombolo_data::encoding::{BagFormat, SecondKey};
 use tombolo_data::{MergedSiblings, Subject};
-use tombolo_store::{ViewResult, SiblingView};
+use tombolo_store::{SiblingView, ViewResult};
 
 /// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
 /// that never decides.
@@ -249,7 +249,7 @@ impl Judge {
 impl SiblingView for Judge {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
-        if siblings.iter().all(|entry| entry.mark.outcome) {
+        if siblings.iter().all(|entry| entry.meta.is_resolution) {
             return ViewResult::Sibling(siblings.len() - 1);
         }
         if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
@@ -291,9 +291,9 @@ pub(crate) fn common_expiry(siblings: &[EntryRef<'_>]) -> Option<Millis> {
 fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
     Sibling {
         value: entry.value.unwrap_or_default(),
-        written: moment(entry.original().stamp.millis()),
+        written: moment(entry.original().timestamp.millis()),
         expires: entry.expires.map(moment),
-        outcome: entry.mark.outcome,
+        outcome: entry.meta.is_resolution,
     }
 }
 

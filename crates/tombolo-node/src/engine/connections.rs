@@ -18,11 +18,11 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio_util::sync::DropGuard;
-use tombolo_core::{Event, Incarnation, NodeInfo, DialResult, NodeId};
+use tombolo_core::{DialResult, Event, Incarnation, NodeId, NodeInfo};
 use tombolo_platform::net::{Listener, Stream};
 use tombolo_platform::random;
 use tombolo_platform::task::TaskSet;
-use tombolo_wire::hello::{Hello, ConnectionKind, Refusal};
+use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 
 impl Engine {
     /// Adds a link whose lanes are all connected.
@@ -61,7 +61,7 @@ impl Engine {
         self.upgrade.tell_releases(&link);
         // Before `Linked`, so that the peer knows the strict tables before it opens others.
         self.links.greet_strict(&link);
-        self.handle(Event::Linked { peer: link.peer.clone(), site, members });
+        self.handle(Event::Linked { peer: link.peer.clone(), site, nodes: members });
         drop(linking);
         self.spawn_link(&link, incoming);
     }
@@ -235,7 +235,9 @@ fn met(dialled: Dialled) -> DialResult {
         Ok(peer) => DialResult::Node(peer),
         Err(HandshakeError::Closed(_)) => DialResult::Closed,
         Err(HandshakeError::Unreachable(_)) => DialResult::NoResponse,
-        Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => DialResult::NotTombolo,
+        Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => {
+            DialResult::NotTombolo
+        }
         Err(error) if is_refusal(&error) => DialResult::Refusal,
         Err(_) => DialResult::Process,
     }
@@ -362,9 +364,14 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     // The number tells the other side which lanes make up one link.
     let number: u64 = random();
     let members = |lane| move || Ok(engine.driver.members_for(lane));
-    let (data, peer) =
-        security::dial(first, engine.admission.local(), ConnectionKind::Data, number, members(ConnectionKind::Data))
-            .await?;
+    let (data, peer) = security::dial(
+        first,
+        engine.admission.local(),
+        ConnectionKind::Data,
+        number,
+        members(ConnectionKind::Data),
+    )
+    .await?;
     let is_linked = || engine.mesh().link(peer.id.incarnation()).is_some();
     if is_linked() {
         // The peer is already linked under another address. Returning its id maps this address to
@@ -377,9 +384,16 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
         // Another task is making a link to the same process under another address.
         return Ok(peer.id);
     };
-    let (control, second) =
-        dial_lane(engine, address, ConnectionKind::Control, number, members(ConnectionKind::Control)).await?;
-    let confirm = || turn.confirm(is_linked).map(|()| engine.driver.members_for(ConnectionKind::Topics));
+    let (control, second) = dial_lane(
+        engine,
+        address,
+        ConnectionKind::Control,
+        number,
+        members(ConnectionKind::Control),
+    )
+    .await?;
+    let confirm =
+        || turn.confirm(is_linked).map(|()| engine.driver.members_for(ConnectionKind::Topics));
     let last = dial_lane(engine, address, ConnectionKind::Topics, number, confirm).await;
     let (topics, third) = match last {
         Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {

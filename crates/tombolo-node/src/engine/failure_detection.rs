@@ -166,7 +166,8 @@ impl Engine {
     /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
     /// if the peer is in another site, because no writer ever waits for them.
     fn skipped_bytes(&self, link: &Link) -> u64 {
-        let is_awaited = |table: RawTable| !table.peek(|machine| machine.is_remote(link.incarnation));
+        let is_awaited =
+            |table: RawTable| !table.peek(|machine| machine.is_remote(link.incarnation));
         let backlogs = link.data.backlogs_of_ops().into_iter();
         let awaited = backlogs.filter(|(id, _)| self.table(*id).is_some_and(is_awaited));
         awaited.map(|(_, bytes)| bytes as u64).sum()

@@ -14,7 +14,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tombolo_core::{NewRequest, ExecutedReply, Incarnation, Node, Refused, Reply, RequestId, TableId};
+use tombolo_core::{
+    ExecutedReply, Incarnation, NewRequest, Node, Refused, Reply, RequestId, TableId,
+};
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
 /// Milliseconds for which the withdrawal of a request waits for a leader.
@@ -64,7 +66,7 @@ impl Engine {
     /// Gives up a request whose caller has gone away: this node neither executes nor repeats it.
     /// Another leader is told to drop it, but may have begun it by then.
     fn give_up(self: &Arc<Self>, table: TableId, id: RequestId) {
-        self.driver.lock_for(None).give_up(table, id);
+        self.driver.lock_for(None).cancel_request(table, id);
         self.spawn(Arc::clone(self).withdraw(table, id, None));
     }
 
@@ -81,7 +83,7 @@ impl Engine {
         let mut node = self.driver.lock_for(Some(&table));
         // A request outlasts a broken link. But it may wait behind others, and those behind the one
         // to drop.
-        let call = Call::withdrawal(id.number, part);
+        let call = Call::cancellation(id.number, part);
         let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
         let asking = NewRequest {
             call,
@@ -122,7 +124,7 @@ impl Engine {
                 queued.into_caller()
             }
         };
-        let Some(caller) = sent else { return (Reply::Again, None) };
+        let Some(caller) = sent else { return (Reply::Retry, None) };
         self.wait_for_reply(table, caller).await
     }
 
@@ -147,7 +149,7 @@ impl Engine {
         let asking = NewRequest { call, copies, timeout, after: table.acks().written() };
         let (id, effects) = node.request(steady(), table.id(), asking);
         let Some(caller) = self.sequencer.callers().join(id) else {
-            node.give_up(table.id(), id);
+            node.cancel_request(table.id(), id);
             return None;
         };
         self.carry_out(node, effects);
@@ -170,7 +172,7 @@ impl Engine {
         // Without an answer the node has ended.
         let Some((reply, asked)) = answer else { return (Reply::Uncertain, None) };
         let name = asked.filter(|_| reply == Reply::Uncertain).and_then(|asked| {
-            self.driver.lock().members().find(asked).map(|known| known.member.id.name.clone())
+            self.driver.lock().nodes().find(asked).map(|known| known.node.id.name.clone())
         });
         (reply, name)
     }
@@ -237,7 +239,9 @@ impl Engine {
         // An unresolved conflict makes the leader refuse an entire request. And near a memory
         // limit, some calls may fit although all of them together do not.
         let rules = table.rules();
-        if rules.has_function || rules.max_bytes < usize::MAX || table.pressure() >= MemoryPressure::Full
+        if rules.has_function
+            || rules.max_bytes < usize::MAX
+            || table.pressure() >= MemoryPressure::Full
         {
             return None;
         }
@@ -301,19 +305,39 @@ impl Part<'_> {
     async fn reply(&self) -> (Reply, Option<String>) {
         let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
         self.table.mesh().delegation().wake_others();
-        let (Reply::Done(done), _) = reply else { return reply.clone() };
-        let found = done.told.as_deref().and_then(|told| SharedCall::result_of(told, self.index));
+        let (Reply::Executed(done), _) = reply else { return reply.clone() };
+        let found =
+            done.payload.as_deref().and_then(|told| SharedCall::result_of(told, self.index));
         let result = match found {
             Some(Some(result)) => result,
             Some(None) => return (Reply::Refused(Refused::Memory), None),
-            None => return (Reply::Done(ExecutedReply { lost: true, ..ExecutedReply::default() }), None),
+            None => {
+                return (
+                    Reply::Executed(ExecutedReply {
+                        is_payload_lost: true,
+                        ..ExecutedReply::default()
+                    }),
+                    None,
+                );
+            }
         };
         let told = Some(result.encoded.into());
         let own = match result.has_written {
-            true => ExecutedReply { told, by: done.by.clone(), missing: done.missing.clone(), ..*done },
-            false => ExecutedReply { told, dot: None, by: done.by.clone(), missing: Vec::new(), ..*done },
+            true => ExecutedReply {
+                payload: told,
+                by: done.by.clone(),
+                missing: done.missing.clone(),
+                ..*done
+            },
+            false => ExecutedReply {
+                payload: told,
+                dot: None,
+                by: done.by.clone(),
+                missing: Vec::new(),
+                ..*done
+            },
         };
-        (Reply::Done(own), None)
+        (Reply::Executed(own), None)
     }
 }
 
@@ -379,7 +403,7 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        let reply = if self.request.id().is_some() { Reply::Uncertain } else { Reply::Again };
+        let reply = if self.request.id().is_some() { Reply::Uncertain } else { Reply::Retry };
         self.request.set_reply((reply, None), self.table.mesh().delegation());
     }
 }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    AtomicMessage, ExecutedReply, Event, Incarnation, Message, Reply, Request, RequestId, ServeResult, TableId,
+    AtomicMessage, Event, ExecutedReply, Incarnation, Message, Reply, Request, RequestId,
+    ServeResult, TableId,
 };
 
 /// The only term. A commit checks the leases under the table's lock, so no job needs another.
@@ -78,7 +79,7 @@ impl Backend for Engine {
         // A relayed request is repeated while it runs, and only a write is remembered. Without a
         // write, the asker heeds only the reply to its latest attempt.
         if round.is_long()
-            && let [(ran, ServeResult::Reply(reply @ (Reply::Done(_) | Reply::Refused(_))))] =
+            && let [(ran, ServeResult::Reply(reply @ (Reply::Executed(_) | Reply::Refused(_))))] =
                 &served[..]
         {
             let asks = |ticket: &Ticket| (ticket.request.id, ticket.request.is_lookup_only);
@@ -119,11 +120,13 @@ impl Engine {
         request: &Request,
         served: ServeResult,
     ) {
-        let Request { id, attempt, copies, patience, .. } = *request;
+        let Request { id, attempt, copies, ack_timeout: patience, .. } = *request;
         let (receipt, told, lost) = match served {
-            ServeResult::Reply(reply) => return self.reply(table.id(), asker, (id, attempt), reply),
+            ServeResult::Reply(reply) => {
+                return self.reply(table.id(), asker, (id, attempt), reply);
+            }
             ServeResult::Stale => return,
-            ServeResult::Executed { dot, told, lost } => {
+            ServeResult::Executed { dot, payload: told, is_payload_lost: lost } => {
                 (Receipt { origin: dot.origin, seq: dot.seq }, told, lost)
             }
         };
@@ -194,8 +197,15 @@ impl Engine {
                 let dot = Some(receipt.dot());
                 let told = told.clone();
                 let by = Arc::clone(&by);
-                let done = ExecutedReply { dot, read: None, told, lost, by, missing: missing.to_vec() };
-                self.reply(table.id(), asker, (id, attempt), Reply::Done(done));
+                let done = ExecutedReply {
+                    dot,
+                    read: None,
+                    payload: told,
+                    is_payload_lost: lost,
+                    by,
+                    missing: missing.to_vec(),
+                };
+                self.reply(table.id(), asker, (id, attempt), Reply::Executed(done));
             }
         }
     }
@@ -211,7 +221,7 @@ impl Engine {
             // The node machine has the caller, or the way to an asker without a link. Use another
             // task, because this thread may hold the node's lock.
             let engine = Arc::clone(self);
-            let event = Event::Answered { table, id, attempt, reply };
+            let event = Event::Replied { table, id, attempt, reply };
             self.life.runtime().spawn(async move { engine.handle(event) });
             return;
         };

@@ -81,7 +81,7 @@ impl Engine {
     pub(crate) fn new(setup: Setup, runtime: Runtime) -> (Arc<Engine>, Orders) {
         let Setup { local, common, node, .. } = setup;
         let me = local.id.clone();
-        assert_eq!(node.members().me().member.id, me, "machine and handshakes name one process");
+        assert_eq!(node.nodes().me().node.id, me, "machine and handshakes name one process");
         let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
         let membership = Membership::new(&local, setup.expected, setup.past);
         let upgrade = Upgrade::new(&local);
@@ -236,7 +236,7 @@ impl Engine {
         if let Some(table) =
             self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
         {
-            if is_same(&table) || table.epochs().knew(&declaration) {
+            if is_same(&table) || table.epochs().contains_config(&declaration) {
                 return Ok(Some(table));
             }
             let theirs = table.declaration();
@@ -264,13 +264,13 @@ impl Engine {
         TableView {
             id: table.id(),
             name: table.name().to_owned(),
-            declaration: table.declaration(),
+            config: table.declaration(),
             writable: table.is_writable(),
             missing: Vec::new(),
             merging: Vec::new(),
             mismatches: Vec::new(),
-            held: Vec::new(),
-            epoch: table.epochs().current(),
+            blocked: Vec::new(),
+            config_version: table.epochs().current(),
             carried_by: self.mesh().links().iter().map(|link| link.incarnation).collect(),
             paused: false,
         }
@@ -319,12 +319,12 @@ impl Engine {
                         tracing::info!(table = table.name(), "the table accepts writes");
                     }
                 }
-                Effect::Adopt { table, declaration, epochs } => {
+                Effect::Adopt { table, config: declaration, history: epochs } => {
                     if let Some(table) = self.table(table) {
                         table.adopt(&declaration, epochs);
                     }
                 }
-                Effect::Judge { table, rank } => {
+                Effect::ResolveConflicts { table, rank } => {
                     self.tables.judge(&self.life, &self.callbacks, table, rank)
                 }
                 Effect::Override { table, exclusive } => {
@@ -340,7 +340,7 @@ impl Engine {
                     }
                 }
                 Effect::Serve { table, to, request } => self.serve(table, to, request),
-                Effect::Answered { id, reply, asked } => {
+                Effect::Replied { id, reply, executor: asked } => {
                     self.sequencer.callers().answer(id, reply, asked)
                 }
                 Effect::Notice(notice) => self.notice(node, notice),
@@ -356,7 +356,7 @@ impl Engine {
         let own = sites.get(&self.me().name).map_or("", String::as_str);
         // The site of a member that this node has never been linked with is unknown.
         let is_remote = |name: &str| sites.get(name).map_or(!own.is_empty(), |site| site != own);
-        let members = node.members().others().map(|known| &known.member.id);
+        let members = node.nodes().others().map(|known| &known.node.id);
         let remote = members.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
         self.links.topics().set_paths(node.liveness().paths(), &remote);
         self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
@@ -385,7 +385,7 @@ fn trace_event(event: &Event) {
         | Event::Arriving { .. }
         | Event::LinksSampled(_)
         | Event::Tick { .. } => {}
-        Event::Answered { id, attempt, .. } => tracing::trace!("event: Answered {id:?}, {attempt}"),
+        Event::Replied { id, attempt, .. } => tracing::trace!("event: Answered {id:?}, {attempt}"),
         event => tracing::trace!("event: {event:?}"),
     }
 }
@@ -401,7 +401,7 @@ fn trace_effect(effect: &Effect) {
         Effect::Serve { table, to, request } => {
             tracing::trace!("effect: Serve {table:?} to {to:?}, {:?}", request.id);
         }
-        Effect::Answered { id, .. } => tracing::trace!("effect: Answered {id:?}"),
+        Effect::Replied { id, .. } => tracing::trace!("effect: Answered {id:?}"),
         effect => tracing::trace!("effect: {effect:?}"),
     }
 }

@@ -11,7 +11,7 @@ use crate::registry::Host;
 use crate::table::{FunctionState, RawTable};
 use std::sync::Arc;
 use tombolo_core::{
-    DownCause, Incarnation, Node, NodeId, Notice, Policy, MemoryShortfall, SyncReport,
+    DownCause, Incarnation, MemoryShortfall, Node, NodeId, Notice, Policy, SyncReport,
     TableConfigMismatch, TableId,
 };
 use tombolo_status::ClockOffset;
@@ -92,7 +92,7 @@ impl Engine {
             Notice::Up { node } => self.node_up(node),
             Notice::Down { node, cause } => self.node_down(machine, node, cause),
             Notice::Forgotten { node, has_left } => self.forgotten(&node.name, has_left),
-            Notice::Altered { table, declaration } => {
+            Notice::Altered { table, config: declaration } => {
                 let table = self.tables.name_of(table);
                 tracing::info!(table, config = %declaration, "the table was altered");
                 self.tables.save_soon(&table);
@@ -105,7 +105,9 @@ impl Engine {
                 self.callbacks.tell(NodeEvent::Dropped { table });
             }
             Notice::MergeBlocked { table, peer } => self.merge_blocked(table, peer),
-            Notice::NotEnoughMemory { table, peer, shortage } => self.short(table, peer, shortage),
+            Notice::NotEnoughMemory { table, peer, shortfall: shortage } => {
+                self.short(table, peer, shortage)
+            }
             Notice::MergeUnblocked { table, peer } => {
                 let (table, peer) = self.names(table, peer);
                 tracing::info!(

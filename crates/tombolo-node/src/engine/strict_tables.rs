@@ -32,6 +32,6 @@ impl Engine {
 
     pub(crate) fn tell_altered(self: &Arc<Self>, node: &Node<Host>, table: &RawTable) {
         let declaration = table.declaration();
-        self.notice(node, Notice::Altered { table: table.id(), declaration });
+        self.notice(node, Notice::Altered { table: table.id(), config: declaration });
     }
 }

@@ -10,7 +10,7 @@ use crate::transport::heartbeat::Pulse;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{ResponseProgress, Event, TICK};
+use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_discovery::Discovery;
 use tombolo_platform::net::Listener;
 

@@ -116,12 +116,12 @@ impl<B: Backend> Sequencer<B> {
     /// Executes a job after the earlier ones of its table. Never waits for one of them.
     pub(crate) fn submit(&self, backend: &Arc<B>, table: &RawTable, job: Job<B::Ticket>) {
         let call = job.decode();
-        if let Some((number, part)) = call.withdrawn() {
+        if let Some((number, part)) = call.cancelled_request() {
             let id = RequestId { number, ..job.id };
             if let Some(queue) = self.queues.lock().get_mut(&table.id()) {
                 queue.withdraw(id, part);
             }
-            return backend.reply(table, &job, Reply::Done(ExecutedReply::default()));
+            return backend.reply(table, &job, Reply::Executed(ExecutedReply::default()));
         }
         let is_long = call.is_long;
         let at_once = |execution: &Execution<'_>| backend.execute_at_once(table, &job, execution);

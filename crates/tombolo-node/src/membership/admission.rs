@@ -69,32 +69,32 @@ impl Admission {
             name: id.name.clone(),
             started,
             address: address.to_owned(),
-            heard_millis_ago,
+            last_seen_millis_ago: heard_millis_ago,
         };
         if id.name == self.local.id.name && *id != self.local.id {
             return Err(taken(self.local.id.started, &self.local.address, 0));
         }
         self.gate.admit(&id.name)?;
         let node = driver.lock();
-        if let Some(newer) = node.members().successor(id) {
+        if let Some(newer) = node.nodes().successor(id) {
             return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
         }
-        if let Some(known) = node.members().named(&id.name) {
+        if let Some(known) = node.nodes().named(&id.name) {
             // Only a live link proves that the name is taken. A killed process may still count as
             // up when its successor arrives.
             if let Some(link) = links.mesh().named(&id.name).filter(|link| link.peer != *id) {
                 let silent = link.silent_millis();
-                return Err(taken(link.peer.started, &known.member.address, silent));
+                return Err(taken(link.peer.started, &known.node.address, silent));
             }
-            if known.member.id.supersedes(id) {
+            if known.node.id.supersedes(id) {
                 return Err(Refusal::Superseded {
                     name: id.name.clone(),
-                    by: known.member.id.started,
+                    by: known.node.id.started,
                 });
             }
         }
         drop(node);
-        Ok(driver.members_for(hello.lane))
+        Ok(driver.members_for(hello.connection))
     }
 
     /// Refuses new links of a peer for a while, and names it in the status and the log.
@@ -136,7 +136,7 @@ impl Admission {
                 // The version counts the changes of this node's links. A node without any has just
                 // started. So the process that seems newer is an earlier one, and its clock was
                 // ahead.
-                let was_linked = driver.lock().members().me().member.links_version > 0;
+                let was_linked = driver.lock().nodes().me().node.links_version > 0;
                 // A start time in the future cannot be that of a real successor: it is left from an
                 // earlier process whose clock was ahead.
                 let is_in_future = *by / 1_000 > now().0 + self.local.max_drift;

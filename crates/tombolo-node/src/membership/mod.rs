@@ -166,7 +166,7 @@ impl Membership {
     /// Returns true if this node and its linked peers are more than half of the members, and of the
     /// nodes that the settings expect.
     fn is_linked_with_most(&self, node: &Node<Host>) -> bool {
-        let all = self.expected.least.max(1 + node.members().awaited().len());
+        let all = self.expected.least.max(1 + node.nodes().awaited().len());
         2 * (1 + node.liveness().linked().count()) > all
     }
 
@@ -331,9 +331,9 @@ impl Membership {
 
     fn peers(&self, driver: &Driver, links: &Links) -> Vec<Peer> {
         let node = driver.lock();
-        let others = node.members().others().filter(|known| !known.member.left);
+        let others = node.nodes().others().filter(|known| !known.node.left);
         let peers = others.map(|known| {
-            let id = &known.member.id;
+            let id = &known.node.id;
             let linked =
                 links.mesh().link(id.incarnation()).map(|it| it.counters.fresh.load(Relaxed));
             // Without a link, the last one counts. 0 means that the peer has answered no ping.
@@ -432,14 +432,14 @@ pub(crate) const LOOK: Duration = Duration::from_secs(1);
 
 /// Returns the state of the newest process of each other member, and of the latest former members.
 pub(crate) fn of(machine: &Node<Host>, me: &NodeId) -> BTreeMap<NodeId, PeerState> {
-    let others = machine.members().to_gossip().into_iter().filter(|member| member.id != *me);
+    let others = machine.nodes().to_gossip().into_iter().filter(|member| member.id != *me);
     others.map(|it| (it.id.clone(), machine.liveness().state(it.id.incarnation()))).collect()
 }
 
 /// Returns the guard for a clean-up after `node`, which is not up now.
 pub(crate) fn guard(machine: &Node<Host>, tables: &Tables, me: &NodeId, node: &NodeId) -> Guard {
-    let members = machine.members();
-    let ids = members.others().map(|known| &known.member.id).chain([me]);
+    let members = machine.nodes();
+    let ids = members.others().map(|known| &known.node.id).chain([me]);
     let tables = tables.all();
     let this = me.supersedes(node).then(|| me.clone());
     Guard {

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
-use tombolo_core::{Incarnation, JoinState, NodeEntry, MembershipList};
+use tombolo_core::{Incarnation, JoinState, MembershipList, NodeEntry};
 use tombolo_platform::disk;
 use tombolo_wire::{Release, Releases};
 
@@ -147,7 +147,7 @@ impl Upgrade {
     pub(crate) fn tell_releases(&self, link: &Link) {
         let mut processes: Vec<_> = self.heard.lock().clone().into_iter().collect();
         processes.extend(self.release_of(self.me).map(|release| (self.me, release)));
-        let releases = Releases { level: self.level(), processes };
+        let releases = Releases { protocol: self.level(), processes };
         link.control.push_message(|out| tombolo_wire::encode_releases(out, &releases));
         link.flush_control();
     }
@@ -155,20 +155,20 @@ impl Upgrade {
     /// Takes in the level and the releases that a peer has told.
     pub(crate) fn on_releases(&self, driver: &Driver, links: &Links, link: &Link, told: Releases) {
         let node = driver.lock();
-        let members = node.members().others().map(|known| known.member.id.incarnation());
+        let members = node.nodes().others().map(|known| known.node.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = members.collect();
-        wanted.extend(node.members().departed().map(|known| known.member.id.incarnation()));
+        wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
         // A forgotten process that returns is linked before it is a member again.
         wanted.extend(links.mesh().links().iter().map(|link| link.incarnation));
         let mut heard = self.heard.lock();
         heard.extend(told.processes);
         heard.retain(|process, _| wanted.contains(process));
         drop((heard, node));
-        if told.level > *self.speaks.end() {
+        if told.protocol > *self.speaks.end() {
             // The next handshake is refused, and tells both sides what to do.
             link.closed.cancel();
         } else {
-            self.follow(links, told.level);
+            self.follow(links, told.protocol);
         }
     }
 
@@ -182,8 +182,8 @@ impl Upgrade {
                     .to_owned(),
             );
         }
-        let all = self.listed(node.members());
-        let ids = all.iter().map(|known| &known.member.id);
+        let all = self.listed(node.nodes());
+        let ids = all.iter().map(|known| &known.node.id);
         let members: Vec<_> =
             ids.map(|id| (id.name.clone(), self.release_of(id.incarnation()))).collect();
         drop(node);

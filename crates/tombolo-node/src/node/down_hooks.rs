@@ -88,7 +88,7 @@ impl Missed {
     fn look(&mut self, engine: &Engine) -> Vec<Arc<Guard>> {
         let machine = engine.driver().lock();
         let mut presence = membership::of(&machine, engine.me());
-        let predecessor = machine.members().predecessor().max(engine.life().predecessor());
+        let predecessor = machine.nodes().predecessor().max(engine.life().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));
         self.told.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.told.contains(id)) {

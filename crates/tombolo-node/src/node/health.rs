@@ -69,11 +69,9 @@ impl Node {
 
     pub(super) fn other_members(&self, counts: impl Fn(NodeState) -> bool) -> Vec<String> {
         let node = self.engine().driver().lock();
-        let others = node
-            .members()
-            .others()
-            .filter(|known| counts(node.liveness().report(&known.member).state));
-        others.map(|known| known.member.id.name.clone()).collect()
+        let others =
+            node.nodes().others().filter(|known| counts(node.liveness().report(&known.node).state));
+        others.map(|known| known.node.id.name.clone()).collect()
     }
 
     /// Returns the name of the default leader, which is the lowest name among this node and its
@@ -387,7 +385,7 @@ impl Node {
     /// Returns this node, and the members in `site` or in the cluster that have not surely ended.
     fn possibly_running(&self, site: Option<&[String]>) -> Vec<String> {
         let node = self.engine().driver().lock_for(None);
-        let others = node.members().others().map(|known| &known.member.id);
+        let others = node.nodes().others().map(|known| &known.node.id);
         let running = others.filter(|id| !node.liveness().has_surely_ended(id));
         let in_scope = running.filter(|id| site.is_none_or(|site| site.contains(&id.name)));
         in_scope.map(|id| id.name.clone()).chain([self.name().to_owned()]).collect()
@@ -419,7 +417,7 @@ impl Node {
         // A node that has joined during a cut does not know the site of the absent members.
         let node = engine.driver().lock_for(None);
         let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
-        let has_others = node.members().others().any(|known| is_far(&known.member.id.name));
+        let has_others = node.nodes().others().any(|known| is_far(&known.node.id.name));
         has_others.then_some(near)
     }
 }

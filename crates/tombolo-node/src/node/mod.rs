@@ -117,7 +117,9 @@ impl From<CreateTableError> for CreateError {
             CreateTableError::Invalid(error) => CreateError::Invalid(error),
             CreateTableError::Mismatch(error) => CreateError::Mismatch(error),
             CreateTableError::TooMany(_) => CreateError::TooMany(error.to_string()),
-            CreateTableError::Dropped(_) => unreachable!("only tables of a snapshot can be dropped"),
+            CreateTableError::Dropped(_) => {
+                unreachable!("only tables of a snapshot can be dropped")
+            }
         }
     }
 }

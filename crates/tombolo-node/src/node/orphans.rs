@@ -67,7 +67,7 @@ impl Old {
     fn has(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
         let is_by = |process| entry.owner() == process || entry.dot.origin == process;
         // A renewal keeps the owner of its value, whoever has asked for it.
-        let is_value_of = |process| entry.owner() == process && entry.mark.original.is_none();
+        let is_value_of = |process| entry.owner() == process && entry.meta.original.is_none();
         match self {
             Old::Seen(seen) => seen.covers(entry.dot),
             Old::Replaced { seen, ended, by } => {
@@ -76,7 +76,7 @@ impl Old {
             Old::Before(start) => {
                 // The clock may have been set back between the two processes.
                 engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
-                    || entry.stamp.millis() < *start && !is_by(engine.me().incarnation())
+                    || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
             }
         }
     }
@@ -247,7 +247,7 @@ impl Cleaner {
         let delete = |at: &mut Transaction<'_>| {
             let table = self.raw.clone();
             let found = Arc::clone(orphans);
-            at.spare(move |key| {
+            at.protect(move |key| {
                 found.get(key) != Some(&dots(&table.records().siblings(key, table.now())))
             });
             let deleted = orphans.keys().try_for_each(|key| at.delete_stored(key).map(drop));

@@ -234,7 +234,7 @@ impl Node {
 pub(super) fn report<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
         let node = engine.driver().lock();
-        node.members().named(&peer.name).is_some_and(|known| !known.member.left)
+        node.nodes().named(&peer.name).is_some_and(|known| !known.node.left)
     };
     let tables = engine.tables().all();
     if linked.any(stays) || tables.iter().all(|table| table.peek(|it| it.is_empty())) {

@@ -7,7 +7,7 @@ use crate::persistence::snapshot::{Keeper, unsaved_writes};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Dot, EntryRef, Event, WriteMeta, OpRef, Timestamp, TableConfig};
+use tombolo_core::{Dot, EntryRef, Event, OpRef, TableConfig, Timestamp, WriteMeta};
 
 async fn start() -> Node {
     let node = Node::builder().name("n").listen("127.0.0.1:0".parse().unwrap());

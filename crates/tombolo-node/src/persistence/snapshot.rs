@@ -207,9 +207,9 @@ impl Keeper {
         let is_due = |table: &RawTable| meant(table) && (table.is_writable() || table.is_strict());
         let began = steady_moment();
         let tables = engine.tables().all();
-        let takes_all = tables
-            .iter()
-            .all(|table| is_due(table) && (table.is_strict() || table.peek(|it| it.is_whole())));
+        let takes_all = tables.iter().all(|table| {
+            is_due(table) && (table.is_strict() || table.peek(|it| it.is_consistent()))
+        });
         for table in tables.into_iter().filter(is_due) {
             failed = self.save_one(engine, &table, catching_up).err().or(failed);
         }
@@ -267,7 +267,9 @@ fn save_table(
     loop {
         // The table was dropped after it was listed.
         let Some((declare, members)) = declared(engine, table) else { return Ok(None) };
-        let Message::Declare { name, declaration, epochs } = &declare else { return Ok(None) };
+        let Message::Declare { name, config: declaration, history: epochs } = &declare else {
+            return Ok(None);
+        };
         let epoch = epochs.current();
         let gone = members.iter().filter(|member| member.is_forgotten());
         let forgotten = gone.fold(0, |all, member| all ^ member.id.incarnation().0);
@@ -290,11 +292,11 @@ fn save_table(
             // A table that is catching up keeps its last whole snapshot, unless the node has
             // stopped with writes that it may be alone to have. A zonal one may be catching up for
             // as long as another site is away.
-            let saved = before.map_or(0, |before| before.seen.reach(table.me()));
+            let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || declaration.is_zonal()
                 || engine.life().has_ended() && machine.last_written() > saved;
-            let is_due = before != Some(&state) && (machine.is_whole() || must);
+            let is_due = before != Some(&state) && (machine.is_consistent() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();
             (state, is_due.then(|| SnapshotStream::begin(machine, room)))
         });
@@ -305,7 +307,7 @@ fn save_table(
         }
         let mut file = Unfinished::create(path_of(dir, name), &header(engine))?;
         file.push(&declare)?;
-        file.push(&Message::Members(members))?;
+        file.push(&Message::Membership(members))?;
         for body in recording {
             let body = body.map_err(|_| io::Error::other(TOO_SLOW))?;
             file.push(&Message::Sync { table: table.id(), session: 0, body })?;
@@ -330,7 +332,7 @@ fn declared(engine: &Engine, table: &RawTable) -> Option<(Message, Vec<tombolo_c
     // The file of a table that the log owns has the members, and says that the name is taken.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_withdrawn()).then(|| table.declare());
-    Some((node.declared(table.id()).or_else(logged)?, node.members().to_gossip()))
+    Some((node.declared(table.id()).or_else(logged)?, node.nodes().to_gossip()))
 }
 
 /// Locks the directory. Waits a while for the previous process to end.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
-use tombolo_core::{ConfigHistory, NodeInfo, Message, SyncBody, TableConfig, TableId};
+use tombolo_core::{ConfigHistory, Message, NodeInfo, SyncBody, TableConfig, TableId};
 use tombolo_platform::disk::{NewFile, disk};
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::{Frame, MAX_FRAME};
@@ -140,7 +140,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
     let header = walk(path, clusters, &mut |message| {
         ConcurrentStore::check_pages(&message).map_err(content)?;
         stage = match (stage, message) {
-            (Stage::Table, Message::Declare { name, declaration, epochs }) => {
+            (Stage::Table, Message::Declare { name, config: declaration, history: epochs }) => {
                 // A copy of a snapshot under another name would fill the table a second time.
                 if path.file_name() != path_of(path, &name).file_name() {
                     return Err(Unusable::OtherTable(name));
@@ -148,7 +148,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
                 table = Some((name, declaration, epochs));
                 Stage::Members
             }
-            (Stage::Members, Message::Members(known)) => {
+            (Stage::Members, Message::Membership(known)) => {
                 members = known;
                 Stage::Begin
             }

@@ -12,7 +12,9 @@ use crate::schedule::Turn;
 use crate::table::RawTable;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tombolo_core::{WalkCursor, EntryRef, Evict, ResolvableKey, Resolution, Store, SweepScope, TableId};
+use tombolo_core::{
+    EntryRef, Evict, Resolution, ResolvableKey, Store, SweepScope, TableId, WalkCursor,
+};
 use tombolo_platform::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
@@ -115,7 +117,12 @@ impl Tables {
 }
 
 /// Returns true if the policy decides the key. Writes the outcome only if this node `leads`.
-fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &ResolvableKey, leads: bool) -> bool {
+fn decide(
+    callbacks: &Callbacks,
+    table: &RawTable,
+    resolvable: &ResolvableKey,
+    leads: bool,
+) -> bool {
     let write = |resolved: Resolution<'_>| {
         table.with_writer(|writer| writer.resolve(resolvable, resolved));
     };

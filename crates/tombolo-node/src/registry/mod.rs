@@ -16,11 +16,12 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    WalkCursor, EntryRef, Incarnation, Kind, TableLimits, MemoryUse, NewTable, SyncReport, Table, TableId,
+    EntryRef, Incarnation, Kind, MemoryUse, NewTable, SyncReport, Table, TableId, TableLimits,
+    WalkCursor,
 };
 use tombolo_status::SyncStatus;
 use tombolo_store::{ConcurrentStore, KeyOrder, TableMemory};
-use tombolo_wire::{DumpRequest, DumpPage, DumpPart, DumpRecord};
+use tombolo_wire::{DumpPage, DumpPart, DumpRecord, DumpRequest};
 
 /// Every table of the node, and the work that waits for them.
 pub(crate) struct Tables {
@@ -249,7 +250,7 @@ pub(crate) struct Host {
 impl Host {
     /// Creates a table that has no name yet.
     fn add(&self, new: NewTable<'_>) -> RawTable {
-        let NewTable { id, declaration, epochs, .. } = new;
+        let NewTable { id, config: declaration, history: epochs, .. } = new;
         let order = match declaration.kind {
             Kind::Set => KeyOrder::Hashed,
             Kind::OrderedSet => KeyOrder::Ordered,
@@ -297,7 +298,7 @@ impl Host {
     pub(crate) fn open_logged(&self, new: NewTable<'_>) -> RawTable {
         let found = self.registry.by_id.pin().get(&new.id).filter(|it| it.is_strict()).cloned();
         let table = found.unwrap_or_else(|| self.add(new));
-        table.adopt(new.declaration, new.epochs.clone());
+        table.adopt(new.config, new.history.clone());
         if !table.is_writable() {
             table.peek(Table::open);
             table.open();
@@ -373,7 +374,7 @@ impl tombolo_core::TableHost for Host {
         tables.get(&id).map_or(0, |table| table.with_writer(|writer| writer.evictable() as u64))
     }
 
-    fn take_stirred(&mut self) -> Vec<TableId> {
+    fn take_dirty(&mut self) -> Vec<TableId> {
         self.common.lists.stirred.take()
     }
 

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
-    Budget, BlockedMergeView, Incarnation, JoinState, NodeEntry, LinkView, MemberLiveness, Millis, Node,
-    NodeId, NodeState, Store, Table, TableView,
+    BlockedMergeView, Budget, Incarnation, JoinState, LinkView, Millis, Node, NodeEntry, NodeId,
+    NodeLiveness, NodeState, Store, Table, TableView,
 };
 use tombolo_status::{
     ClockOffset, ClockStatus, ClusterState, DiscoveredStatus, DiscoveryStatus, LinkStatus,
@@ -32,7 +32,7 @@ struct Names(BTreeMap<Incarnation, String>);
 
 impl Names {
     fn of(members: &[ListedMember]) -> Names {
-        let ids = members.iter().map(|(known, _)| &known.member.id);
+        let ids = members.iter().map(|(known, _)| &known.node.id);
         Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
     }
 
@@ -130,14 +130,14 @@ fn tables_and_lags(
 }
 
 /// A member that the status lists, with its state.
-type ListedMember = (NodeEntry, MemberLiveness);
+type ListedMember = (NodeEntry, NodeLiveness);
 
 fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
     let with_state = |known: NodeEntry| {
-        let liveness = node.liveness().report(&known.member);
+        let liveness = node.liveness().report(&known.node);
         (known, liveness)
     };
-    engine.upgrade().listed(node.members()).into_iter().map(with_state).collect()
+    engine.upgrade().listed(node.nodes()).into_iter().map(with_state).collect()
 }
 
 /// Returns the views of the node machine's tables, and those of the log.
@@ -153,7 +153,10 @@ fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
 /// Returns the names of the linked nodes that are being filled.
 fn unfilled(node: &Node<Host>) -> Vec<String> {
     let peers = node.link_views().into_iter().map(|link| link.peer);
-    peers.filter(|peer| node.is_peer_in_initial_sync(peer.incarnation())).map(|peer| peer.name).collect()
+    peers
+        .filter(|peer| node.is_peer_in_initial_sync(peer.incarnation()))
+        .map(|peer| peer.name)
+        .collect()
 }
 
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
@@ -251,16 +254,16 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
 }
 
 fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> NodeStatus {
-    let release = engine.upgrade().release_of(known.member.id.incarnation());
+    let release = engine.upgrade().release_of(known.node.id.incarnation());
     NodeStatus {
-        name: known.member.id.name.clone(),
-        address: known.member.address.clone(),
-        started: started(&known.member.id),
+        name: known.node.id.name.clone(),
+        address: known.node.address.clone(),
+        started: started(&known.node.id),
         state: liveness.state,
         since: moment(liveness.since),
         evidence: liveness.evidence,
-        linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
-        is_self: known.member.id == *engine.me(),
+        linked_to: known.node.linked_to.iter().map(|peer| names.name(*peer)).collect(),
+        is_self: known.node.id == *engine.me(),
         protocol_min: release.as_ref().map(|release| release.lowest),
         protocol_max: release.as_ref().map(|release| release.highest),
         release: release.map(|release| release.name),
@@ -275,26 +278,27 @@ fn table(
 ) -> Option<TableStatus> {
     let shared = engine.table(view.id)?;
     let conflict = view.mismatches.first().map(|(peer, theirs)| {
-        format!("configured as {} here and {theirs} on {}", view.declaration, names.name(*peer))
+        format!("configured as {} here and {theirs} on {}", view.config, names.name(*peer))
     });
     let syncs = engine.tables().syncs(view.id);
     let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
-    let held = view.held.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
+    let held =
+        view.blocked.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
     let paused = shared.access().turnstile().status();
     // The alarm of a table that was just altered to need no function lasts until the next check.
     let missing_function = (shared.judging().is_function_missing() && shared.judge().calls_program)
-        .then(|| describe_missing_function(shared.name(), &view.declaration.policy));
+        .then(|| describe_missing_function(shared.name(), &view.config.policy));
     Some(shared.with(|table| {
         let written = table.last_written();
-        for (peer, contact) in table.contacts() {
+        for (peer, contact) in table.attached_peers() {
             *lags.entry(peer).or_default() += written - contact.acked().min(written);
         }
         TableStatus {
             name: shared.name().to_owned(),
             database: None,
-            config: view.declaration.clone(),
+            config: view.config.clone(),
             records: table.len(),
             bytes: table.store().bytes(),
             tombstones: table.tombstones(),
@@ -313,7 +317,7 @@ fn table(
             writes: written,
             config_mismatch: conflict,
             missing_function,
-            config_version: view.epoch,
+            config_version: view.config_version,
             hidden: table.hidden(),
             siblings: table.sibling_keys(),
             budget_exceeded: given_up(table),
@@ -358,8 +362,8 @@ fn held_status(held: &BlockedMergeView, names: &Names, me: &str) -> PendingMerge
     PendingMerge {
         peer: names.name(held.peer),
         since: moment(held.since),
-        blocked: held.apart,
-        missing_memory: held.shortage.map(|shortage| MissingMemory {
+        blocked: held.is_diverged,
+        missing_memory: held.shortfall.map(|shortage| MissingMemory {
             node: if shortage.is_here { me.to_owned() } else { names.name(held.peer) },
             bytes: shortage.bytes,
         }),
@@ -479,7 +483,7 @@ const SLOW: u64 = 1_000;
 
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
 pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
-    let doubted = engine.driver().lock().liveness().flapping_members();
+    let doubted = engine.driver().lock().liveness().flapping_nodes();
     let broken = doubted.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
         let problem = format!(
@@ -520,8 +524,8 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     // For each site: its members, and the least lag among them.
     let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
     let node = engine.driver().lock();
-    for known in node.members().others().filter(|known| !known.member.left) {
-        let id = &known.member.id;
+    for known in node.nodes().others().filter(|known| !known.node.left) {
+        let id = &known.node.id;
         let Some(site) = site_of.get(&id.name) else { continue };
         let (members, least) = sites.entry(site).or_default();
         members.push(id.name.clone());

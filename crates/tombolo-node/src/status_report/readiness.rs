@@ -27,7 +27,9 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
     let discovery = engine.discovery();
     let failing = discovery.bootstrap_timeout().unwrap_or(FAILING).max(REFUSED);
     let limit = |obstacle: &UnreadyReason| match obstacle {
-        UnreadyReason::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
+        UnreadyReason::Address { address, .. } if discovery.is_refused_for_good(address) => {
+            Some(REFUSED)
+        }
         UnreadyReason::Address { met: true, .. } => Some(failing),
         UnreadyReason::Discovery => discovery.discovered().error.map(|_| failing),
         _ => None,
@@ -37,7 +39,8 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
         timer::sleep(LOOK).await;
         let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
         // Waiting does help a node that will restart its site.
-        let will_restart = obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
+        let will_restart =
+            obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
         match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
             None => since = current().steady(),
             Some(limit) if current().steady() - since >= limit => {
@@ -116,7 +119,7 @@ fn text(engine: &Engine, unready: &UnreadyReason) -> String {
             let declared = view_of(engine, *id).and_then(|view| {
                 let (peer, theirs) = view.mismatches.first()?;
                 let peer = engine.links().name_of(*peer);
-                Some(format!("{} here and {theirs} on {peer}", view.declaration))
+                Some(format!("{} here and {theirs} on {peer}", view.config))
             });
             let declared = declared.unwrap_or_default();
             format!("table {} has a configuration mismatch: {declared}", table(id))
@@ -130,8 +133,8 @@ fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
 
 /// Describes the lack of memory that keeps a table from its peers, if there is one.
 fn shortage(engine: &Engine, id: TableId) -> Option<String> {
-    let mut held = view_of(engine, id)?.held.into_iter();
-    let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortage?)))?;
+    let mut held = view_of(engine, id)?.blocked.into_iter();
+    let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortfall?)))?;
     let peer = engine.links().name_of(peer);
     let node = if shortage.is_here { &engine.me().name } else { &peer };
     Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortage.bytes))

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use tombolo_core::{
-    ChunkKey, ExecutedReply, Dot, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
+    ChunkKey, Dot, ExecutedReply, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
 };
 use tombolo_data::{LogEntry, LogPosition};
 use tombolo_raft::{Capture, Stage};
@@ -25,7 +25,7 @@ impl Strict {
                     self.replace_catalog(Facts::default(), &[])?;
                     self.show_if_current();
                 }
-                self.begin_reign(reign, &Reply::Again);
+                self.begin_reign(reign, &Reply::Retry);
                 Ok(())
             }
             Command::Round { reign, table } if is_present(reign) => {
@@ -53,13 +53,16 @@ impl Strict {
         let answered = |id: RequestId, answer: &[u8], seq| {
             if id.origin == me {
                 let dot = Some(Dot { origin: Incarnation::LOG, seq });
-                own.push((id.number, ExecutedReply { dot, told: Some(answer.into()), ..ExecutedReply::default() }));
+                own.push((
+                    id.number,
+                    ExecutedReply { dot, payload: Some(answer.into()), ..ExecutedReply::default() },
+                ));
             }
         };
         let applied =
             LogEntry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
         self.timeline.lock().note_entry(table.now().0 as i64);
-        own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Done(done), 0));
+        own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Executed(done), 0));
         // A table that is dropped meanwhile loses its records.
         applied.or_else(|error| table.is_withdrawn().then_some(()).ok_or(io::Error::other(error)))
     }

@@ -96,7 +96,7 @@ pub(super) struct Named {
 
 impl Named {
     pub(super) fn parse(frame: &[u8]) -> io::Result<Named> {
-        let Message::Declare { name, declaration, epochs } = parse(frame)? else {
+        let Message::Declare { name, config: declaration, history: epochs } = parse(frame)? else {
             return Err(malformed());
         };
         Ok(Named { full_name: name, declaration, epochs })
@@ -104,13 +104,19 @@ impl Named {
 
     pub(super) fn into_frame(self) -> Vec<u8> {
         let Named { full_name, declaration, epochs } = self;
-        frame(&Message::Declare { name: full_name, declaration, epochs })
+        frame(&Message::Declare { name: full_name, config: declaration, history: epochs })
     }
 
     pub(super) fn as_new(&self) -> NewTable<'_> {
         let Named { full_name, declaration, epochs } = self;
         let (name, generation) = split_name(full_name);
-        NewTable { id: TableId::of(full_name), name, generation, declaration, epochs }
+        NewTable {
+            id: TableId::of(full_name),
+            name,
+            generation,
+            config: declaration,
+            history: epochs,
+        }
     }
 }
 
@@ -221,13 +227,15 @@ impl Catalog {
         number: Option<u8>,
         open: impl Fn(&Named) -> RawTable,
     ) -> Result<(), Void> {
-        let NewTable { id, name, declaration, .. } = named.as_new();
+        let NewTable { id, name, config: declaration, .. } = named.as_new();
         if let Some(owner) = number.and_then(|it| self.numbered(it)).filter(|it| it.name() != name)
         {
             return Err(Void::Taken(owner.name().to_owned()));
         }
         let id = match self.named(name) {
-            Some(it) if it.declaration() == *declaration || it.epochs().knew(declaration) => {
+            Some(it)
+                if it.declaration() == *declaration || it.epochs().contains_config(declaration) =>
+            {
                 it.id()
             }
             Some(other) => return Err(Void::Mismatch(frame(&other.declare()))),

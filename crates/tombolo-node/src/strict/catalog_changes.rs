@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    CreateTableError, ConfigHistory, FIRST_STRICT_GENERATION, Reply, RequestId, TableConfig, TableConfigMismatch,
-    full_name,
+    ConfigHistory, CreateTableError, FIRST_STRICT_GENERATION, Reply, RequestId, TableConfig,
+    TableConfigMismatch, full_name,
 };
 use tombolo_platform::random;
 use tombolo_platform::timer::{sleep, timeout};
@@ -60,8 +60,9 @@ impl Strict {
         patience: Duration,
     ) -> Result<Outcome, Unchanged> {
         let reply = self.ask_leader(None, Some(encode(&change).into()), patience).await?;
-        let Reply::Done(done) = reply else { unreachable!("only the log answers a change") };
-        Ok(postcard::from_bytes(&done.told.unwrap_or_default()).expect("this node has encoded it"))
+        let Reply::Executed(done) = reply else { unreachable!("only the log answers a change") };
+        Ok(postcard::from_bytes(&done.payload.unwrap_or_default())
+            .expect("this node has encoded it"))
     }
 
     /// Makes a change, and gives the linked nodes a moment to show it too.
@@ -90,7 +91,7 @@ impl Strict {
                 let Ok(Some(reply)) = timeout(left, self.ask_to_show(&link, version)).await else {
                     break;
                 };
-                has_confirmed = matches!(reply, Reply::Done(_));
+                has_confirmed = matches!(reply, Reply::Executed(_));
             }
             lacking.extend((!has_confirmed).then_some(name));
         }
@@ -100,8 +101,8 @@ impl Strict {
     /// Returns the names of the other members that have not said goodbye.
     fn staying(&self) -> Vec<String> {
         let node = self.engine.driver().lock_for(None);
-        let staying = node.members().others().filter(|known| !known.member.left);
-        staying.map(|known| known.member.id.name.clone()).collect()
+        let staying = node.nodes().others().filter(|known| !known.node.left);
+        staying.map(|known| known.node.id.name.clone()).collect()
     }
 
     async fn ask_to_show(&self, link: &Link, version: u64) -> Option<Reply> {
@@ -176,8 +177,8 @@ impl Strict {
     fn left_uninformed(&self) -> Vec<String> {
         let node = self.engine.driver().lock_for(None);
         let has_dropped = !node.dropped().is_empty();
-        let left = node.members().others().filter(|known| known.member.left);
-        let mut names: Vec<_> = left.map(|known| known.member.id.name.clone()).collect();
+        let left = node.nodes().others().filter(|known| known.node.left);
+        let mut names: Vec<_> = left.map(|known| known.node.id.name.clone()).collect();
         drop(node);
         let has_no_seat = |name: &str| {
             self.engine.membership().can_keep_log(name) && self.seats_of(name).is_empty()

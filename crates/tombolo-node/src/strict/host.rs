@@ -170,13 +170,13 @@ impl Host for Node {
         let engine = &strict.engine;
         // The members belong to no table, so a large transaction does not hold them up.
         let node = engine.driver().lock_for(None);
-        let members = node.members();
+        let members = node.nodes();
         // Those that return after a goodbye must not be a second majority.
         let counted = members.others().filter(|known| {
-            !known.member.left || engine.membership().can_keep_log(&known.member.id.name)
+            !known.node.left || engine.membership().can_keep_log(&known.node.id.name)
         });
         let ended =
-            members.others().filter(|known| node.liveness().has_surely_ended(&known.member.id));
+            members.others().filter(|known| node.liveness().has_surely_ended(&known.node.id));
         let catalog = strict.catalog.load();
         Surroundings {
             links: engine
@@ -186,8 +186,8 @@ impl Host for Node {
                 .map(|it| (it.peer.name.clone(), it.number))
                 .collect(),
             expected: engine.membership().expected().least.max(1 + counted.count()),
-            is_whole: members.others().all(|known| node.liveness().is_linked(&known.member.id)),
-            ended: ended.map(|known| known.member.id.name.clone()).collect(),
+            is_whole: members.others().all(|known| node.liveness().is_linked(&known.node.id)),
+            ended: ended.map(|known| known.node.id.name.clone()).collect(),
             zones: engine.membership().zones(),
             retired: catalog.iter().flat_map(|it| &it.facts.retired).copied().collect(),
         }
@@ -231,7 +231,7 @@ impl Host for Node {
         // that this node has not heard of. So no fencing token is given twice.
         let least = now().0 * 1_000;
         for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
-            table.peek(|it| it.skip_log_seqs(least.saturating_sub(it.logged()).max(LOST)));
+            table.peek(|it| it.skip_log_seqs(least.saturating_sub(it.last_log_seq()).max(LOST)));
         }
         Ok(())
     }

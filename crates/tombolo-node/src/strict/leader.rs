@@ -123,7 +123,7 @@ impl Strict {
             return;
         }
         let Some(table) = self.table(table) else {
-            return self.send_reply(job.id, Reply::Again, *self.applied.borrow());
+            return self.send_reply(job.id, Reply::Retry, *self.applied.borrow());
         };
         if !job.call.is_empty() {
             return self.sequencer.submit(self, &table, job);
@@ -410,7 +410,7 @@ impl Strict {
         if !seats.is_empty() {
             let node = self.engine.driver().lock_for(None);
             let mut room = 0..ABSENT;
-            seats.retain(|_, name| node.members().knows_name(name) && room.next().is_some());
+            seats.retain(|_, name| node.nodes().knows_name(name) && room.next().is_some());
         }
         seats.extend(present);
         seats

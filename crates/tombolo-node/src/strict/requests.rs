@@ -87,17 +87,17 @@ impl Strict {
                     let asked = asked.unwrap_or_else(|| "the leader".to_owned());
                     return Err(WriteError::Uncertain { asked });
                 }
-                Reply::Uncertain | Reply::Again
+                Reply::Uncertain | Reply::Retry
                     if began.elapsed() >= patience && !self.is_led() =>
                 {
                     return Err(self.no_majority());
                 }
-                Reply::Again if began.elapsed() >= 2 * patience && index > 0 => {
+                Reply::Retry if began.elapsed() >= 2 * patience && index > 0 => {
                     let reason = "the leader has no strict table of this name; see its status";
                     return Err(WriteError::NoMajority(reason.to_owned()));
                 }
                 // The leader lacks the table, or the reign is over.
-                Reply::Uncertain | Reply::Again => sleep(LOOK / 100).await,
+                Reply::Uncertain | Reply::Retry => sleep(LOOK / 100).await,
                 reply => {
                     let mut applied = self.applied.subscribe();
                     // A recovered group counts anew.
@@ -161,7 +161,7 @@ impl Strict {
         let is_queued = call.zip(table).is_some();
         Some(self.sequencer.callers().wait(caller, move || {
             if is_queued {
-                self.send(&leader, self.next_id(), Call::withdrawal(id.number, None));
+                self.send(&leader, self.next_id(), Call::cancellation(id.number, None));
             }
         }))
     }

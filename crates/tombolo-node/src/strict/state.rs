@@ -75,9 +75,9 @@ impl Refusal {
     /// Splits the reply to a request that wrote nothing into the parts of its message.
     pub(super) fn of(reply: &Reply) -> (Option<Refusal>, &[u8]) {
         match reply {
-            Reply::Done(done) => (None, done.told.as_deref().unwrap_or_default()),
+            Reply::Executed(done) => (None, done.payload.as_deref().unwrap_or_default()),
             Reply::Refused(refused) => (Some(Refusal::For(refused.number())), &[]),
-            Reply::Again => (Some(Refusal::Again), &[]),
+            Reply::Retry => (Some(Refusal::Again), &[]),
             Reply::Uncertain => unreachable!("only its asker finds a request uncertain"),
         }
     }
@@ -86,7 +86,7 @@ impl Refusal {
     pub(super) fn reply(refusal: Option<Refusal>, answer: &[u8]) -> Option<Reply> {
         match refusal {
             None => Some(answered(answer)),
-            Some(Refusal::Again) => Some(Reply::Again),
+            Some(Refusal::Again) => Some(Reply::Retry),
             Some(Refusal::For(number)) => Refused::ALL.get(number).cloned().map(Reply::Refused),
         }
     }
@@ -94,7 +94,7 @@ impl Refusal {
 
 /// Returns the reply to a request that was executed, and wrote nothing.
 pub(super) fn answered(answer: &[u8]) -> Reply {
-    Reply::Done(ExecutedReply { told: Some(answer.into()), ..ExecutedReply::default() })
+    Reply::Executed(ExecutedReply { payload: Some(answer.into()), ..ExecutedReply::default() })
 }
 
 pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {

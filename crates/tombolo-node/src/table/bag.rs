@@ -139,7 +139,7 @@ impl RawTable {
 
     /// Returns the composite key under which an object is kept, and the value that is stored there.
     pub fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
-        self.judge().objects.place(key, object)
+        self.judge().objects.record_of(key, object)
     }
 
     /// Returns the composite keys of all objects of a key, in order.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use tombolo_core::{
-    Encoding, ConfigHistory, Incarnation, Kind, Millis, NewTable, TableConfig, TableId, full_name,
+    ConfigHistory, Encoding, Incarnation, Kind, Millis, NewTable, TableConfig, TableId, full_name,
 };
 use tombolo_data::TableRules;
 use tombolo_store::Reader;
@@ -127,7 +127,7 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn new(me: Incarnation, new: &NewTable<'_>) -> Identity {
-        let NewTable { id, name, generation, declaration, .. } = *new;
+        let NewTable { id, name, generation, config: declaration, .. } = *new;
         let kind = declaration.kind;
         Identity {
             me,

@@ -133,11 +133,11 @@ impl Writers<'_> {
         let offset = self.table.clock_offset();
         KeyEvent {
             dot: self.dot(entry),
-            written: offset.shown(entry.as_ref().original().stamp.millis()),
+            written: offset.shown(entry.as_ref().original().timestamp.millis()),
             value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
             value: value.map(<[u8]>::to_vec),
             expires: entry.expires.map(|at| offset.shown(at)),
-            outcome: entry.mark.outcome,
+            outcome: entry.meta.is_resolution,
         }
     }
 }
@@ -149,7 +149,7 @@ impl RawTable {
         // Get the names before locking a table: the lock order puts the node's lock first.
         let writers = self.writers();
         let mut all: Vec<Conflict> = self.with(|machine| {
-            let lost = machine.ledger().iter().filter(|conflict| has_lost(conflict));
+            let lost = machine.conflict_log().iter().filter(|conflict| has_lost(conflict));
             lost.map(|conflict| self.shown(conflict, &writers)).collect()
         });
         all.sort_by_key(|conflict| conflict.at);
@@ -312,7 +312,8 @@ impl RawTable {
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
-        let conflict = self.with(|machine| machine.ledger().find(number ^ self.id().0).cloned());
+        let conflict =
+            self.with(|machine| machine.conflict_log().find(number ^ self.id().0).cloned());
         let conflict = conflict.ok_or_else(missing)?;
         if conflict.outcome == Outcome::Unresolved {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
@@ -332,9 +333,9 @@ impl RawTable {
 
     fn writers(&self) -> Writers<'_> {
         let node = self.engine().driver().lock();
-        let members = node.members();
+        let members = node.nodes();
         let all = std::iter::once(members.me()).chain(members.others());
-        let named = all.map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
+        let named = all.map(|known| (known.node.id.incarnation(), known.node.id.name.clone()));
         Writers { names: named.collect(), table: self }
     }
 
@@ -387,7 +388,7 @@ impl RawTable {
 pub(crate) fn ledger_status<S: tombolo_core::Store>(
     machine: &tombolo_core::Table<S>,
 ) -> ConflictLogStatus {
-    let ledger = machine.ledger();
+    let ledger = machine.conflict_log();
     let (bytes, limit) = ledger.bytes();
     ConflictLogStatus {
         noted: ledger.noted(),

@@ -34,7 +34,7 @@ impl GrantedLease {
         Some(GrantedLease {
             id: lease.id,
             user: grant.user,
-            term: Duration::from_millis(grant.span),
+            term: Duration::from_millis(grant.duration),
             time_left: Duration::from_millis(time_left),
             records: lease.records,
         })

@@ -134,7 +134,7 @@ impl Supervisor for Oversight {
         self.progress.as_ref().is_none_or(|progress| progress.goes_on())
     }
 
-    fn room(&self) -> usize {
+    fn free_memory(&self) -> usize {
         self.memory.left_for_clients() / 2
     }
 }

@@ -75,12 +75,12 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    ConfigHistory, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, SweepScope, Table,
-    TableConfig, TableId, TooOld,
+    ConfigHistory, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, SweepScope,
+    Table, TableConfig, TableId, TooOld,
 };
 use tombolo_data::{DueCollection, TableRules};
 use tombolo_status::PauseStatus;
-use tombolo_store::{CowSnapshot, ConcurrentStore, SnapshotUnit, Reader};
+use tombolo_store::{ConcurrentStore, CowSnapshot, Reader, SnapshotUnit};
 use watch::hub::Hub;
 use work_lists::Lists;
 
@@ -160,7 +160,7 @@ impl RawTable {
         records: Reader,
         common: Common,
     ) -> RawTable {
-        let NewTable { id, name, declaration, epochs, .. } = new;
+        let NewTable { id, name, config: declaration, history: epochs, .. } = new;
         let identity = Identity::new(table.me(), &new);
         let used = common.lists.used.entrance(id);
         records.on_use(move || used.enter());
@@ -453,7 +453,11 @@ impl RawTable {
     /// Returns the message that declares this table.
     pub(crate) fn declare(&self) -> Message {
         let declaration = self.declaration();
-        Message::Declare { name: self.full_name(), declaration, epochs: (*self.epochs()).clone() }
+        Message::Declare {
+            name: self.full_name(),
+            config: declaration,
+            history: (*self.epochs()).clone(),
+        }
     }
 
     /// Returns the name by which nodes identify this table to each other.
@@ -586,7 +590,7 @@ impl RawTable {
             functions,
             &self.state.records,
         );
-        machine.keyspace().adopt(self.rules());
+        machine.keyspace().set_rules(self.rules());
         self.note_if_cache(&mut machine);
     }
 
@@ -639,7 +643,7 @@ impl RawTable {
     pub(crate) fn withdraw(&self) {
         self.state.access.withdraw();
         self.with(|table| {
-            let contacts: Vec<Incarnation> = table.contacts().map(|(peer, _)| peer).collect();
+            let contacts: Vec<Incarnation> = table.attached_peers().map(|(peer, _)| peer).collect();
             contacts.into_iter().for_each(|peer| table.detach(peer));
         });
     }
@@ -706,7 +710,7 @@ impl RawTable {
         if !self.is_writable() {
             return tombolo_data::GcProgress::default();
         }
-        self.write_to(&mut machine, |writer| writer.upkeep())
+        self.write_to(&mut machine, |writer| writer.collect_garbage())
     }
 }
 
@@ -986,12 +990,13 @@ pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Mill
             }
         }
     }
-    if let Some(at) = machines.iter().position(|machine| !machine.table().is_whole()) {
+    if let Some(at) = machines.iter().position(|machine| !machine.table().is_consistent()) {
         return Err(&tables[at]);
     }
     let begin = |(table, machine): (&RawTable, &mut BellGuard<'_, Machine>)| {
-        let grain = if table.rules().has_collections { SnapshotUnit::Keys } else { SnapshotUnit::Records };
-        machine.table_mut().store_mut().capture(grain, room(table))
+        let grain =
+            if table.rules().has_collections { SnapshotUnit::Keys } else { SnapshotUnit::Records };
+        machine.table_mut().store_mut().cow_snapshot(grain, room(table))
     };
     Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))
 }

@@ -26,7 +26,9 @@ use std::ops::{Bound, ControlFlow, Deref};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Encoding, EntryRef, Kind};
-use tombolo_data::{Aspect, AtomicOp, Edit, TransactionContext, Subject, StringValue, Transaction, stored};
+use tombolo_data::{
+    Aspect, AtomicOp, Edit, StringValue, Subject, Transaction, TransactionContext, stored,
+};
 use tombolo_store::{OwnedRecord, RecordFilter};
 use tracing::Instrument;
 
@@ -146,7 +148,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        self.records().touch(keys);
+        self.records().prefetch_keys(keys);
     }
 
     /// Does [`RawTable::len`], but leaves out hidden records, keys that the conflict function has
@@ -194,7 +196,8 @@ impl RawTable {
         let mut shown = 0;
         let mut passed = 0;
         // The keys of members have no special meaning in tables without collections.
-        let parts = if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
+        let parts =
+            if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
             match show(self, key, entry, &mut see) {
                 true => shown += 1,
@@ -239,7 +242,7 @@ impl RawTable {
         if self.kind() == Kind::Bag || self.state.records.collections().is_empty() {
             return see(record, entry);
         }
-        stored::fold(&self.state.records, record, entry, self.now(), see);
+        stored::visit_merging_counters(&self.state.records, record, entry, self.now(), see);
     }
 }
 
@@ -255,8 +258,8 @@ impl TransactionBatch<'_> {
         let result = look(&mut transaction);
         // A single write changes one record in one step, so it cannot disturb the read of one key.
         let is_undisturbed = transaction.is_single_read()
-            || before.changes.is_some() && records.changes() == before.changes;
-        if is_undisturbed && before.batches.is_some() && records.batches() == before.batches {
+            || before.changes.is_some() && records.change_count() == before.changes;
+        if is_undisturbed && before.batches.is_some() && records.batch_count() == before.batches {
             return result;
         }
         self.unlock();
@@ -281,7 +284,10 @@ impl RawTable {
             return result;
         }
         self.peek(|_| {
-            look(&mut Transaction::new(&self.state.records, self.reading().asking(false)))
+            look(&mut Transaction::new(
+                &self.state.records,
+                self.reading().with_function_calls(false),
+            ))
         })
     }
 
@@ -337,7 +343,7 @@ impl RawTable {
             return Some(result);
         }
         let draft = transaction.finish();
-        self.peek(|_| draft.holds(&self.state.records)).then_some(result)
+        self.peek(|_| draft.is_valid(&self.state.records)).then_some(result)
     }
 
     /// Returns the conditions of a transaction that reads the table now.
@@ -346,7 +352,7 @@ impl RawTable {
         let (now, nanos) = now_and_nanos();
         let now = self.state.time.logged().unwrap_or(now);
         // Picking a random member needs no better seed, and most reads need none.
-        TransactionContext::reading(self.rules(), now, nanos)
+        TransactionContext::read_only(self.rules(), now, nanos)
     }
 }
 

@@ -15,13 +15,13 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::{
-    OpArrival, WalkCursor, Incarnation, Kind, Message, OpRef, Store, Table, TableId, VersionVector,
+    Incarnation, Kind, Message, OpArrival, OpRef, Store, Table, TableId, VersionVector, WalkCursor,
     fingerprint_of, part_of,
 };
 use tombolo_data::encoding::composite;
 use tombolo_platform::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
-use tombolo_wire::{DumpRequest, DumpPage, DumpRecord};
+use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
 
 impl RawTable {
     /// Number of a peer's records that are applied under one hold of the lock. Only a single
@@ -42,7 +42,7 @@ impl RawTable {
         // Load the records into the CPU cache first, all at once and without the lock. This makes
         // the time under the lock a third shorter. More records would displace each other.
         let records = transactions.iter().copied().flatten();
-        self.records().touch(records.take(Self::RECORDS_PER_HOLD).map(|record| record.key));
+        self.records().prefetch_keys(records.take(Self::RECORDS_PER_HOLD).map(|record| record.key));
         let mut writes = 0;
         let mut bytes = 0;
         for record in transactions.iter().filter(|records| records.len() > 1).copied().flatten() {
@@ -74,7 +74,7 @@ impl RawTable {
         let mut passed = Vec::new();
         for records in transactions {
             // The resolution of a conflict is a commit of its own.
-            if records[0].entry.mark.outcome {
+            if records[0].entry.meta.is_resolution {
                 self.state.declared.judging().yield_to_peer();
             }
             let (arrival, is_passed) = machine.take_in((origin, from), records);
@@ -158,7 +158,7 @@ impl RawTable {
     pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
         let machine = self.state.machine.lock();
         let table = machine.table();
-        let peers = table.contacts().map(|(peer, _)| peer);
+        let peers = table.attached_peers().map(|(peer, _)| peer);
         let mut awaited = peers.filter(|peer| table.is_awaited(*peer));
         awaited.all(|peer| table.peer_has(peer, receipt.dot()))
     }
@@ -167,7 +167,7 @@ impl RawTable {
     pub(crate) fn is_ahead(&self) -> bool {
         let machine = self.state.machine.lock();
         let written = machine.table().last_written();
-        machine.table().contacts().any(|(_, contact)| contact.acked() < written)
+        machine.table().attached_peers().any(|(_, contact)| contact.acked() < written)
     }
 
     /// Returns the names of the linked peers, each with true if the peer is known to have a write.
@@ -182,7 +182,7 @@ impl RawTable {
 /// Returns the names of all linked peers, if each is known to have a write.
 fn all_peers_if_they_have(machine: &Machine, receipt: Receipt) -> Option<Arc<[String]>> {
     let table = machine.table();
-    let all_have = table.contacts().all(|(peer, _)| table.peer_has(peer, receipt.dot()));
+    let all_have = table.attached_peers().all(|(peer, _)| table.peer_has(peer, receipt.dot()));
     all_have.then(|| machine.peers().names())
 }
 
@@ -531,7 +531,7 @@ fn stand<S: Store>(
         return;
     };
     let beyond = |one: &VersionVector, other: &VersionVector| {
-        let missing = one.iter().map(|(origin, seq)| seq.saturating_sub(other.reach(origin)));
+        let missing = one.iter().map(|(origin, seq)| seq.saturating_sub(other.seq_of(origin)));
         missing.fold(0, u64::saturating_add)
     };
     let lacks = beyond(seen, &theirs);

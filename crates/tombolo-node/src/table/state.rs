@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_core::{
-    OpArrival, Budget, Evict, Incarnation, Millis, OpRef, Overruns, SweepScope, Table, TableId,
+    Budget, Evict, Incarnation, Millis, OpArrival, OpRef, Overruns, SweepScope, Table, TableId,
 };
 use tombolo_data::{Keyspace, Outbox, TableRules};
 use tombolo_store::{ConcurrentStore, Reader};
@@ -186,7 +186,7 @@ impl Machine {
         if self.leads.load(Ordering::Relaxed) != self.table.leads() {
             self.leads.store(self.table.leads(), Ordering::Release);
         }
-        if self.table.take_stirred() {
+        if self.table.take_dirty() {
             self.stirred.enter();
             self.unkept.enter();
             self.list_collections();
@@ -218,7 +218,7 @@ impl Machine {
     /// Makes the ops go to the peers that the core has chosen. A detached one must get no more.
     /// Returns true if a peer was detached.
     pub(crate) fn follow_peers(&mut self) -> bool {
-        let has_detached = self.peers.links.len() > self.table.contacts().count();
+        let has_detached = self.peers.links.len() > self.table.attached_peers().count();
         if has_detached {
             self.peers
                 .change(|links| links.retain(|link| self.table.is_attached(link.incarnation)));
@@ -248,7 +248,7 @@ impl Machine {
         records: &[OpRef<'_>],
     ) -> (OpArrival, bool) {
         let arrival = match records {
-            [record] => self.table.take_in(from, record),
+            [record] => self.table.apply_op(from, record),
             _ => self.table.apply_batch(from, records),
         };
         (arrival, !self.table.relays(origin, from, arrival).is_empty())
@@ -311,7 +311,7 @@ impl Machine {
 
     /// Does one step of the core's upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: SweepScope) -> bool {
-        let has_more = self.table.upkeep(steady, now, sweep);
+        let has_more = self.table.gc(steady, now, sweep);
         if has_more {
             return true;
         }

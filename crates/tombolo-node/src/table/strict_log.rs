@@ -2,8 +2,8 @@
 
 use super::RawTable;
 use crate::clock::ClockOffset;
-use tombolo_core::{WalkCursor, InstalledDots, Millis, RequestId};
-use tombolo_data::{LogEntry, LogMismatch, LogEntryBuilder, LogPosition, Records};
+use tombolo_core::{InstalledDots, Millis, RequestId, WalkCursor};
+use tombolo_data::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition, Records};
 
 /// Number of bytes of an entry that hold about one write.
 const WRITE: usize = 32;
@@ -21,7 +21,7 @@ impl RawTable {
         assert!(self.is_strict(), "only a strict table has a time of its own");
         let mut machine = self.state.machine.lock();
         self.state.declared.set_clock_offset(ClockOffset(millis));
-        machine.keyspace().adopt(self.rules());
+        machine.keyspace().set_rules(self.rules());
     }
 
     /// Returns true if an entry at `time` would make a key expire, or one is still to be freed.
@@ -35,7 +35,7 @@ impl RawTable {
     pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
         let room = (self.memory().left_for_clients() / COPIES).max(LEAST_ROOM);
         self.with_writer(|writer| {
-            writer.room = writer.room.min(room);
+            writer.memory_limit = writer.memory_limit.min(room);
             writer.begin_entry(time, entry)
         })
     }

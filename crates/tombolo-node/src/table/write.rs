@@ -79,8 +79,8 @@ use tokio::time::Instant;
 use tombolo_core::{ExecutedReply, Kind, Millis, Refused, Reply, Request, ServeResult};
 use tombolo_data as data;
 use tombolo_data::{
-    AtomicOp, AtomicResult, ReadWriteSet, Edit, Order, MemoryPressure, Procedure, ReadSet, Refusal, TableRules, TransactionContext,
-    Transaction,
+    AtomicOp, AtomicResult, Edit, MemoryPressure, Order, Procedure, ReadSet, ReadWriteSet, Refusal,
+    TableRules, Transaction, TransactionContext,
 };
 use tombolo_platform::timer;
 use tombolo_store::ConcurrentStore;
@@ -616,7 +616,7 @@ impl TransactionBatch<'_> {
         self.run_and_commit(locking, admit, guarded_run, |writer, draft, result| match result {
             Err(UnresolvedConflict) => Some(Err(WriteError::Unresolved.into())),
             // An error counts only if the reads that led to it are still valid.
-            Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
+            Ok(Err(error)) => draft.is_valid(writer.records).then_some(Err(error)),
             Ok(Ok(output)) => match writer.commit(draft, order) {
                 Ok(seq) => Some(committed(output, seq)),
                 Err(Refusal::Changed) => None,
@@ -712,7 +712,7 @@ impl RawTable {
         let table = self.id();
         let logged = self.state.time.logged();
         let offset = self.clock_offset();
-        transaction.spare(move |key| {
+        transaction.protect(move |key| {
             let siblings = records.siblings(key, logged.unwrap_or_else(now));
             siblings.iter().any(|kept| guard.spares(table, offset, &kept.entry()))
         });
@@ -829,14 +829,14 @@ impl RawTable {
             return Err(WriteError::TableDropped);
         }
         match reply {
-            Reply::Done(ExecutedReply { lost: true, .. }) => Err(WriteError::Lost),
-            Reply::Done(mut done) => {
-                let output = done.told.take().unwrap_or_default();
+            Reply::Executed(ExecutedReply { is_payload_lost: true, .. }) => Err(WriteError::Lost),
+            Reply::Executed(mut done) => {
+                let output = done.payload.take().unwrap_or_default();
                 let acked = self.acknowledged_after_reply(done, ack, timeout).await;
                 Ok(LeaderReply::Committed(Committed { output, acked }))
             }
             Reply::Refused(refused) => Ok(LeaderReply::Refused(refused)),
-            Reply::Again => Err(WriteError::NoLeader),
+            Reply::Retry => Err(WriteError::NoLeader),
             Reply::Uncertain => {
                 let asked = leader.unwrap_or_else(|| "the previous leader".to_owned());
                 Err(WriteError::Uncertain { asked })
@@ -995,7 +995,7 @@ impl RawTable {
             |writer, draft, output| match output {
                 Ok(output) => {
                     let served =
-                        cancelled().or_else(|| writer.answer(request, call, draft, output));
+                        cancelled().or_else(|| writer.commit_request(request, call, draft, output));
                     // `is_wanted` also records progress, so a long commit counts as no hang.
                     is_wanted();
                     served
@@ -1105,7 +1105,7 @@ impl RawTable {
             let admitted =
                 self.with_writer(|writer| admit(writer).map_or_else(|| Ok(writer.start()), Err));
             let start = match admitted {
-                Ok(start) => start.asking(locking == Locking::AvoidForResolver),
+                Ok(start) => start.with_function_calls(locking == Locking::AvoidForResolver),
                 Err(early) => return early,
             };
             let mut transaction = Transaction::optimistic(&self.state.records, start);
@@ -1177,7 +1177,7 @@ impl RawTable {
             outbox: peers,
             now,
             pressure: self.pressure(),
-            room: self.memory().room(),
+            memory_limit: self.memory().room(),
             has_stalled,
         }
     }
@@ -1268,7 +1268,10 @@ pub(crate) struct RecordsVersion {
 impl RecordsVersion {
     #[inline]
     pub(crate) fn of(table: &RawTable) -> RecordsVersion {
-        RecordsVersion { batches: table.records().batches(), changes: table.records().changes() }
+        RecordsVersion {
+            batches: table.records().batch_count(),
+            changes: table.records().change_count(),
+        }
     }
 }
 
@@ -1359,7 +1362,7 @@ impl<'t> TransactionBatch<'t> {
         }
         self.seed = self.seed.wrapping_add(1);
         let now = self.lock.as_ref().map_or(self.read_time, |(_, time)| time.now);
-        TransactionContext::reading(self.rules, now, self.seed)
+        TransactionContext::read_only(self.rules, now, self.seed)
     }
 
     #[inline(never)]

@@ -21,7 +21,7 @@ use tombolo_core::{
     TableId,
 };
 use tombolo_platform::net::Stream;
-use tombolo_wire::{DumpRequest, DumpPart};
+use tombolo_wire::{DumpPart, DumpRequest};
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
 const MUCH: u64 = 128 * 1024;
@@ -295,18 +295,18 @@ impl Link {
             }
             // Membership messages and reports must arrive in time, even while a large sync fills
             // the data lane.
-            Message::Members(_)
+            Message::Membership(_)
             | Message::Report { .. }
             | Message::Sync { body: SyncBody::Offer, .. } => self.control.push_message(encode),
-            Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
-            Message::Clock { .. } => self.control.push_message(encode),
+            Message::ClockReply { .. } if self.is_data_idle() => self.data.push_message(encode),
+            Message::ClockReply { .. } => self.control.push_message(encode),
             // Send pings with each clock request, to measure the age of the data and the round
             // trip.
-            Message::AskClock { .. } if self.is_data_idle() => {
+            Message::ClockRequest { .. } if self.is_data_idle() => {
                 self.counters.timed.store(self.ask_fresh(), Relaxed);
                 self.data.push_message(encode)
             }
-            Message::AskClock { .. } => {
+            Message::ClockRequest { .. } => {
                 self.ask_fresh();
                 self.push_ping(steady_micros());
                 self.control.push_message(encode)
@@ -317,7 +317,7 @@ impl Link {
             | Message::Released
             | Message::Attach { .. }
             | Message::Ack { .. }
-            | Message::Apart { .. }
+            | Message::MergeBlocked { .. }
             | Message::Atomic { .. }
             | Message::Sync { .. } => self.data.push_message(encode),
         }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tombolo_core::NodeInfo;
 use tombolo_platform::net::Stream;
 use tombolo_status::CertificateStatus;
-use tombolo_wire::hello::{Hello, ConnectionKind, Refusal};
+use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 
 /// First byte that a TLS client sends. A node without the feature `tls` checks for it too, to
 /// explain the refusal.

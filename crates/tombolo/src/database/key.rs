@@ -7,7 +7,8 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_data::{
-    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, StringValue,
+    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order,
+    StringValue,
 };
 use tombolo_node::WriteError::{self, Lost};
 use tombolo_node::encoding::error::KeyForm;

@@ -277,7 +277,7 @@ impl<R> One<R> {
         rest: impl FnOnce() -> Result<R, EncodeError>,
     ) -> Result<One<R>, EncodeError> {
         let key = key?;
-        let spot = raw.records().approach(&key);
+        let spot = raw.records().prefetch_slots(&key);
         Ok(One { rest: rest()?, key, spot })
     }
 }
@@ -293,7 +293,7 @@ impl One<()> {
 
 impl<R> Writes for One<R> {
     fn arrive(&self, raw: &RawTable) {
-        raw.records().arrive(self.spot);
+        raw.records().prefetch_record(self.spot);
     }
 }
 

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::AsyncReadExt;
 use tombolo_platform::net::Stream;
 use tombolo_wire::{
-    DecodeError, Fragment, MAX_FRAME, PacketError, DecodeProblem, packet_size, split_packet,
+    DecodeError, DecodeProblem, Fragment, MAX_FRAME, PacketError, packet_size, split_packet,
 };
 
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.

@@ -15,10 +15,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{OpArrival, AtomicMessage, Event, Message, OpRef, SyncBody, TableId};
+use tombolo_core::{AtomicMessage, Event, Message, OpArrival, OpRef, SyncBody, TableId};
 use tombolo_platform::task::{self, TaskSet};
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::{FrameOrdering, Frame, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops};
+use tombolo_wire::{
+    Frame, FrameOrdering, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops,
+};
 
 /// Number of frames for which the list of one read has room from the start.
 const USUAL_FRAMES: usize = 64;
@@ -298,7 +300,7 @@ fn touch(engine: &Arc<Engine>, message: &Message) {
     if let Message::Sync { table, body: SyncBody::Chunk(chunk), .. } = message
         && let Some(table) = engine.table(*table)
     {
-        table.records().touch(chunk.keys.iter().map(|found| &*found.key));
+        table.records().prefetch_keys(chunk.keys.iter().map(|found| &*found.key));
     }
 }
 
@@ -446,11 +448,15 @@ impl<'a> Backlog<'a> {
         frames.retain(|frame| {
             let has_line = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
             let line = match FrameOrdering::of(frame) {
-                FrameOrdering::Table(id) if has_line(Some(id)) || is_large(frame) || is_held(id) => {
+                FrameOrdering::Table(id)
+                    if has_line(Some(id)) || is_large(frame) || is_held(id) =>
+                {
                     Some(id)
                 }
                 FrameOrdering::Ops => None,
-                FrameOrdering::Table(_) | FrameOrdering::Nothing | FrameOrdering::Everything => return true,
+                FrameOrdering::Table(_) | FrameOrdering::Nothing | FrameOrdering::Everything => {
+                    return true;
+                }
             };
             diverted.entry(line).or_default().push(frame.to_vec());
             false

@@ -145,7 +145,8 @@ impl KeyWatch {
         self.table.watching(|table, lines| {
             watched.keys().for_each(|key| lines.join(key, self.line, self.rank, &place));
             // A group may be gone without an arrival.
-            if watched.has_arrivals(table) || !watched.holds(self.table.records(), self.table.now())
+            if watched.has_arrivals(table)
+                || !watched.is_unchanged(self.table.records(), self.table.now())
             {
                 place.notify_one();
             }

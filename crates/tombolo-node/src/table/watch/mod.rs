@@ -180,7 +180,7 @@ impl RawTable {
             }
             self.note_expiry_check();
             let has_more = self.with_writer(|writer| {
-                (!writer.table.defers_expiries()).then(|| writer.tell_expiries(&mut after))
+                (!writer.table.defers_expiries()).then(|| writer.notify_expiries(&mut after))
             });
             match has_more {
                 Some(true) => tokio::task::yield_now().await,
@@ -193,7 +193,7 @@ impl RawTable {
     /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
     /// of what readers do not see as nothing. Or stops that.
     pub fn announce_upkeep(&self, announces: bool) {
-        self.with_writer(|writer| writer.keyspace.announce_upkeep(announces));
+        self.with_writer(|writer| writer.keyspace.announce_maintenance(announces));
     }
 
     /// Returns the number of times that this node may have skipped writes. A node that was behind
@@ -758,7 +758,7 @@ impl Content {
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
             table.read_entry(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
-            let members = stored::members(table.records(), only, table.now());
+            let members = stored::elements(table.records(), only, table.now());
             members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
             None
         } else if table.records().ordered().is_some() {
@@ -802,8 +802,11 @@ impl Content {
         span: &Span,
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
-        let from =
-            if let At::Cursor(cursor) = &self.at { cursor } else { &tombolo_core::WalkCursor::START };
+        let from = if let At::Cursor(cursor) = &self.at {
+            cursor
+        } else {
+            &tombolo_core::WalkCursor::START
+        };
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
         let next = table.records().resume(from, table.now(), |key, entry| {

@@ -19,10 +19,10 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
-use tombolo_core::{NodeInfo, Millis, NodeId};
+use tombolo_core::{Millis, NodeId, NodeInfo};
 use tombolo_status::FailoverScope;
 use tombolo_wire::hello::{
-    self, Handshake, Hello, Identity, ConnectionKind, Proof, Refusal, Role, Secret, Welcome,
+    self, ConnectionKind, Handshake, Hello, Identity, Proof, Refusal, Role, Secret, Welcome,
 };
 use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_NODE_LIST_FRAME};
 
@@ -263,20 +263,20 @@ async fn dialling(
         Handshake::Prove { proofs } => proofs,
         other => return Err(out_of_turn(&other, "a proof")),
     };
-    let secret = hello::recognise(&local.secrets, Role::Acceptor, &hello, &welcome, &proofs)?;
+    let secret = hello::verify_proofs(&local.secrets, Role::Acceptor, &hello, &welcome, &proofs)?;
     talk.proved = true;
     hello::check_node(&mine, &welcome.id, welcome.clock, then, local.max_drift)?;
     let theirs = match talk.hear(MAX_NODE_LIST_FRAME).await? {
-        Handshake::Accepted { members } => members,
+        Handshake::Accepted { nodes: members } => members,
         other => return Err(out_of_turn(&other, "the acceptance")),
     };
-    talk.say_members(confirm()?, |members| Handshake::Confirm { members }).await?;
+    talk.say_members(confirm()?, |members| Handshake::Confirm { nodes: members }).await?;
 
     Ok(Peer {
         outdated: local.outdated(secret, &hello, &welcome),
         cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
         level: welcome.protocol,
-        profile: Profile::decode(&welcome.more),
+        profile: Profile::decode(&welcome.extensions),
         id: welcome.id,
         address: welcome.address,
         lane,
@@ -311,18 +311,18 @@ async fn accepting(
         Handshake::Prove { proofs } => proofs,
         other => return Err(out_of_turn(&other, "a proof")),
     };
-    let secret = hello::recognise(&local.secrets, Role::Dialer, &hello, &welcome, &proofs)?;
+    let secret = hello::verify_proofs(&local.secrets, Role::Dialer, &hello, &welcome, &proofs)?;
     talk.proved = true;
     // Send the proof before any refusal, so that the dialer can tell that the refusal is authentic.
     let proof = hello::proof(&local.secrets[secret], Role::Acceptor, &hello, &welcome);
-    talk.say_proofs(vec![proof], hello.lane).await?;
+    talk.say_proofs(vec![proof], hello.connection).await?;
     // The hello may have been delayed by any time. So it can prove that the dialer's clock is
     // ahead, and never that it is behind. The dialer detects the latter from the welcome.
     hello::check_node(&mine, &hello.id, hello.clock, now.min(hello.clock), local.max_drift)?;
     let told = admit(&hello)?;
-    talk.say_members(told, |members| Handshake::Accepted { members }).await?;
+    talk.say_members(told, |members| Handshake::Accepted { nodes: members }).await?;
     let members = match talk.hear(MAX_NODE_LIST_FRAME).await? {
-        Handshake::Confirm { members } => members,
+        Handshake::Confirm { nodes: members } => members,
         other => return Err(out_of_turn(&other, "a confirmation")),
     };
 
@@ -330,10 +330,10 @@ async fn accepting(
         outdated: local.outdated(secret, &hello, &welcome),
         cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
         level: hello.protocol,
-        profile: Profile::decode(&hello.more),
+        profile: Profile::decode(&hello.extensions),
         id: hello.id,
         address: hello.address,
-        lane: hello.lane,
+        lane: hello.connection,
         link: hello.link,
         members,
     })
@@ -347,13 +347,13 @@ impl Local {
 
     fn identity(&self) -> Identity {
         Identity {
-            level: self.level.load(Ordering::Acquire),
+            protocol: self.level.load(Ordering::Acquire),
             speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
             encrypts: self.encrypts,
-            more: self.profile.encode(),
+            extensions: self.profile.encode(),
         }
     }
 
@@ -521,8 +521,8 @@ impl<'a> Talk<'a> {
             (Handshake::Sealed { records }, Some(cipher)) => {
                 let clear = cipher.opener.open_all(&records)?;
                 // Padding may follow the frame.
-                let frame =
-                    tombolo_wire::split_frame(&clear, MAX_NODE_LIST_FRAME).map_err(Refusal::from)?;
+                let frame = tombolo_wire::split_frame(&clear, MAX_NODE_LIST_FRAME)
+                    .map_err(Refusal::from)?;
                 Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame), &self.speaks)?)
             }
             // An attacker could have forged this unencrypted message, so its sender no longer
