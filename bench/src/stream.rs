@@ -55,9 +55,9 @@ impl TableCopy {
         let change = Change::Put { value: &value, expires: None, owner: None };
         let written = self.table.write(now(), &key, change).expect("a put is always written");
         let dot = written.dot;
-        let stamp = written.stamp;
-        let mark = written.mark;
-        let entry = EntryRef { dot, stamp, mark, expires: None, value: Some(&value) };
+        let stamp = written.timestamp;
+        let mark = written.meta;
+        let entry = EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(&value) };
         let op = OpRef { key: &key, entry, replaces: written.replaces, after: &[], request: None };
         self.encoder.add(&op);
         out.extend_from_slice(&self.encoder.finish()[PACKET_HEAD..]);
@@ -67,11 +67,11 @@ impl TableCopy {
     pub fn take_in(&mut self, from: Incarnation, ops: &[u8], out: &mut Vec<u8>) {
         decoded(ops, from, |records| {
             // As in a node's read task, the records of a whole batch are fetched first.
-            self.reader.touch(records.iter().map(|record| record.key));
+            self.reader.prefetch_keys(records.iter().map(|record| record.key));
             self.table.set_wall(now());
             for record in records {
                 // Links in memory lose nothing, so there is never a gap.
-                assert_eq!(self.table.take_in(from, record), OpArrival::InOrder);
+                assert_eq!(self.table.apply_op(from, record), OpArrival::InOrder);
             }
         });
         // One acknowledgement for the whole batch.

@@ -117,7 +117,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     };
     let made_up = |count: usize, started| {
         let id = |number| NodeId { name: format!("nobody-{number}"), started };
-        message(Message::Members((0..count).map(|number| member(id(number))).collect()))
+        message(Message::Membership((0..count).map(|number| member(id(number))).collect()))
     };
     let nonsense = [
         ("longer", ConnectionKind::Data, vec![200, 0, 0, 0, 9]),
@@ -137,8 +137,8 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
             ConnectionKind::Data,
             message(Message::Declare {
                 name: "t\u{1}1\u{1}1".to_owned(),
-                declaration: TableConfig::last_writer_wins(),
-                epochs: ConfigHistory::default(),
+                config: TableConfig::last_writer_wins(),
+                history: ConfigHistory::default(),
             }),
         ),
         (
@@ -208,7 +208,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
         links_version: 1_000,
         ..member(id)
     }));
-    insider.send(ConnectionKind::Control, |out| encode_message(out, &Message::Members(told))).await;
+    insider.send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(told))).await;
     // A lane keeps its order. So if a node refuses this frame, it has applied the members before
     // it.
     insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
@@ -234,16 +234,16 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let key = b"key";
     let entry = EntryRef {
         dot: Dot { origin: insider.id.incarnation(), seq: 1 },
-        stamp: Timestamp(u64::MAX),
-        mark: WriteMeta::default(),
+        timestamp: Timestamp(u64::MAX),
+        meta: WriteMeta::default(),
         expires: None,
         value: Some(b"future"),
     };
     let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
     let declare = Message::Declare {
         name: "t".to_owned(),
-        declaration: TableConfig::last_writer_wins(),
-        epochs: ConfigHistory::default(),
+        config: TableConfig::last_writer_wins(),
+        history: ConfigHistory::default(),
     };
     let write = |out: &mut Vec<u8>| {
         encode_message(out, &declare);
@@ -271,7 +271,7 @@ async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_for
     let invented = |number| member(NodeId { name: format!("nobody-{number}"), started: 1 });
     let frames = |out: &mut Vec<u8>| {
         for first in (0..6_500).step_by(500) {
-            encode_message(out, &Message::Members((first..first + 500).map(invented).collect()));
+            encode_message(out, &Message::Membership((first..first + 500).map(invented).collect()));
         }
     };
     insider.send(ConnectionKind::Control, frames).await;
@@ -289,7 +289,7 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     let mut insider = Insider::link(&a, "liar").await.unwrap();
     let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
     let marker = NodeId { name: "marker".to_owned(), started: 1 };
-    let rumour = Message::Members(vec![member(late), member(marker)]);
+    let rumour = Message::Membership(vec![member(late), member(marker)]);
     insider.send(ConnectionKind::Control, |out| encode_message(out, &rumour)).await;
     until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
     Insider::link(&a, "c").await.unwrap();
@@ -329,8 +329,8 @@ impl Listener {
         let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
         let declare = Message::Declare {
             name: "t".to_owned(),
-            declaration,
-            epochs: ConfigHistory::default(),
+            config: declaration,
+            history: ConfigHistory::default(),
         };
         insider.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
         let mut listener = Listener { insider, table, _nodes: nodes };
@@ -433,7 +433,7 @@ fn all_records_of_a_key_share_an_op_whatever_their_role() {
         for (seq, key) in (1..).zip(&keys) {
             let dot = Dot { origin: Incarnation(1), seq };
             let mark = WriteMeta::default();
-            let entry = EntryRef { dot, stamp: Timestamp(seq), mark, expires: None, value: None };
+            let entry = EntryRef { dot, timestamp: Timestamp(seq), meta: mark, expires: None, value: None };
             encoder.add(&OpRef { key, entry, replaces: &[], after: &[], request: None });
         }
         let packet = encoder.finish();

@@ -27,10 +27,10 @@ fn key(number: usize) -> Vec<u8> {
     let name = number.to_be_bytes();
     match number % 3 {
         0 => name.to_vec(),
-        1 => PartKey::member(CollectionType::Hash, b"large", &name).to_bytes(),
+        1 => PartKey::element(CollectionType::Hash, b"large", &name).to_bytes(),
         _ => {
             let owner = if number % 20 < 10 { number + 10 } else { number };
-            PartKey::member(CollectionType::Hash, &owner.to_be_bytes(), &name).to_bytes()
+            PartKey::element(CollectionType::Hash, &owner.to_be_bytes(), &name).to_bytes()
         }
     }
 }

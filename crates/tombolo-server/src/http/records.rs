@@ -183,7 +183,7 @@ impl<'t> SearchPage<'t> {
         let (next, found) = self.table.look(|at| {
             let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
             (
-                at.survey(cursor, RECORDS_PER_STEP, |key, members| {
+                at.scan_stored_collections(cursor, RECORDS_PER_STEP, |key, members| {
                     found.push((key.to_vec(), members))
                 }),
                 found,

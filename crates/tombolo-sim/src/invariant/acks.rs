@@ -32,7 +32,7 @@ pub(super) fn check(
     let mut told = Acknowledged { held_up_to: BTreeMap::new(), held: Vec::new(), done_up_to: 0 };
     let last = process.look(id, |t| t.last_written()).unwrap_or(0);
     process.look(id, |table| {
-        for (peer, contact) in table.contacts() {
+        for (peer, contact) in table.attached_peers() {
             let before = truth.and_then(|truth| truth.held_up_to.get(&peer)).copied();
             let mut up_to = before.unwrap_or(0);
             // Skip ops that were checked before, because no acknowledgement is withdrawn.

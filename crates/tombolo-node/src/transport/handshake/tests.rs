@@ -35,13 +35,13 @@ fn with_secrets(name: &str, secrets: &str) -> Local {
     Local { secrets: secrets.split(' ').map(Secret::from).collect(), ..local(name) }
 }
 
-fn member(of: &Local) -> Member {
+fn member(of: &Local) -> NodeInfo {
     let id = of.id.clone();
     let address = of.address.clone();
-    Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
+    NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
 }
 
-fn admit_all(local: &Local) -> impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal> + use<> {
+fn admit_all(local: &Local) -> impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal> + use<> {
     let told = vec![member(local)];
     move |_| Ok(told)
 }
@@ -59,11 +59,11 @@ async fn shake_on(
     mut accepted: TcpStream,
     dialer: &Local,
     acceptor: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
+    admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
 ) -> (Outcome, Outcome) {
     let told = || Ok(vec![member(dialer)]);
     tokio::join!(
-        async move { dial(TIME_LIMIT, &mut dialled, dialer, Lane::Data, 5, told).await },
+        async move { dial(TIME_LIMIT, &mut dialled, dialer, ConnectionKind::Data, 5, told).await },
         async move { accept(TIME_LIMIT, &mut accepted, acceptor, admit).await },
     )
 }
@@ -92,7 +92,7 @@ async fn accept_after(bytes: &[u8]) -> Outcome {
 }
 
 fn hello_of(local: &Local) -> Hello {
-    local.identity().hello(Lane::Data, 5, [1; 32], clock())
+    local.identity().hello(ConnectionKind::Data, 5, [1; 32], clock())
 }
 
 /// The first message of a side.
@@ -115,7 +115,7 @@ fn summed_up(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 #[tokio::test]
 async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
-    for (secret, lane) in [("", Lane::Data), ("hush", Lane::Control), ("hush", Lane::Data)] {
+    for (secret, lane) in [("", ConnectionKind::Data), ("hush", ConnectionKind::Control), ("hush", ConnectionKind::Data)] {
         let [a, b] = ["a", "b"].map(|name| with_secrets(name, secret));
         let (mut dialled, mut accepted) = connection().await;
         let dialling = async {
@@ -159,7 +159,7 @@ async fn bytes_that_arrive_with_the_confirmation_stay_in_the_stream() {
         talk.cipher = Some(exchange.end(&welcome.key).unwrap());
         let proofs = hello::prove(&a.secrets, Role::Dialer, &hello, &welcome);
         let mut bytes = talk.encoded(&Handshake::Prove { proofs }, 0);
-        bytes.extend(talk.encoded(&Handshake::Confirm { members: vec![member(&a)] }, 0));
+        bytes.extend(talk.encoded(&Handshake::Confirm { nodes: vec![member(&a)] }, 0));
         bytes.extend_from_slice(b"the first op");
         talk.stream.write_all(&bytes).await.unwrap();
     };
@@ -177,7 +177,7 @@ async fn other_secrets_are_refused_on_both_sides_and_show_nothing() {
         let a = with_secrets("a", ours);
         let b = with_secrets("b", theirs);
         let (dialled, accepted, to_acceptor, to_dialer) = relayed(Duration::ZERO).await;
-        let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
+        let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
         let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, admit).await;
         let message = dialling.as_ref().unwrap_err().to_string();
         assert!(message.contains("node \"b\"") && message.contains("--secret"), "{message}");
@@ -249,13 +249,13 @@ async fn an_acceptor_that_cannot_prove_itself_is_refused_and_told_of_nobody() {
         talk.cipher = Some(cipher);
         let proofs = talk.hear(MAX_HELLO_FRAME).await.unwrap();
         talk.say(&proofs).await.unwrap();
-        match talk.hear(MAX_MEMBERS_FRAME).await {
+        match talk.hear(MAX_NODE_LIST_FRAME).await {
             Err(HandshakeError::RefusedByPeer { refusal, .. }) => refusal,
             other => panic!("{other:?}"),
         }
     };
     let told = || Ok(vec![member(&a)]);
-    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, told);
+    let dialling = dial(TIME_LIMIT, &mut dialled, &a, ConnectionKind::Data, 5, told);
     let (told, outcome) = tokio::join!(by_hand, dialling);
     assert_eq!((told, refused(outcome)), (Refusal::Secret, Refusal::Secret));
 }
@@ -295,8 +295,8 @@ async fn a_stranger_between_two_nodes_cannot_pass_their_proofs_on() {
         far.say(&proofs).await.unwrap();
         refused_by_peer(far.hear(MAX_HELLO_FRAME).await.map(|heard| panic!("{heard:?}")))
     };
-    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new()));
-    let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
+    let dialling = dial(TIME_LIMIT, &mut dialled, &a, ConnectionKind::Data, 5, || Ok(Vec::new()));
+    let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
     let accepting = accept(TIME_LIMIT, &mut accepted, &b, admit);
     let (told, dialling, accepting) = tokio::join!(between, dialling, accepting);
     assert_eq!((told, refused(accepting)), (Refusal::Secret, Refusal::Secret));
@@ -359,7 +359,7 @@ async fn a_node_without_checksums_is_told_that_its_version_differs() {
     hello::encode_opening(&mut bytes, &Handshake::Refuse(refusal.clone()));
     accepted.write_all(&bytes).await.unwrap();
     let outcome =
-        dial(TIME_LIMIT, &mut dialled, &local("a"), Lane::Data, 5, || Ok(Vec::new())).await;
+        dial(TIME_LIMIT, &mut dialled, &local("a"), ConnectionKind::Data, 5, || Ok(Vec::new())).await;
     assert_eq!(refused_by_peer(outcome), refusal);
 }
 
@@ -386,7 +386,7 @@ async fn a_peer_refused_by_admit_is_told_the_reason() {
         name: "a".to_owned(),
         started: 3,
         address: "c:1".to_owned(),
-        heard_millis_ago: 12,
+        last_seen_millis_ago: 12,
     };
     for refusal in [taken, Refusal::Cut, Refusal::Superseded { name: "a".to_owned(), by: 8 }] {
         let (dialled, accepted) = connection().await;
@@ -485,7 +485,7 @@ async fn frames_over_the_limit_and_frames_out_of_turn_are_refused() {
     assert_eq!(refused(accept_after(&oversized).await), Refusal::TooLarge { length, limit });
 
     let members = vec![member(&local("a"))];
-    let refusal = refused(accept_after(&opening(&Handshake::Confirm { members })).await);
+    let refusal = refused(accept_after(&opening(&Handshake::Confirm { nodes: members })).await);
     let what = "received a confirmation instead of a hello".to_owned();
     assert_eq!(refusal, Refusal::Garbled { what });
 }
@@ -496,7 +496,7 @@ async fn more_members_than_a_frame_holds_are_cut_short_with_the_teller_kept() {
     let mut many = vec![member(&b)];
     for number in 0..300 {
         let linked_to = (0..600).map(tombolo_core::Incarnation).collect();
-        many.push(Member { linked_to, ..member(&local(&format!("n{number}"))) });
+        many.push(NodeInfo { linked_to, ..member(&local(&format!("n{number}"))) });
     }
     let (dialled, accepted) = connection().await;
     let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, |_| Ok(many.clone())).await;
@@ -530,11 +530,11 @@ async fn a_path_that_swallows_large_packets_makes_no_link_and_is_named() {
     let (far, mut accepted) = connection().await;
     let relay = tokio::spawn(without_large_packets(near, far));
     let accepting = tokio::spawn(async move {
-        let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
+        let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
         accept(TIME_LIMIT, &mut accepted, &b, admit).await
     });
     let limit = Duration::from_secs(3);
-    let dialling = dial(limit, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new())).await;
+    let dialling = dial(limit, &mut dialled, &a, ConnectionKind::Data, 5, || Ok(Vec::new())).await;
     assert!(matches!(dialling, Err(HandshakeError::LargePackets)), "{dialling:?}");
     relay.abort();
     assert!(accepting.await.unwrap().is_err());

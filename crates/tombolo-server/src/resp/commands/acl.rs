@@ -184,7 +184,7 @@ fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRe
         let name = quoted(command.at(0), 128);
         return Err(Failure::Other(format!("ERR Command '{name}' not found")));
     };
-    if !spec.takes(command.len()) {
+    if !spec.accepts_arity(command.len()) {
         return Err(Failure::Arity(spec.name));
     }
     let database = |number| session.server().table_name(number);

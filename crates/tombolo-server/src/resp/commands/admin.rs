@@ -439,7 +439,7 @@ fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
 // commands.
 
 #[rustfmt::skip]
-pub(super) const LEASE_COMMANDS: &[CommandEntry] = &[
+pub(super) const LEASE_ADMIN_COMMANDS: &[CommandEntry] = &[
     later(boxed!(list_leases), Spec::server("tombolo|leases", -3, ADMIN, Group::Server,
         "table [USER name] [AFTER id] [LIMIT count]", "Lists the leases of a table, in pages.")
         .scope(|_| Scope::Named(2))),

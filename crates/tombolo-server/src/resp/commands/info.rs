@@ -408,7 +408,7 @@ impl KeyspaceStats {
         let has_all_collections = table.look(|at| {
             expiries.clear();
             scan_sample(|cursor| {
-                at.survey(cursor, KEYS_PER_SAMPLE_STEP, |_, collection| {
+                at.scan_stored_collections(cursor, KEYS_PER_SAMPLE_STEP, |_, collection| {
                     expiries.push(collection.expires())
                 })
             })

@@ -111,7 +111,7 @@ fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     if !spec.has_keys() {
         return Err(Failure::other("ERR The command has no key arguments"));
     }
-    if !spec.takes(args.len()) {
+    if !spec.accepts_arity(args.len()) {
         return Err(Failure::other("ERR Invalid number of arguments specified for command"));
     }
     let keys: Vec<usize> = spec.key_positions(args).collect();

@@ -55,7 +55,7 @@ static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
         admin::COMMANDS,
         admin::PAUSE_COMMANDS,
         conflicts::COMMANDS,
-        admin::LEASE_COMMANDS,
+        admin::LEASE_ADMIN_COMMANDS,
         wait::RECEIPT_COMMANDS,
         range::COMMANDS,
         sentinel::COMMANDS,
@@ -79,7 +79,7 @@ pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
 #[inline]
 pub(super) fn handler_of(spec: &Spec) -> Handler {
     match spec.run {
-        spec::Run::Data(_) | spec::Run::OfUser(_) | spec::Run::Pop(_) | spec::Run::Script(_) => {
+        spec::Run::Data(_) | spec::Run::DataWithUser(_) | spec::Run::Blocking(_) | spec::Run::Script(_) => {
             Handler::Data
         }
         spec::Run::Server(position) => COMMANDS[position].run,

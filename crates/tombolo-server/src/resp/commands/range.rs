@@ -129,7 +129,7 @@ async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
         // position.
         let end = if range.back { &mut range.to } else { &mut range.from };
         *end = Bound::Excluded(last);
-        session.charge_memory(reply.held())?;
+        session.charge_memory(reply.allocated_bytes())?;
         session.server().clients().scheduler().yield_turn().await;
     }
     reply.put_before(start, |reply| reply.array(count));

@@ -313,7 +313,7 @@ impl Connection {
     /// If the clients together exceed the budget, and this one uses the most. The connection must
     /// close.
     fn charge_memory(&mut self) -> io::Result<()> {
-        let buffers = self.read_buffer.memory_bytes() + self.parser.held() + self.reply.held();
+        let buffers = self.read_buffer.memory_bytes() + self.parser.allocated_bytes() + self.reply.allocated_bytes();
         self.session.charge_buffers(buffers).map_err(|_| {
             // With replies still unsent, the client would mistake this error for the reply to a
             // command that has run.
@@ -785,7 +785,7 @@ impl Connection {
         let failure = match sent {
             CallOutcome::Replied(result) => match parse_call_result(&mut self.session, &result) {
                 Ok(result) => {
-                    pipeline.apply_notes(&mut self.session, &result.notes).await;
+                    pipeline.apply_notes(&mut self.session, &result.side_effects).await;
                     return self
                         .end_forwarded_commands(
                             pipeline,
@@ -798,7 +798,7 @@ impl Connection {
                     self.parse_again();
                     return Step::Long;
                 }
-                Err(Failure::Behind) => {
+                Err(Failure::WaitersAhead) => {
                     pipeline.restore_transaction(&mut self.session);
                     self.parse_again();
                     return Step::BehindWaiters;
@@ -1059,7 +1059,7 @@ impl Connection {
             if withheld.len() > max_withheld || !self.session.refresh_user() {
                 return Err(missed());
             }
-            self.session.charge_memory(withheld.held()).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            self.session.charge_memory(withheld.allocated_bytes()).map_err(|_| io::ErrorKind::OutOfMemory)?;
             self.reply.begin(usize::MAX);
             if sends_invalidations {
                 self.session.client().invalidations.write(true, &mut self.reply);

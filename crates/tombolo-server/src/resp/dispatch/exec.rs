@@ -78,7 +78,7 @@ impl ExecState {
                 stored.iter().map(StoredScript::source),
             );
             let mut call =
-                Call::new(&CallHeader { manners: session.manners(), ..header }.for_exec());
+                Call::new(&CallHeader { client: session.manners(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
             let table = session.table().clone();
             let result = match self.queue.writes {
@@ -88,7 +88,7 @@ impl ExecState {
                 false => read(session, &table, call, length).await?,
             };
             match parse_call_result(session, &result) {
-                Ok(CallResponse { replies, notes }) => {
+                Ok(CallResponse { replies, side_effects: notes }) => {
                     self.apply_notes(session, &notes).await;
                     let replied = replies.filter_map(|ended| match ended {
                         CommandOutcome::Replied(bytes) => Some(bytes.to_vec()),
@@ -96,8 +96,8 @@ impl ExecState {
                     });
                     return Ok(replied.collect());
                 }
-                Err(Failure::Behind) => behind.wait(session).await,
-                Err(Failure::Long) if length == RunLength::Short => length = RunLength::Long,
+                Err(Failure::WaitersAhead) => behind.wait(session).await,
+                Err(Failure::NeedsLongRun) if length == RunLength::Short => length = RunLength::Long,
                 Err(failure) => return Err(failure),
             }
         }
@@ -259,7 +259,7 @@ impl ExecState {
                     execute_server_command(session, command.args(), start, reply).await
                 }
             }
-            session.charge_memory(reply.held())?;
+            session.charge_memory(reply.allocated_bytes())?;
             session.read_clock();
             session.yield_turn().await;
         }

@@ -189,13 +189,13 @@ fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
         | table.is_congested()
         | !table.is_writable();
     let is_data_command = match spec.run {
-        Run::Data(_) | Run::OfUser(_) | Run::Pop(_) => true,
+        Run::Data(_) | Run::DataWithUser(_) | Run::Blocking(_) => true,
         Run::Script(ScriptKind::Text | ScriptKind::Sha1) => {
             session.login().is_unrestricted() && session.tracking().is_none()
         }
         _ => false,
     };
-    (is_data_command && !is_rare && spec.takes(args.len())).then_some(spec)
+    (is_data_command && !is_rare && spec.accepts_arity(args.len())).then_some(spec)
 }
 
 /// Counts the leading commands that may join the batch, and that the user is permitted to run.
@@ -429,7 +429,7 @@ fn execute_with_own_header(
     let has_manners = order.is_some() || session.server().notifier().publisher.classes().has(b'm');
     let manners = if has_manners { session.manners() } else { ClientContext::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
-        let header = CallHeader { manners, ..header(session, reply.protocol) };
+        let header = CallHeader { client: manners, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
     let stored = StoredScript::named_by(session.server(), spec, args);
@@ -441,7 +441,7 @@ fn execute_with_own_header(
         &permissions,
         stored.iter().map(StoredScript::reference),
     );
-    batch.execute_with_header(session, &CallHeader { manners, ..header }, spec, order, args, reply)
+    batch.execute_with_header(session, &CallHeader { client: manners, ..header }, spec, order, args, reply)
 }
 
 /// Returns the step in which a failed command tries again, or the failure if it is final.
@@ -514,7 +514,7 @@ fn check(
     if session.client().is_sentinel {
         check_on_sentinel(spec)?;
     }
-    if !spec.takes(args.len()) {
+    if !spec.accepts_arity(args.len()) {
         return Err(Failure::Arity(spec.name));
     }
     if !session.login().is_unrestricted() && !spec.has(NO_AUTH) {
@@ -529,7 +529,7 @@ fn check(
         )));
     }
     if !spec.has(WHILE_SUBSCRIBED) && session.subscriptions().restricts(protocol) {
-        return Err(Failure::Listening(spec.name));
+        return Err(Failure::Subscribed(spec.name));
     }
     if spec.has(READ | WRITE) {
         session.check_open()?;
@@ -771,7 +771,7 @@ fn finish_unusual_attempt(
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
         Ok(step) => return ControlFlow::Break(step),
-        Err(Failure::Behind) => return ControlFlow::Break(Step::BehindWaiters),
+        Err(Failure::WaitersAhead) => return ControlFlow::Break(Step::BehindWaiters),
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
     session.reply_mode_mut().end(reply, start);

@@ -142,7 +142,7 @@ impl Pipeline {
         let may_join = !self.is_closed
             && (!self.has_revocation || is_lease_command(spec))
             && self.joined.len() < MAX_COMMANDS
-            && spec.takes(args.len())
+            && spec.accepts_arity(args.len())
             && session.permits(spec, args).is_ok()
             && !is_client_paused(session, spec, args);
         match handler_of(spec) {
@@ -317,7 +317,7 @@ impl Pipeline {
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
-        let header = CallHeader { execs, manners: session.manners(), ..header };
+        let header = CallHeader { execs, client: session.manners(), ..header };
         let mut call = Call::with_capacity(&header, shift + self.forwarded.bytes);
         call.push_raw(queued.unwrap_or_default());
         call.push_raw(&self.commands[..self.forwarded.bytes]);

@@ -83,13 +83,13 @@ impl BlockedCommand {
         session.charge_memory(
             watches * (3 * args.size() + WAIT_QUEUE_ENTRY_BYTES * wait.keys.len()),
         )?;
-        if wait.line.is_some() {
+        if wait.queue.is_some() {
             session.issue_ticket();
         }
         let table = session.table().clone();
         let watch_keys = || table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
-        let watch = watch_keys().in_line(wait.line);
-        let claim = wait.claim.zip(wait.line);
+        let watch = watch_keys().in_line(wait.queue);
+        let claim = wait.claim.zip(wait.queue);
         let claim = claim.map(|(claim, group)| ClaimTimer::new(claim, group, watch_keys()));
         let command = match wait.pin {
             Some(pin) => table.look(|at| pin(at, args)),
@@ -102,7 +102,7 @@ impl BlockedCommand {
             may_succeed: wait.may_succeed,
             watch,
             claim,
-            line: wait.line.map(<[u8]>::to_vec),
+            line: wait.queue.map(<[u8]>::to_vec),
             ticket_guard: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client().expect_unblock(),
@@ -255,7 +255,7 @@ impl TicketGuard {
             if let Some(ticket) = self.ticket {
                 // If there is no leader, the client keeps waiting. At worst it loses its position.
                 let errand =
-                    WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
+                    WaitQueueUpdate::Renew { table, ticket, keys: keys(), queue: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
             }

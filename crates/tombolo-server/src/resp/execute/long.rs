@@ -53,7 +53,7 @@ pub(crate) async fn execute_long(
     let home = session.selected();
     let done = match attempt_long(session, home.number, args, reply).await {
         // A script has called `SELECT` before it touched any key. Run it again in that database.
-        Err(Failure::Elsewhere(number)) => {
+        Err(Failure::OtherDatabase(number)) => {
             // Check the permission first, because opening the database would create it.
             session.authorize_database(number)?;
             let table = session.server().open_database(number).await?;
@@ -88,7 +88,7 @@ async fn attempt_long(
         &permissions,
         stored.iter().map(StoredScript::source),
     );
-    let mut call = Call::new(&CallHeader { selected, manners: session.manners(), ..header });
+    let mut call = Call::new(&CallHeader { selected, client: session.manners(), ..header });
     call.push(args);
     let mut script_keys = ScriptKeyWatches::default();
     script_keys.add(session, spec, args)?;
@@ -103,7 +103,7 @@ async fn attempt_long(
     } else {
         read(session, &table, call, RunLength::Long).await?
     };
-    let CallResponse { mut replies, notes } = parse_call_result(session, &result)?;
+    let CallResponse { mut replies, side_effects: notes } = parse_call_result(session, &result)?;
     script_keys.track(session, &notes);
     let Some(CommandOutcome::Replied(replied)) = replies.next() else {
         return Ok(Executed::WouldBlock);
@@ -126,7 +126,7 @@ async fn remove_in_portions(
         let call =
             tombolo_node::Call { procedure, argument, long: true, ..tombolo_node::Call::default() };
         let done = match call_leader(session, &table, call).await {
-            Ok(result) => portions.answered(&result, reply),
+            Ok(result) => portions.apply_response(&result, reply),
             Err(error) => Err(session.server().failure_of(error)),
         };
         // The usual errors invite the client to repeat the command, which could remove too much.
@@ -222,7 +222,7 @@ impl ScriptKeyWatches {
     /// unnoticed, so it is invalidated at once.
     pub(crate) fn track(self, session: &mut Session, notes: &SideEffects) {
         let Some(tracking) = session.tracking_mut() else { return };
-        for key in notes.read.iter().collect::<BTreeSet<_>>() {
+        for key in notes.read_keys.iter().collect::<BTreeSet<_>>() {
             tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
         }
     }

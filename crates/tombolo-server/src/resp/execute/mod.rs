@@ -188,7 +188,7 @@ impl MeteredTransactions<'_> {
                 }
                 match executor.has_rare_state() {
                     true => self.apply_notes(session, executor),
-                    false => session.meter_mut().looked_up(executor.notes()),
+                    false => session.meter_mut().looked_up(executor.side_effects()),
                 }
                 Ok(Some(executed))
             }
@@ -213,7 +213,7 @@ impl MeteredTransactions<'_> {
         match stop {
             TransactionFailure::Refused(error) => failure::of_write(*error),
             TransactionFailure::Failed(failure) => {
-                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::Behind);
+                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::WaitersAhead);
                 if !runs_again {
                     self.apply_notes(session, executor);
                 }
@@ -224,10 +224,10 @@ impl MeteredTransactions<'_> {
 
     #[inline(never)]
     fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
-        if needs_other_locks(session, executor.notes()) {
+        if needs_other_locks(session, executor.side_effects()) {
             self.batch.unlock();
         }
-        apply_notes(session, executor.notes());
+        apply_notes(session, executor.side_effects());
     }
 
     #[inline]
@@ -253,10 +253,10 @@ pub(crate) fn with_batch<R>(
     let text_of = &|reference: &[u8]| text_of(server.node(), reference);
     let host = ExecutorHost {
         text_of,
-        waiters: Some(server.waiters()),
+        wait_queues: Some(server.waiters()),
         ..ExecutorHost::new(server.commands())
     };
-    let header = CallHeader { manners: session.manners(), ..header(session, protocol) };
+    let header = CallHeader { client: session.manners(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
         executor: Executor::new(&host, &header),
@@ -315,7 +315,7 @@ pub(crate) enum RunLength {
 pub(crate) fn header(session: &Session, protocol: Protocol) -> CallHeader<'static> {
     CallHeader {
         protocol,
-        here: session.number(),
+        table_database: session.number(),
         selected: session.number(),
         max_reply: session.server().settings().max_reply,
         ..CallHeader::default()
@@ -331,14 +331,14 @@ pub(crate) fn script_header<'a>(
     sources: impl Iterator<Item = ScriptSource<'a>>,
 ) -> CallHeader<'a> {
     CallHeader {
-        rights: permissions,
+        permissions: permissions,
         user: if permissions.is_empty() {
             String::new()
         } else {
             session.login().name().to_owned()
         },
-        notes_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
-        shown: session.server().clients().monitors().shown_of_script(),
+        tracks_reads: session.tracking().is_some_and(|tracking| tracking.caches()),
+        monitor_limit: session.server().clients().monitors().shown_of_script(),
         time_limit: Some(session.server().script_time()),
         sources: sources.collect(),
         ..header(session, protocol)
@@ -364,7 +364,7 @@ pub(crate) fn procedure(
     let kill = KillSignal::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &ExecutorHost { commands, is_killed, text_of, waiters: Some(waiters) }, call)
+    serve(transaction, &ExecutorHost { commands, is_killed, text_of, wait_queues: Some(waiters) }, call)
 }
 
 /// Forwards a call to the leader of `table`, and returns the encoded replies.
@@ -488,7 +488,7 @@ pub(crate) fn parse_call_result<'a>(
     // Charge the result twice, because its replies are about to be copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
     let mut result = CallResponse::parse(bytes)?;
-    apply_notes(session, &mut result.notes);
+    apply_notes(session, &mut result.side_effects);
     Ok(result)
 }
 
@@ -512,24 +512,24 @@ fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
         let found = commands.named(name.as_bytes()).and_then(|spec| uses.detect_in_script(spec));
         found.is_some_and(|found| !session.has_reported(found))
     };
-    !notes.refused.is_empty()
-        || !notes.called.is_empty()
+    !notes.denials.is_empty()
+        || !notes.monitored.is_empty()
         || !notes.messages.is_empty()
-        || notes.ran.iter().any(|(name, _)| is_news(name))
+        || notes.command_counts.iter().any(|(name, _)| is_news(name))
 }
 
 #[inline(never)]
 fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
     let server = session.server();
-    for refusal in &notes.refused {
+    for refusal in &notes.denials {
         session.was_refused(refusal);
     }
-    for called in &notes.called {
-        let args = RedactedArgs::of(called.words.iter().map(Vec::as_slice), None);
+    for called in &notes.monitored {
+        let args = RedactedArgs::of(called.args.iter().map(Vec::as_slice), None);
         server.clients().monitors().show(called.database, &"lua", &args);
     }
     let mut found = None;
-    for (name, calls) in &notes.ran {
+    for (name, calls) in &notes.command_counts {
         // A leader of a newer release may name commands that this node does not know.
         if let Some(spec) = server.commands().named(name.as_bytes()) {
             server.statistics().ran_in_script(spec.number, *calls);
@@ -586,7 +586,7 @@ pub(crate) async fn execute_at_leader(
         .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
     let mut call =
-        Call::new(&CallHeader { manners: session.announcing(announces), ..CallHeader::default() });
+        Call::new(&CallHeader { client: session.announcing(announces), ..CallHeader::default() });
     call.push(args.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
     Ok(CallResponse::parse(&result).and_then(|mut result| match result.replies.next() {

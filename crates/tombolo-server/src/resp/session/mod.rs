@@ -386,7 +386,7 @@ impl Session {
         let table = self.selection.table_number;
         let Login { number: user, is_unrestricted, .. } = self.login;
         let announcing = self.announcing(NotificationMode::Commands);
-        ClientContext { yields, table, user, is_unrestricted, ticket, ..announcing }
+        ClientContext { yield_policy: yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
     /// Returns a client context that only asks for keyspace events, and only if notifications are
@@ -396,7 +396,7 @@ impl Session {
         let classes = self.server.notifier().publisher.classes();
         match classes.any() {
             true => ClientContext {
-                announces,
+                notifications: announces,
                 unwanted: classes.unwanted(),
                 ..ClientContext::default()
             },
