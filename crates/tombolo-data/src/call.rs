@@ -37,7 +37,7 @@ const OPERATIONS_PROCEDURE: &str = "tombolo.operations";
 /// Name of the procedure that executes the operations of several callers.
 const SHARED_PROCEDURE: &str = "tombolo.shared";
 
-/// Name of the procedure that makes the writes of a proposal.
+/// Name of the procedure that commits the changes of a proposal.
 const PROPOSAL_PROCEDURE: &str = "tombolo.proposal";
 
 /// Name of the procedure that restores saved keys.
@@ -76,8 +76,9 @@ pub struct Call<'a> {
 struct Proposal<'a> {
     /// The time of the transaction, in milliseconds.
     began: u64,
-    /// True if the transaction [protects](Transaction::protect) records. `changes` already omits
-    /// their deletes, but the leader must still give the other changes a low rank.
+    /// True if the transaction is a clean-up, which [protects](Transaction::protect) some records.
+    /// `changes` already omits the deletes of those records. The leader must still write the other
+    /// changes so that they lose against concurrent writes.
     is_protecting: bool,
     #[serde(borrow)]
     changes: Vec<EncodedChange<'a>>,
@@ -214,7 +215,7 @@ impl<'a> Call<'a> {
         let now = transaction.start.now;
         let reply = procedure(transaction, self.argument)?;
         // A proposal has set the transaction's time back to the time at which the requester read.
-        // An element that has expired between the two times counts as a change.
+        // If an element that was read has expired since then, the condition no longer holds.
         let times = [transaction.start.now, now];
         let may_read = transaction.start.now == now || transaction.stage();
         if !may_read || self.condition.has_expiring_element(transaction.records, times) {
@@ -259,7 +260,8 @@ fn execute_proposal(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<V
     if is_protecting {
         transaction.protect(|_| false);
     }
-    // The requester made the same changes without an error, so only the leader's memory can differ.
+    // The requester made the same changes without an error. So they can fail here only because the
+    // leader has less free memory.
     changes.iter().try_for_each(|change| restage(transaction, change)).or(Err(Refused::Memory))?;
     Ok(Vec::new())
 }
@@ -307,7 +309,8 @@ const MAX_RESULT_BYTES: usize = MAX_REMEMBERED_PAYLOAD / SharedCall::MAX_PARTS;
 /// The usual size of a part, in bytes. A new call allocates this much for each possible part.
 const USUAL_PART_BYTES: usize = 160;
 
-/// The status bytes of a part in the reply. A cancelled part gets `REFUSED`, which nobody reads.
+/// The status byte of a part in the reply. A cancelled part gets `REFUSED`, but no caller waits for
+/// that result.
 const REFUSED: u8 = 0;
 const UNCHANGED: u8 = 1;
 const WRITTEN: u8 = 2;
@@ -338,8 +341,8 @@ const REFUSAL: [u8; 3] = [REFUSED, 0, 0];
 /// - A part that fails is rolled back, and only its caller gets the error. If the leader's memory
 ///   is full, only the parts that need memory are refused.
 /// - A caller that goes away [cancels](SharedCall::cancel_part) only its own part.
-/// - The reply has at most [`MAX_REMEMBERED_PAYLOAD`] bytes, so it is replicated with the writes, and a later
-///   leader can repeat it. Therefore only operations with small results [may be a
+/// - The reply has at most [`MAX_REMEMBERED_PAYLOAD`] bytes, so it is replicated with the writes,
+///   and a later leader can repeat it. Therefore only operations with small results [may be a
 ///   part](SharedCall::accepts).
 ///
 /// Exception: eviction skips the keys that any part writes. So a full leader refuses a part if only
@@ -356,7 +359,7 @@ pub struct SharedCall {
 pub struct PartResult<'a> {
     /// The results of the operations, for [`Call::results`](crate::Call::results).
     pub encoded: &'a [u8],
-    /// False if the part has changed nothing, so that its caller gets no receipt.
+    /// False if the part has changed nothing, so that its caller has no write to wait for.
     pub has_written: bool,
 }
 
@@ -403,7 +406,8 @@ impl SharedCall {
         self.cancelled |= 1 << index;
     }
 
-    /// Takes the argument out. Afterwards the call only counts the parts that are cancelled.
+    /// Finishes the encoded argument, and moves it out of `self`. Afterwards `self` only tracks
+    /// which parts are cancelled.
     fn take_argument(&mut self) -> Vec<u8> {
         self.bytes.extend_from_slice(&self.cancelled.to_le_bytes());
         std::mem::take(&mut self.bytes)
@@ -446,7 +450,8 @@ fn is_small(op: &AtomicOp) -> bool {
     is_small_edit && is_small_condition && !op.tell_previous
 }
 
-/// Does [`SharedCall::cancel_part`] for the encoded `argument`, if a call can have such a part.
+/// Marks part `index` as cancelled in an encoded `argument`. Ignores an index that no shared call
+/// can have.
 fn cancel_part(argument: &mut [u8], index: usize) {
     if let Some(cancelled) = argument.last_chunk_mut().filter(|_| index < SharedCall::MAX_PARTS) {
         *cancelled = (u32::from_le_bytes(*cancelled) | (1 << index)).to_le_bytes();
@@ -469,8 +474,8 @@ pub(crate) fn execute_parts(
     let cancelled = u32::from_le_bytes(*cancelled);
     let parts = successors(split_by_length(encoded), |(_, later)| split_by_length(later));
     let is_complete = parts.clone().take(SharedCall::MAX_PARTS).any(|(_, later)| later.is_empty());
-    // No node sends a shared call to a strict table. There, a whole call may have to be rolled
-    // back, but the loop below makes the changes of each part final.
+    // Refuse a shared call in a strict table; no node sends one there. A strict table may have to
+    // roll back an entire call, but the loop below makes the changes of each part final.
     if !is_complete || transaction.is_strict() {
         return Err(Refused::NoProcedure);
     }

@@ -85,13 +85,13 @@ pub(crate) struct Evictor {
     /// The slot at which the next search begins. The same hand sweeps this table and its
     /// neighbours.
     hand: u64,
-    /// True if the present sweep halves the use counts of LFU tables.
+    /// True if the current sweep halves the LFU counters of the keys.
     halves: bool,
     /// When the last halving sweep began, or else the first sweep.
     halved: Option<Millis>,
-    /// The number of slots that the hand has passed since it last found a candidate.
+    /// The number of slots that the hand has swept since it last found a candidate.
     fruitless_slots: u64,
-    /// The period in which no search begins, because a full sweep has found nothing.
+    /// The period in which no search starts, because a full sweep has found no candidate.
     pause: Range<Millis>,
 }
 
@@ -138,8 +138,8 @@ impl Evictor {
         Ok(evicted)
     }
 
-    /// Returns true if `victim` is among the latest displaced keys. In small tables the hand comes
-    /// round again before the caller has evicted them.
+    /// Returns true if `victim` is among the last entries of `displaced`. In a small table, the
+    /// hand can reach a key again before the caller has evicted that key.
     fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
         let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
         latest.any(|(other, known)| *other == table && known.key == victim.key)
@@ -230,9 +230,9 @@ impl Evictor {
         }
     }
 
-    /// Moves the hand to `slot`, and decides at the start of a sweep whether it halves the LFU
-    /// counts. That depends on time, and not on sweeps, so that a flood of writes cannot displace
-    /// popular keys.
+    /// Moves the hand to `slot`. At the start of a sweep, decides whether this sweep halves the LFU
+    /// counters. Halving goes by time, and not by the number of sweeps. Otherwise a flood of writes
+    /// would cause many sweeps, and popular keys would lose their counts.
     fn advance(&mut self, slot: u64, now: Millis) {
         self.hand = slot % SAMPLE_SLOTS;
         let halved = self.halved.get_or_insert(now);
@@ -257,7 +257,7 @@ pub(crate) struct EvictionProgress {
 }
 
 struct Candidate {
-    /// The neighbour that has the key. `None` for the written table.
+    /// The other table that contains the key, or `None` for the table that is being written.
     table: Option<TableId>,
     policy: Evict,
     /// Rank among the candidates of one policy: the lowest is evicted first.
@@ -313,8 +313,8 @@ pub struct Victim {
 }
 
 impl Victim {
-    /// Removes the key, unless it was used or has lost its expiry since it was chosen. Returns true
-    /// if it was removed.
+    /// Removes the key, unless it was used since it was chosen, or the policy may no longer evict
+    /// it. Returns true if the key was removed.
     pub(crate) fn evict(
         &self,
         transaction: &mut Transaction<'_>,
@@ -332,8 +332,8 @@ impl Victim {
         if !is_eligible || is_used {
             return Ok(false);
         }
-        // The search does not call `is_ahead_of_sync`, because that reads every element. So check
-        // here.
+        // Skip a collection of which a sync has brought only a part. The search has not called
+        // `is_ahead_of_sync`, because that reads every element.
         if replication.is_cut_by_sync(&self.key)
             || replication.is_ahead_of_sync(transaction.records, &self.key, transaction.start.now)
         {
@@ -347,8 +347,8 @@ impl Victim {
         Ok(is_evicted)
     }
 
-    /// Frees a key with a TTL so that a concurrent TTL update brings it back, as after an expiry.
-    /// Returns false, and writes nothing, if the key must be deleted instead.
+    /// Frees a key with a TTL as if it had expired, so that a concurrent TTL update can bring the
+    /// key back. Returns false, and writes nothing, if the key must be deleted instead.
     fn expire_early(
         &self,
         transaction: &mut Transaction<'_>,
@@ -368,10 +368,12 @@ impl Victim {
             (None, Some(found)) => found,
             _ => return Ok(false),
         };
-        // With several writers, another one's new element may be on its way. Without the TTL
-        // record, that element would never expire.
+        // If several nodes write, another node's new element may be in transit. This function
+        // deletes the TTL record, so that element would never expire. With several writers, an
+        // early expiry is therefore used only during a partition.
         let has_one_writer = rules.is_ordered && !rules.is_zonal;
-        // A key returns entirely or not at all, so the other nodes must have every element.
+        // If the key comes back, it must come back with all its elements. So every node must have
+        // every element.
         let can_return = |element: CollectionRecord<'_>| {
             let entry = element.entry();
             replication.is_stable(entry.dot)
@@ -385,7 +387,8 @@ impl Victim {
         if !is_reclaimable {
             return Ok(false);
         }
-        // The TTL record goes first: a node that still had it would keep the elements.
+        // Remove the TTL record before the elements. A node that still had that record would keep
+        // the elements.
         transaction.delete_part(PartKey::ttl(&self.key))?;
         found.entries().try_for_each(|element| transaction.free_part(element.key(), Some(now)))?;
         Ok(true)
@@ -418,8 +421,8 @@ pub(crate) trait ReplicationState {
     /// Returns true if a sync may have brought only a part of the collection `key`.
     fn is_cut_by_sync(&self, key: &[u8]) -> bool;
 
-    /// Returns true if an op has written to the collection under `key` ahead of a running sync,
-    /// which may still have to bring the collection's older elements.
+    /// Returns true if an op for the collection `key` may have overtaken a running sync. The sync
+    /// may then still bring the collection's older elements.
     fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool;
 }
 
@@ -446,8 +449,8 @@ impl<S: Store> ReplicationState for Table<S> {
 }
 
 /// Removes those `chosen` collections that could only be deleted, and not expired early, because a
-/// delete would win over the other side's TTL updates. Does so only if a quarter of the candidates
-/// remain, so that every victim is still among the least used keys.
+/// delete would win over the other side's TTL updates. Does so only if at least a quarter of
+/// `chosen` remains, so that every victim is still among the least used keys.
 ///
 /// For example, a client sets one field of a session just before a network partition. Node A does
 /// not know whether the other side has that field, so A could only delete the session.

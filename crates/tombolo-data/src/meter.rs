@@ -46,7 +46,7 @@ fn of_bytes(bytes: usize) -> u64 {
 /// The work that a transaction may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Allowance {
-    /// This many units, whatever the transaction works on.
+    /// A fixed number of units, however large the transaction's data is.
     Fixed(u64),
     /// This many units, plus more in proportion to the size of the request and of the keys that it
     /// uses. So `SMEMBERS` of a huge set can finish, but an endless loop cannot. A key that is used
@@ -57,7 +57,7 @@ pub enum Allowance {
 impl Allowance {
     /// About two milliseconds: the work for which other clients of the same thread may wait.
     pub const SHORT: Allowance = Allowance::Fixed(1 << 17);
-    /// About a second, beside the work that is in proportion to the data.
+    /// About a second, plus work in proportion to the size of the data.
     pub const LONG: Allowance = Allowance::Proportional(UNITS_PER_SECOND);
 }
 
@@ -72,19 +72,20 @@ pub enum HaltReason {
 
 /// Grants memory to a long transaction, and can cancel it. The node implements this trait.
 pub trait Supervisor: Send + Sync {
-    /// Reports that the transaction is making progress, and is about to allocate `ahead` bytes.
-    /// Returns false if the transaction must end.
+    /// Called regularly while the transaction makes progress, and before it allocates `ahead`
+    /// bytes. Returns false if the transaction must end.
     fn allows(&self, ahead: usize) -> bool;
 
     /// Returns the bytes that the transaction could still allocate without taking memory from
     /// others.
     fn free_memory(&self) -> usize;
 
-    /// Notes that further allocations serve to remove data, which a full node must allow.
+    /// Notes that the next allocations serve to remove data. A node must allow those even if its
+    /// memory is full.
     fn begin_removal(&self) {}
 
-    /// Ends what `begin_removal` began. `kept` bytes of the memory allocated since then stay in use
-    /// for the client, for example as a reply.
+    /// Ends the period that `begin_removal` started. `kept` bytes of the memory allocated in that
+    /// period stay in use for the client, for example as a reply.
     fn end_removal(&self, _kept: usize) {}
 }
 
@@ -217,7 +218,7 @@ impl Meter {
         self.spend(u64::MAX);
     }
 
-    /// Takes back [`Meter::exhaust`]. `spent` is the count from before that call.
+    /// Undoes [`Meter::exhaust`]. `spent` is the count from before that call.
     pub(crate) fn rewind(&self, spent: u64) {
         self.0.spent.store(spent, Relaxed);
     }

@@ -126,7 +126,7 @@ pub enum Edit {
         /// Minimum time since the last delivery of an entry.
         idle: Duration,
     },
-    /// Ends a group's delivery of an entry. Returns true if it was pending.
+    /// Acknowledges an entry for a group, as `XACK` does. Returns true if the entry was pending.
     Acknowledge(String, StreamId),
 }
 
@@ -200,8 +200,9 @@ impl Transaction<'_> {
         Ok(AtomicResult::Done(self.edit_unless_protected(key, edit)?.map(Vec::into).or(previous)))
     }
 
-    /// Does [`Transaction::edit`], but returns no result for a removal that was skipped because the
-    /// record is [protected](Transaction::protect). So a pop never returns an element that stays.
+    /// Like [`Transaction::edit`], but returns no result for a removal that was skipped because the
+    /// record is [protected](Transaction::protect). So a pop never returns an element that is still
+    /// in its list.
     fn edit_unless_protected(
         &mut self,
         key: &[u8],
@@ -299,8 +300,8 @@ impl Transaction<'_> {
         Ok(Some(digits.into_bytes()))
     }
 
-    /// Stages the transaction before a search that no meter limits. Readers of the key would wait
-    /// for a direct transaction until the search has ended.
+    /// Stages the transaction before a search that may take long. In a direct transaction, readers
+    /// of the key would be blocked until the search has ended.
     fn prepare_long_search(&mut self) -> Result<(), TransactionError> {
         if self.stage() { Ok(()) } else { Err(TransactionError::Halted) }
     }

@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, WriteMeta, Millis, Store, VisibleOwners};
 
-/// Number of elements up to which Redis keeps a hash, or a set of integers, in order.
+/// The most elements for which Redis lists a hash in insertion order, and a set of integers in
+/// ascending order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
 /// The number of slots over which [`Records::sample`] spreads the keys.
@@ -73,8 +74,9 @@ pub struct NewRows<'r, 'm> {
 
 /// The records of one table, as readers see them.
 ///
-/// A cursor is 0 at the start and at the end of a scan, and below 2^62. A key that exists
-/// throughout a scan is passed at least once.
+/// The methods that scan use cursors like those of `SCAN`. A cursor is 0 at the start and at the
+/// end of a scan, and always below 2^62. A key that exists throughout a scan is passed at least
+/// once.
 pub trait Records {
     /// Calls `visit` with the entry that the record `key` shows at `now`, if it shows one.
     fn read(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(EntryRef<'_>));
@@ -105,7 +107,8 @@ pub trait Records {
     /// Calls `visit` with each entry of a record, hidden and expired ones too.
     fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// The owners whose records are shown. `None` if the table hides none.
+    /// Returns the owners whose records readers see. `None` if the table never hides records by
+    /// their owner.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
     /// Returns how the objects are stored, if the table is a bag.
@@ -143,8 +146,9 @@ pub trait Records {
     /// [`Records::read`] does that by itself.
     fn note_use(&self, found: &dyn Collection);
 
-    /// Passes about `count` keys to `visit`, each with true if it has a visible string. The other
-    /// keys have records of a collection, which may have expired. Returns the next cursor.
+    /// Passes about `count` keys to `visit`, and returns the next cursor. The flag is true if the
+    /// key has a visible string. Otherwise the key has records of a collection, which may have
+    /// expired.
     fn scan_keys(
         &self,
         cursor: u64,
@@ -156,8 +160,9 @@ pub trait Records {
     /// Hints that these keys are about to be read, so that the waits for memory can overlap.
     fn prefetch(&self, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
-    /// Passes about `count` collections to `visit`, which may have expired. Returns the next
-    /// cursor. Among very many strings it passes fewer collections, or none.
+    /// Passes about `count` collections to `visit`, including expired ones, and returns the next
+    /// cursor. If the table consists mostly of strings, one call may pass fewer collections, or
+    /// none.
     fn scan_collections(
         &self,
         cursor: u64,
@@ -165,7 +170,7 @@ pub trait Records {
         visit: &mut dyn FnMut(&dyn Collection),
     ) -> u64;
 
-    /// The cursor at which a scan meets `key`.
+    /// Returns the cursor at which a scan reaches `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
     /// At most `limit` collections whose deadline is `now` or earlier, in ascending order. With
@@ -213,20 +218,23 @@ pub trait Records {
     /// Number of the keys that [`Records::keys`] counts and that are not collections.
     fn string_keys(&self) -> usize;
 
-    /// Number of the keys that [`Records::keys`] counts although their owners are down or their
-    /// leases have ended. `None` for a moment after a lease with many keys has ended or returned.
+    /// Returns how many of the keys in [`Records::keys`] are hidden, because their owners are down
+    /// or their leases have ended. `None` while that is being recounted, shortly after a lease with
+    /// many keys has ended or become live again.
     fn hidden_keys(&self) -> Option<usize>;
 
     /// Memory of all records, in bytes.
     fn bytes(&self) -> usize;
 }
 
-/// What the index of a bag knows about an object that has a copy whose owner is not hidden.
+/// An object of a bag, as the bag's index shows it. Each owner that has added the object has its
+/// own *copy*. The index considers only the copies whose owners are not hidden.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownObject<'a> {
     /// The latest expiry among these copies, or [`TtlRecord::NEVER`].
     pub deadline: Millis,
-    /// The value of the newest copy. It is empty unless the bag has a second key.
+    /// The value of the newest copy. It is empty unless the bag has a
+    /// [`SecondKey`](crate::encoding::SecondKey).
     pub value: &'a [u8],
     /// True if the copies have different values, so that the table's policy must choose one.
     pub has_conflict: bool,
@@ -244,8 +252,8 @@ pub trait BagSnapshot: Send + Sync {
     /// Passes the record keys of the visible objects of `key` to `visit`, until it returns false.
     fn records(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool);
 
-    /// Passes the records that begin with `prefix`, and in which `owner` has a stored copy, to
-    /// `visit`, until it returns false. [`BagSnapshot::set`] does not change these.
+    /// Passes to `visit` the keys of the records that begin with `prefix` and contain a stored copy
+    /// of `owner`, until `visit` returns false. [`BagSnapshot::set`] does not affect the result.
     fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Returns the number of objects under all keys that are not hidden, expired ones included.
@@ -257,8 +265,8 @@ pub trait BagSnapshot: Send + Sync {
     /// Returns the key that the number `random` selects among the keys with a visible object.
     fn any_key(&self, random: u64, now: Millis) -> Option<Box<[u8]>>;
 
-    /// Passes about `count` of these keys to `visit`, in an order that all nodes share. Returns the
-    /// next cursor. A page may be empty where many keys have expired.
+    /// Passes about `count` keys that have a visible object to `visit`, in an order that all nodes
+    /// share. Returns the next cursor. One call may pass no key if many keys have expired.
     fn scan(&self, cursor: u64, count: usize, now: Millis, visit: &mut dyn FnMut(&[u8])) -> u64;
 }
 
@@ -310,7 +318,7 @@ pub trait Collection: Any + Send + Sync {
     /// time.
     fn last_position(&self) -> u64;
 
-    /// The element with this name, its increments added.
+    /// Returns the element with this name. Its value includes the increments in its counter shards.
     fn get(&self, name: &[u8]) -> Option<Member<'_>>;
 
     /// Returns the rank of an element. A sorted set is ordered by score, and a list by position.
@@ -334,7 +342,7 @@ pub trait Collection: Any + Send + Sync {
     /// The runs that the entries of a stream belong to.
     fn extents(&self) -> Cow<'_, RunExtents>;
 
-    /// The one element of [`Collection::range`] that has this rank.
+    /// Returns the element with this rank.
     fn nth(&self, rank: usize) -> Option<Member<'_>>;
 
     /// Passes the values of a list's elements with these ranks to `visit`, until it returns false.
@@ -350,7 +358,7 @@ pub trait Collection: Any + Send + Sync {
     /// cursor.
     fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64;
 
-    /// The value that an element was set to, without its increments.
+    /// Returns the *base* of an element: the value that it was last set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
 
     /// Returns true if an element has increments.
@@ -374,9 +382,9 @@ pub trait Collection: Any + Send + Sync {
     /// no expiry. A write that creates the field again must remove these records first.
     fn remnants(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
-    /// For a hash field that is still visible, returns its records that have expired at `now`, but
-    /// still count towards its value, because a concurrent write keeps the field alive. The next
-    /// write of the field must give them a new expiry, or they would stop counting.
+    /// For a hash field that is still visible, returns its *lapsed* records. These have expired at
+    /// `now`, but still count towards the field's value, because a concurrent write keeps the field
+    /// alive. The next write of the field must give them a new expiry, or they would stop counting.
     fn lapsed(&self, name: &[u8], now: Millis) -> Vec<CollectionRecord<'_>>;
 
     /// The records of the elements of all types.
@@ -522,12 +530,14 @@ pub struct Member<'a> {
     value: Bytes<'a>,
     pub(crate) expires: Option<Millis>,
     pub(crate) position: u64,
-    /// The offset of the table's time. The store knows none: [`Members`](crate::Members) sets it.
+    /// The offset between the table's time and the cluster time. The store does not know the
+    /// offset, so [`Members`](crate::Members) sets this field.
     pub(crate) offset: ClockOffset,
 }
 
 impl<'a> Member<'a> {
-    /// The element of a collection of the type `of` whose record has this name and this value.
+    /// Builds an element of a collection of the type `of`, from the name and the stored value of
+    /// its record.
     #[inline]
     pub fn new(
         of: CollectionType,
@@ -642,7 +652,8 @@ pub trait OpenKeys: Store {
 pub struct KeyView<'a> {
     /// The string, unless it has expired or has siblings.
     pub string: Option<EntryRef<'a>>,
-    /// True if the string has siblings. Only the table's policy can tell what they show.
+    /// True if the string has siblings. The table's conflict policy must then choose the value that
+    /// readers see.
     pub has_siblings: bool,
     /// The collection. `None` if the key has neither elements nor a TTL record.
     pub collection: Option<&'a dyn Collection>,
@@ -678,9 +689,9 @@ impl UsageLevel {
         self.0
     }
 
-    /// Returns the level that stands for the uses of `self` and `other` together. The number
-    /// `random` decides whether the result is rounded up or down. So the level of a hot key seldom
-    /// changes, and its readers seldom have to write.
+    /// Adds two levels: returns the level for the uses of `self` and `other` together. The scale is
+    /// logarithmic, so `random` decides whether the result is rounded up or down. The level of a
+    /// hot key therefore seldom changes, and its readers seldom write to shared memory.
     #[inline]
     #[must_use]
     pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {
@@ -707,7 +718,8 @@ mod tests {
 
     #[test]
     fn each_doubling_of_the_uses_adds_a_level() {
-        // Counting upwards has as many trailing zeros as random numbers have.
+        // Consecutive numbers can serve as `random`: their trailing zeros have the same
+        // distribution.
         let after = |uses: u32| {
             (1..=uses).fold(UsageLevel(0), |it, random| it.plus(UsageLevel::ONCE, random))
         };

@@ -11,7 +11,7 @@ use tombolo_core::{Consistency, Evict, Kind, Millis, OwnerDown, Policy, TableCon
 pub struct TableRules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
-    /// The reason for the lack of collections.
+    /// The setting that rules out collections, if any.
     ///
     /// Invariant: `strings_only.is_none() == has_collections`.
     pub strings_only: Option<StringsOnly>,
@@ -21,8 +21,8 @@ pub struct TableRules {
     /// write of an object replaces all earlier ones.
     pub keeps_copies: bool,
     /// True if reads must check for [conflicts](crate::Records::conflict) that need a conflict
-    /// function. [`TableRules::of`] leaves this false. The caller sets it if it gives the records
-    /// such a function, or the policy `merge_only`, which never decides.
+    /// function. [`TableRules::of`] leaves this false. The caller sets it if the table has such a
+    /// function, or has the policy `merge_only`, which leaves conflicts unresolved.
     pub has_function: bool,
     /// True if the table's conflict function can decide that a key is deleted.
     pub function_may_delete: bool,
@@ -32,7 +32,8 @@ pub struct TableRules {
     pub is_zonal: bool,
     /// True if the writes come from the Raft log. Such a table counts as ordered too.
     pub is_strict: bool,
-    /// The offset of the table's time. The log of a strict table sets it.
+    /// The offset between the table's time and the cluster time. Only the log of a strict table
+    /// sets it.
     pub clock_offset: ClockOffset,
     /// Time to live of values without an expiry of their own, in milliseconds.
     pub ttl: Option<u64>,
@@ -94,10 +95,10 @@ pub enum MemoryPressure {
     /// There is enough free memory.
     #[default]
     None,
-    /// The limit is near. A write evicts if its table allows that, and passes in any case.
+    /// The limit is near. A write evicts keys if its table allows that, and succeeds in any case.
     High,
-    /// The limit is reached. A write that needs memory passes only if it has evicted something.
+    /// The limit is reached. A write that needs memory succeeds only if it has evicted something.
     Full,
-    /// The limit is exceeded by far. No write that needs memory passes.
+    /// The limit is exceeded by far. Every write that needs memory is refused.
     Over,
 }

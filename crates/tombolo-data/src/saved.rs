@@ -275,8 +275,8 @@ impl<'a> Piece<'a> {
                 })
             }
         }?;
-        // Every piece sets the expiry. If that passes between two pieces, the second would
-        // otherwise begin a collection that never expires.
+        // Set the expiry for every piece. Otherwise, if the key expired between two pieces, the
+        // second piece would create a collection that never expires.
         time(self.expires).map_or(Ok(()), |at| transaction.set_expiry(key, Some(at)))
     }
 }
@@ -333,7 +333,8 @@ pub struct Comparison {
     /// The key, and the type of its collection.
     subject: (Box<[u8]>, Option<SavedType>),
     now: Millis,
-    /// The result for the pieces so far, unless they have expired.
+    /// The result for the pieces so far. [`Comparison::state`] overrides it if they have all
+    /// expired.
     state: KeyState,
     /// True if anything in the pieces so far has not expired.
     is_alive: bool,

@@ -30,7 +30,7 @@ pub fn visit_merging_counters(
     let key = part.map_or(record, |part| part.key);
     let found = records.collection(key, now);
     if let Some(part) = part {
-        // The string that was set stands for the counter. Without one, its first shard does.
+        // Report the counter only once: at its string, or at its first shard if it has no string.
         let mut is_set = false;
         records.read(key, now, &mut |_| is_set = true);
         let first = found.as_ref().and_then(|found| found.entries().next());
@@ -61,7 +61,8 @@ pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>,
     elements.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
-/// Makes the commit depend on what a record holds, without asking the table's conflict function.
+/// Adds `record` to the transaction's reads, so that the commit fails if the record has changed.
+/// Does not call the table's conflict function.
 pub fn depend_on(transaction: &mut Transaction<'_>, record: &[u8]) {
     transaction.read_to_replace(record);
 }
@@ -90,7 +91,8 @@ pub fn rewrite(
     Ok(())
 }
 
-/// Calls `inspect` with the value that a key's string and its collection make at `now`.
+/// Combines a key's string and its collection into the [`Value`] that readers see at `now`, and
+/// calls `inspect` with that value.
 pub fn value<R>(
     string: Option<EntryRef<'_>>,
     collection: Option<Arc<dyn Collection>>,

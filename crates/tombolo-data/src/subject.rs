@@ -53,7 +53,7 @@ pub enum StreamPart<'a> {
     Group(&'a [u8]),
     /// A consumer of the group with this name. Written when it is created, and when it reads.
     Consumer(&'a [u8]),
-    /// A mark or a pending entry of a group.
+    /// A consumer group's read position in one run, or one of its pending entries.
     Delivery,
 }
 
@@ -92,7 +92,7 @@ impl<'a> Subject<'a> {
         use CollectionType::{Hash, List, Set, SortedSet};
         match PartKey::parse(record) {
             None => Some(record),
-            // Most writes are these, and their values do not matter.
+            // The fast path: a write of such an element is an arrival, whatever its value.
             Some(PartKey {
                 role: RecordRole::Element(Hash | SortedSet | Set | List), key, ..
             }) => Some(key),
@@ -140,7 +140,8 @@ impl<'a> Subject<'a> {
         matches!(self.aspect, Aspect::Increments(..)) && CounterShard::is_frozen(value)
     }
 
-    /// Returns true if this value of the record has increments that no reset has seen.
+    /// Returns true if the record is a counter shard, and `value` has increments that were not
+    /// reset.
     pub fn counts(self, value: &[u8]) -> bool {
         matches!(self.aspect, Aspect::Increments(..)) && !self.is_removal(value)
     }
@@ -198,8 +199,8 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Merges concurrent values of a collection's record, the newest last. `None` for a string,
-    /// about which the table's policy decides.
+    /// Merges the concurrent `values` of a collection's record, of which the newest comes last.
+    /// Returns `None` for a string, whose conflicts the table's policy decides.
     pub fn merge<'v>(
         record: &[u8],
         values: impl ExactSizeIterator<Item = &'v [u8]>,

@@ -12,7 +12,7 @@ use tombolo_core::{LATEST_START, Millis};
 pub struct ClockOffset(pub i64);
 
 impl ClockOffset {
-    /// The offset of a table that goes by the cluster time.
+    /// The offset of a table whose time is the cluster time.
     pub const NONE: ClockOffset = ClockOffset(0);
 
     /// Converts a cluster time to the time of the table.

@@ -52,7 +52,8 @@ impl WatchedKeys {
         self.reads.keys()
     }
 
-    /// Returns true if something has arrived under one of the keys on this node.
+    /// Returns true if this node has applied an [arrival](Subject::arrival) under a watched key
+    /// since the watch began.
     pub fn has_arrivals<S: Store + AsMut<Arrivals>>(&self, table: &mut Table<S>) -> bool {
         let arrivals = table.store_mut().as_mut();
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
@@ -99,8 +100,8 @@ pub struct Arrivals {
 struct WatchedKey {
     watchers: usize,
     arrivals: u64,
-    /// `None` if the key has not changed since [`Arrivals::take`]. Otherwise the flag that `take`
-    /// will return.
+    /// `None` if the key has not changed since [`Arrivals::take`] last returned it. Otherwise the
+    /// flag that `take` will return with the key.
     fresh: Option<bool>,
 }
 
@@ -140,7 +141,7 @@ impl Arrivals {
         }
         let subject = Subject::of(record);
         let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
-        // The consumers of a group also stop waiting when the group is gone.
+        // Blocked consumers of a group must also be woken if the group may have been removed.
         let may_end_group = matches!(subject.aspect, Aspect::Ttl | Aspect::RangeTombstone)
             || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
         let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
@@ -178,7 +179,7 @@ const MAX_RECENT_ARRIVALS: usize = 16_384;
 pub(crate) struct RecentArrivals {
     /// Sequence number and hash of the key, the oldest first.
     arrivals: VecDeque<(u64, u64)>,
-    /// The sequence number up to which arrivals may be missing.
+    /// Arrivals up to this sequence number may have been dropped from `arrivals`.
     forgotten: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Conflicts: entries of the ledger, and keys that wait for a decision.
+//! Conflicts: the entries of the conflict log, and the keys whose conflict is unresolved.
 
 use crate::json;
 use serde::{Deserialize, Serialize};

@@ -50,13 +50,14 @@ impl Freshness {
 
     fn oldest(&self, counts: impl Fn(&NodeFreshness) -> bool) -> Option<Duration> {
         let ages = self.nodes.iter().filter(|member| counts(member)).map(|member| member.age);
-        // If any member's age is unknown, so is the maximum.
+        // If the age for any node is unknown, so is the maximum.
         ages.collect::<Option<Vec<_>>>().map(|ages| ages.into_iter().max().unwrap_or_default())
     }
 }
 
 impl Serialize for Freshness {
-    /// Serializes the members' bounds, plus a summary text and the bound for linked members.
+    /// Serializes the bound of each node, plus a summary text and the bound for the reachable
+    /// nodes.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let reachable = self.reachable().map(json::whole_millis);
         let mut fields = to.serialize_struct("Freshness", 3)?;

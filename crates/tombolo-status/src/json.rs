@@ -243,7 +243,7 @@ pub(super) mod value {
     }
 }
 
-/// The keys that a preview names: one field for each of the three lists.
+/// The sample keys of a merge preview, as three fields: `added`, `deleted` and `conflicting`.
 pub(super) mod preview_keys {
     use super::key::Key;
     use super::*;

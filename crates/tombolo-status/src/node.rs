@@ -1,4 +1,4 @@
-//! Status of a node: the cluster, members and links as it sees them.
+//! The status of a node: the cluster, its nodes and their links, as this node sees them.
 
 use crate::discovery::DiscoveryStatus;
 use crate::failover_scope::FailoverScope;
@@ -147,7 +147,7 @@ pub enum ClusterState {
 }
 
 impl fmt::Display for ClusterState {
-    /// Writes the word that stands for the verdict in JSON.
+    /// Writes the name that the state has in JSON, such as `merge_blocked`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -351,7 +351,8 @@ impl fmt::Display for DownReason {
 impl FromStr for DownReason {
     type Err = std::convert::Infallible;
 
-    /// Parses the output of `Display`. Any other text is taken as the fault of a link.
+    /// Parses the output of `Display`. Any other text becomes the `link` of
+    /// [`DownReason::Unreachable`].
     fn from_str(text: &str) -> Result<DownReason, Self::Err> {
         let silent = text.strip_prefix("it cannot be reached (");
         let link = silent.and_then(|rest| rest.strip_suffix(')')).unwrap_or(text);

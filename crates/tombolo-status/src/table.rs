@@ -1,4 +1,4 @@
-//! Status of a table: its declaration and content, and the state of its syncs.
+//! The status of a table: its configuration, its content, and the state of its syncs.
 
 use crate::json;
 use serde::{Deserialize, Serialize};
@@ -82,7 +82,7 @@ pub struct TableStatus {
     pub paused: Option<PauseStatus>,
 }
 
-/// The fields of a declaration in JSON.
+/// The fields of a table's configuration in JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "TableConfig")]
 struct DeclarationFields {

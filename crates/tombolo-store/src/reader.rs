@@ -43,8 +43,8 @@ const PREFETCH_KEYS: usize = 8;
 /// early. This bounds the duration of the call.
 const MAX_SKIPPED: usize = 4_096;
 
-/// Eviction divides a table into [`SAMPLE_SLOTS`] equal buckets for sampling. This is the number of map
-/// positions in each bucket.
+/// The number of map positions in one sampling bucket. Eviction divides a table into
+/// [`SAMPLE_SLOTS`] equal buckets.
 const POSITIONS_PER_BUCKET: u64 = POSITIONS / SAMPLE_SLOTS;
 
 /// The read handle of a table. Reads do not take the table's lock. A read of a key waits while the
@@ -389,7 +389,8 @@ impl Reader {
         let map = &self.records.map;
         let is_candidate =
             |entry: &Record| entry.is_collection() || context.has_visible_version(entry);
-        // The view may be slow, so it runs only for the selected entry and not for all candidates.
+        // The table's `SiblingView` may be slow, so it runs only for the selected entry, and not
+        // for all candidates.
         let pick = |entry: &Record| {
             let key = context
                 .with_visible(entry.key(), entry.string(), |it| it.map(|_| entry.key().into()));

@@ -20,7 +20,7 @@ pub struct SnapshotStream {
     open: Option<(SnapshotKey, Option<Box<[u8]>>)>,
     /// Versions that were read from the snapshot, and are not in a chunk yet.
     keys: VecDeque<ChunkKey>,
-    /// The page that follows `keys`.
+    /// The page to send after the versions in `keys`.
     page: Option<ChunkPage>,
     chunk_bytes: usize,
     closing: Option<SyncBody>,

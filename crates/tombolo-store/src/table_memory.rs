@@ -48,8 +48,8 @@ use tombolo_data::{Announcement, BagFormat};
 pub struct TableMemory {
     /// The key entries. Each has the string of its key, the collection, or both.
     pub(crate) map: Arc<Map<Record>>,
-    /// In an ordered table, the keys that have a value. Tombstones are left out, so that a range
-    /// read does not have to skip millions of them.
+    /// The keys that have a value, if the table keeps its keys sorted. Tombstones are left out, so
+    /// that a range read does not have to skip millions of them.
     ///
     /// Invariant: a key that has a value during an entire range read is in the index during that
     /// read.

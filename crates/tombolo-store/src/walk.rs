@@ -9,8 +9,8 @@
 //! same cursor, although that is very rare. A step never ends between two such keys.
 //!
 //! Within a key entry, the string comes first, and then the records of the collection. A large
-//! collection may need several steps. [`resume`] therefore uses a [`Cursor`], which also names the
-//! last record that was visited.
+//! collection may need several steps. [`resume`] therefore uses a [`WalkCursor`], which also names
+//! the last record that was visited.
 
 use crate::map::{CURSOR_SHIFT, ItemRef, Map, POSITIONS};
 use crate::record::Record;
@@ -58,9 +58,9 @@ pub(crate) fn each(map: &Map<Record>, mut visit: impl FnMut(&Record)) {
     }
 }
 
-/// Continues a scan of a map from `cursor` (0 starts one) until `visit` returns true. Returns the
-/// next cursor, 0 at the end. Items with the same cursor, which practically never occur, are still
-/// passed together.
+/// Continues a scan of a map from `cursor`, which is 0 at the start, until `visit` returns true.
+/// Returns the next cursor, or 0 at the end. Items with the same cursor are passed in the same
+/// call, even if `visit` has already returned true.
 pub(crate) fn scan(map: &Map<Record>, cursor: u64, visit: impl FnMut(&Record) -> bool) -> u64 {
     scan_among(map, cursor, |_| true, || true, visit)
 }

@@ -26,7 +26,8 @@ pub const MAX_NAME: usize = 512;
 /// 70,000 years. Below this limit, no sum of a few such numbers overflows.
 pub(crate) const MAX_SEQ: u64 = Dot::MAX_SEQ;
 
-/// Maximum number of nodes in a message. The core accepts even fewer from gossip.
+/// Maximum number of nodes in a message. The core has a lower limit for the nodes that it learns by
+/// gossip.
 const MAX_NODES: usize = 4_096;
 
 /// Flag for an entry that has a value, which may be empty. Without this flag, it is a delete.
@@ -58,7 +59,8 @@ pub(crate) const MIN_ENTRY_BYTES: usize = MIN_DOT_BYTES + 9;
 /// Shortest encoding of a set of dots: its count.
 pub(crate) const MIN_SET_BYTES: usize = 8;
 
-/// Flags of a node: it has left the cluster; the number of times that it was forgotten follows.
+/// Flags of a node. `LEFT`: the node has left the cluster. `FORGOTTEN`: the flags are followed by
+/// the number of times that the node was forgotten.
 const LEFT: u8 = 1;
 const FORGOTTEN: u8 = 2;
 const MAX_FORGOTTEN: u64 = u32::MAX as u64;
@@ -217,7 +219,7 @@ pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
     // Clone the set, because run-length optimisation modifies it.
     let mut set = set.clone();
     set.optimize();
-    // Skip empty parts: they carry no information, and the decoder rejects them.
+    // Skip empty bitmaps: they carry no information, and the decoder rejects them.
     let parts = || set.bitmaps().filter(|(_, bitmap)| !bitmap.is_empty());
     out.reserve(set.serialized_size());
     write::u64(out, parts().count() as u64);

@@ -6,9 +6,9 @@
 //! A *packet* contains the frames that were queued together, with a checksum. TCP's own checksum
 //! has only 16 bits, and memory along the path may be faulty. Suppose that a bit of the write A.7
 //! flips on its way to node B. Both nodes would then have different values under the same dot, and
-//! no sync looks for that. So all bytes of a link travel in packets, and a wrong checksum ends the
-//! link. Ops are encoded once for all links, and so is their checksum. The format does not limit
-//! the size of a packet; the receiver decides how much it buffers.
+//! no sync would repair that. So all bytes of a link travel in packets, and a wrong checksum ends
+//! the link. Ops are encoded once for all links, and so is their checksum. The format does not
+//! limit the size of a packet; the receiver decides how much it buffers.
 //!
 //! A *fragment* is a piece of a large packet. A packet with a value of 10 MB would occupy a link of
 //! 20 Mbit/s for four seconds. The sender therefore cuts the packet into fragments, and sends the

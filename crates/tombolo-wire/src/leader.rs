@@ -9,8 +9,8 @@
 //!   and A replies with the result. If B has no link to A, the messages are wrapped in `Relayed`,
 //!   with the path of nodes that pass them on.
 //! - **Executed requests.** The op that A replicates for the `INCR` also names B's request and its
-//!   reply payload, and so do the chunks of a sync. If A fails and B retries, the new leader knows
-//!   that the request was already executed.
+//!   reply. The chunks of a sync carry the same information. If A fails and B retries, the new
+//!   leader knows that the request was already executed.
 
 use crate::fields::{
     MIN_DOT_BYTES, read_dot, read_name, read_option, read_start, write_dot, write_names,

@@ -7,12 +7,12 @@
 //!    origin. If B has summarised some origins in a digest, A may ask for more detail about them.
 //! 2. A replies with a *begin* message, which says how its version vector differs from B's.
 //! 3. A sends *chunks* with the records and pages that B lacks.
-//! 4. A ends with a *done* message. For each origin on which the two differ, it lists the dots that
-//!    A still stores, so that B can remove the records that A has deleted.
+//! 4. A finishes with an *end* message. For each origin on which the two differ, it lists the dots
+//!    that A still stores, so that B can remove the records that A has deleted.
 //!
-//! Each message is the body of a sync frame, and begins with a tag. A chunk with pages and an end
-//! with notes about leases have tags of their own. So the usual messages need no bytes for those
-//! lists.
+//! Each message is the body of a sync frame, and begins with a tag. A chunk that contains pages has
+//! a tag of its own, and so has an end message with information about client leases. The usual
+//! messages therefore need no bytes for those lists.
 
 use crate::fields::{
     MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,

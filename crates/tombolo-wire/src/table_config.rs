@@ -42,7 +42,7 @@ const PAST_CONFIG_BYTES: usize = 9;
 /// Maximum length of a policy's argument, in bytes.
 const MAX_ARGUMENT_BYTES: usize = 200;
 
-/// The kind of a frame that declares a table.
+/// The kind of the frame with a table's name and configuration.
 pub(crate) const DECLARE: u8 = 2;
 
 /// The two layouts of the frame with a table's configuration.
@@ -56,7 +56,7 @@ pub(crate) enum ConfigLayout {
     Backup,
 }
 
-/// Appends the frame that declares a table in a backup.
+/// Appends the frame with a table's name and configuration, in the layout of backups.
 pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     // A table that a restore creates has never been altered, so a backup needs no earlier
     // configurations.
@@ -64,7 +64,7 @@ pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig)
     framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
 }
 
-/// A table as a backup declares it.
+/// A table's name and configuration, as a backup stores them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupTable {
     /// The name of the table.
@@ -75,7 +75,7 @@ pub struct BackupTable {
     pub had_fragments: bool,
 }
 
-/// Decodes the frame that declares a table in a backup.
+/// Decodes the frame that [`encode_backup_config`] writes.
 ///
 /// # Errors
 ///
@@ -100,13 +100,13 @@ pub(crate) fn write_declare(
     write_policy(out, &config.policy);
     write::tag(out, OWNER_DOWNS, &config.owner_down);
     write::tag(out, MERGES, &config.merge);
-    // 0 encodes "no time to live". A time to live of 0 cannot be declared.
+    // 0 encodes "no TTL". That is unambiguous, because a table cannot have a TTL of 0.
     write::varint(out, config.ttl_millis().unwrap_or(0));
     if layout == ConfigLayout::Backup {
         write::varint(out, 1);
     }
     write::tag(out, CONSISTENCIES, &config.consistency);
-    // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
+    // 0 encodes "no memory limit". That is unambiguous, because a table cannot have a limit of 0.
     write::varint(out, config.max_memory.unwrap_or(0));
     write::tag(out, EVICTS, &config.evict);
     write::tag(out, ENCODINGS, &config.encoding);

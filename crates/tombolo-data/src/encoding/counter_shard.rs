@@ -36,8 +36,8 @@ pub const SHARD_ID_BYTES: usize = 24;
 /// The length of a plain shard's value, in bytes: the cluster size, and one [`VersionedTotal`].
 const PLAIN_BYTES: usize = 2 + 32;
 
-/// The low three bits of the first number of a packed plain shard. They mean: one total, and no
-/// count of compactions.
+/// The low three bits of the first number of a plain shard after [`CounterShard::pack`]. They say
+/// that one total follows (bits 1 and 2), and no count of compactions (bit 0).
 const PACKED_PLAIN: u64 = 1 << 1;
 
 /// A fraction has 36 digits, and is packed as two numbers of 18 digits. This is the divisor.
@@ -69,7 +69,8 @@ pub struct CounterShard {
     /// that a compaction wins over a concurrent freeze.
     compactions: u32,
     /// The number of nodes in the cluster at the latest increment or freeze. If the cluster is
-    /// smaller now, a forgotten node may still have this shard.
+    /// smaller now, a node that the cluster has forgotten may still have this shard, so compaction
+    /// leaves the shard alone.
     cluster_size: u16,
 }
 
@@ -145,7 +146,8 @@ impl CounterShard {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(true)
     }
 
-    /// Returns true if `value` is a shard whose increments were all reset. It stands for a delete.
+    /// Returns true if `value` is a shard whose increments were all reset. Readers treat such a
+    /// shard as deleted.
     pub fn is_reset(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(false)
     }
@@ -342,8 +344,9 @@ impl CounterShard {
         let (_, cluster_size) =
             (self.version(), self.cluster_size).max((other.version(), other.cluster_size));
         let open = CounterShard { latest, reset, cluster_size, ..CounterShard::default() };
-        // Compaction waits until every node has all shards concerned. So a node that has reset this
-        // shard had seen the compacted shards too, and its reset cancels their total.
+        // Drop the `compacted` total if the reset has seen the frozen version. Compaction waits
+        // until every node has all shards concerned. So the node that wrote the reset had seen the
+        // compacted shards too, and meant to cancel their total.
         let freezes =
             [self, other].into_iter().filter(|shard| shard.compacted.version > reset.version);
         let freeze = freezes.max_by_key(|shard| (shard.compactions, shard.compacted.version));
@@ -427,11 +430,11 @@ impl CounterShard {
     /// because another process may be writing that shard concurrently. Otherwise a plain delete is
     /// enough, and leaves no garbage.
     pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
-        // The name alone is not enough: a proposal's shard is stored by the leader, and so has the
-        // leader's dot.
+        // The writer in the shard's name is not enough. A shard from a proposal has the requester
+        // in its name, but the leader stores it, so its dot is the leader's.
         let is_own = CounterShard::writer(name) == remover && entry.dot.origin == remover;
-        // A frozen shard is only rewritten by TTL updates, and a range tombstone removes a TTL
-        // update together with the value that it updates.
+        // A frozen shard needs no reset either. It is only rewritten by TTL updates, and a range
+        // tombstone removes a TTL update together with the value that it updates.
         let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
         // A shard that was reset before may have siblings. Another node may be replacing those by a
         // merged value, which a plain delete would miss.
@@ -679,7 +682,8 @@ impl Decimal {
         Some(if digits.len() < text.len() { -number } else { number })
     }
 
-    /// Returns the number with the shortest digits that identify `float`.
+    /// Converts `float` by way of its shortest decimal text, so that 0.1 becomes exactly 0.1.
+    /// Returns `None` if `float` is not finite, or is too large.
     pub fn of_float(float: f64) -> Option<Decimal> {
         let integer = float as i64;
         if integer as f64 == float {

@@ -30,8 +30,9 @@ const STRIDE: u64 = 1 << 32;
 /// The position of an element that was pushed onto a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ListPosition {
-    /// The main sort key. The first element gets 1 or -1. A push continues its own writer's anchor
-    /// at that end, or else takes the next anchor outwards.
+    /// The main sort key. The first element of a list gets 1 or -1. A push reuses the anchor of the
+    /// outermost element if the same writer has pushed that element in the same direction.
+    /// Otherwise it takes the next anchor outwards.
     pub anchor: i64,
     /// The process that pushed the element.
     pub writer: Incarnation,

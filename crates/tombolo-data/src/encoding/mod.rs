@@ -175,8 +175,9 @@ impl RecordRole {
         if self.is_shard() {
             let shards: Vec<CounterShard> = values.filter_map(CounterShard::parse).collect();
             let merged = shards.iter().copied().reduce(CounterShard::merge).unwrap_or_default();
-            // Keep an existing sibling if possible. A merged value is a new write, which a
-            // concurrent delete has not seen, and which an earlier deadline would not cover.
+            // Keep the newest sibling if it already equals the merged shard. A new value would be a
+            // new write: a concurrent delete would not remove it, and its timestamp could be after
+            // the deadline of its collection.
             if shards.get(newest) == Some(&merged) {
                 return MergedSiblings::Keep(newest);
             }
@@ -271,7 +272,7 @@ impl<'a> PartKey<'a> {
         }
     }
 
-    /// Returns true if this record with `value` is the reset of a shard, which stands for a delete.
+    /// Returns true if this record is a counter shard, and `value` cancels all its increments.
     #[inline]
     pub fn is_reset(self, value: &[u8]) -> bool {
         self.role.is_shard() && CounterShard::is_reset(value)

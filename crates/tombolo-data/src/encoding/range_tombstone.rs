@@ -67,8 +67,9 @@ impl TombstoneRange {
 
     /// Returns true if a tombstone with this range removes `version` of the record `part`.
     pub fn covers(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-        // A TTL update is deleted with the value that it updates (rule "Expiry and clocks"). But a
-        // timestamp far after the update's own came from a wrong clock. Ignore it, or the tombstone
+        // The tombstone also covers a TTL update of a covered value (rule "Expiry and clocks"). The
+        // update names that value by its timestamp. Exception: if `latest` is far after the
+        // update's own timestamp, `latest` came from a wrong clock. Ignore it, or the tombstone
         // would cover values that were written after the delete.
         let updates_covered_value = version.meta.original.is_some_and(|original| {
             let latest = self.of(original.origin).stamp;
@@ -117,7 +118,8 @@ fn is_removable(part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct OriginTally {
     origins: Vec<OriginCounts>,
-    /// Number of shards that every process must reset to remove them.
+    /// The number of counter shards for which [`CounterShard::needs_reset`] is true, whichever
+    /// process removes them.
     shared_shards: u32,
 }
 
@@ -129,10 +131,11 @@ pub struct TallySavepoint(Option<LatestWrite>);
 #[derive(Clone, Copy, Debug)]
 struct OriginCounts {
     latest: LatestWrite,
-    /// How often a stored version names this origin, in its dot or as the writer of its original
-    /// value.
+    /// How many stored versions name this origin in their dot, plus how many name it as the origin
+    /// of their original write.
     versions: u32,
-    /// Number of shards that all processes but this origin must reset to remove them.
+    /// The number of counter shards that this origin may simply delete, but that any other process
+    /// must reset.
     shards: u32,
 }
 
@@ -241,7 +244,8 @@ impl OriginTally {
         )
     }
 
-    /// Returns false if [`CounterShard::needs_reset`] holds for none of the shards.
+    /// Returns false if it is certain that `remover` can delete every counter shard of the
+    /// collection without writing a reset. See [`CounterShard::needs_reset`].
     pub(crate) fn may_need_resets(&self, remover: Incarnation) -> bool {
         self.shared_shards > 0
             || self.origins.iter().any(|it| it.shards > 0 && it.latest.origin != remover)

@@ -63,7 +63,7 @@ impl StreamId {
         StreamId { ms: (number >> 64) as u64, seq: number as u64 }
     }
 
-    /// Returns the id with which the name of a record ends.
+    /// Returns the id in the last 16 bytes of a record's name.
     pub(crate) fn ending(name: &[u8]) -> StreamId {
         StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
     }
@@ -177,7 +177,8 @@ pub(crate) type RunId = [u8; 8];
 /// group of the same name, normally have another generation and are ignored.
 pub(crate) type Generation = [u8; 8];
 
-/// Returns the name of a group's mark in a run. Without a run, the beginning of all such names.
+/// Returns the record name of a group's mark in `run`. An empty `run` gives the common prefix of
+/// the group's marks in this generation.
 pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Bytes<'static> {
     let mut name = Section::Marks.name_in(group, &generation);
     name.extend(run);
@@ -199,7 +200,8 @@ pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8
     }
     let is_mark = Section::Marks.has(name) && !name.starts_with(&PRODUCERS);
     change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || is_mark));
-    // The value of a run begins with its writer, and that of an entry with its run.
+    // The value of a run begins with the id of its writer, and the value of an entry with the id of
+    // its run.
     let begins_with_id = Section::Runs.has(name) || Section::Entries.has(name);
     change(copy.1.first_chunk_mut().filter(|_| begins_with_id));
     copy
@@ -230,8 +232,8 @@ pub(crate) struct Run {
     /// The ids of the run's first and last entry. Both are [`StreamId::MIN`] until it has one.
     pub(crate) first: StreamId,
     pub(crate) last: StreamId,
-    /// This run's share of the stream's `entries-added`. The shares are added with wrapping, so
-    /// that `XSETID` can lower the total.
+    /// This run's share of the stream's `entries-added`. The shares are added with wrapping
+    /// arithmetic, so that `XSETID` can lower the total.
     pub(crate) added: u64,
     pub(crate) head: StreamHead,
     pub(crate) batch: TrimBatch,
@@ -306,7 +308,8 @@ impl StreamHead {
     }
 }
 
-/// The beginning of an entry's value. Its ids are [relative](StreamId::back_to) to the entry's.
+/// The header of an entry's value. `previous` and `batch` are stored [relative](StreamId::back_to)
+/// to the entry's id, which makes them short.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct EntryHeader {
@@ -357,11 +360,11 @@ pub(crate) struct GroupProgress {
 /// A consumer group, as `XGROUP CREATE` or `XGROUP SETID` last wrote it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupDefinition {
-    /// No entry up to this id is delivered, in any run. It is [`StreamId::MIN`] unless the group
-    /// was set to an id beyond the stream's last one.
+    /// The group skips all entries up to this id, in every run. It is [`StreamId::MIN`] unless the
+    /// group was set to an id beyond the stream's last id.
     pub(crate) floor: StreamId,
-    /// Only marks of this generation count. Another side of a partition may still be writing marks
-    /// of an earlier one.
+    /// Only the group's marks with this generation count. Another side of a partition may still be
+    /// writing marks of an earlier generation.
     pub(crate) generation: Generation,
     pub(crate) progress: GroupProgress,
 }
@@ -372,8 +375,8 @@ pub(crate) struct GroupMark {
     /// The group has delivered or skipped the run's entries up to this id.
     pub(crate) passed: StreamId,
     pub(crate) progress: GroupProgress,
-    /// Ranges below `passed` in which entries were missing when the group passed, in ascending
-    /// order.
+    /// The ranges below `passed` in which entries were missing when the mark moved over them, in
+    /// ascending order.
     pub(crate) gaps: Vec<Gap>,
 }
 
@@ -384,7 +387,7 @@ impl GroupMark {
     }
 }
 
-/// A range of ids in which a run had no entry when a group passed it.
+/// A range of ids in which a run had no entry when a group's mark moved over the range.
 ///
 /// Usually the entries were deleted. But they may also have been lost in an interrupted sync, and
 /// arrive later. The group then goes back and delivers them.
@@ -471,7 +474,8 @@ impl Flavor for Appender {
     }
 }
 
-/// Decodes the value of a record. Only a forged backup has malformed ones, which read as defaults.
+/// Decodes the value of a stream's record. A malformed value, which only a forged backup can
+/// contain, reads as the default.
 pub(crate) fn decode<'a, T: Deserialize<'a> + Default>(value: &'a [u8]) -> T {
     postcard::from_bytes(value).unwrap_or_default()
 }
@@ -634,7 +638,8 @@ impl RunExtents {
         }
     }
 
-    /// Returns ids that include those of all entries of `run`. `None` if it has no entries.
+    /// Returns a range that contains the ids of all entries of `run`. `None` if `run` has no
+    /// entries.
     pub(crate) fn of(&self, run: RunId) -> Option<RangeInclusive<StreamId>> {
         self.find(run).ok().map(|at| self.0[at].first..=self.0[at].last)
     }

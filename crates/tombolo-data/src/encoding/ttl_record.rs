@@ -20,9 +20,9 @@ const MAX_VERSION_LEAD_MS: u64 = 16;
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TtlRecord {
-    /// The time of the command that set the deadline, or up to 16 ms later. The lead keeps a TTL
-    /// record from ranking below the one that it replaces. This field comes first, because the
-    /// greatest of several concurrent TTL records wins.
+    /// Decides between concurrent TTL records: the derived order compares this field first, and the
+    /// greatest record wins. It is the time of the command that set the deadline, or up to 16 ms
+    /// later if the record would otherwise rank below the record that it replaces.
     pub version: Millis,
     /// Expiry time of the collection: from then on, elements written before the deadline are
     /// hidden. [`TtlRecord::NEVER`] if the collection does not expire.
@@ -141,9 +141,9 @@ impl TtlRecord {
     /// that are hidden now stay hidden, even if the new deadline is later.
     pub fn updated(self, now: Millis, deadline: Option<Millis>) -> TtlRecord {
         let deadline = deadline.unwrap_or(TtlRecord::NEVER);
-        // Another node may write `self` again concurrently, so the new record must not rank below
-        // it. With an equal version the later deadline wins, so a shorter TTL needs a higher
-        // version.
+        // The new record must not rank below `self`, because another node may concurrently write
+        // `self` again. Of two records with equal versions the later deadline wins, so a shorter
+        // TTL needs a higher version.
         let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
         // The version may run ahead of the clock only a little, and must stay before the deadline.
         let is_near = least <= now.0.saturating_add(MAX_VERSION_LEAD_MS) && least < deadline.0;

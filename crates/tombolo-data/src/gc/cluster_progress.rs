@@ -23,13 +23,13 @@ use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVect
 #[derive(Default)]
 pub(crate) struct Contacts {
     nodes: BTreeMap<Incarnation, Contact>,
-    /// The stable writes of an earlier round, and all writes that this node had in that round. Once
-    /// the latter are stable too, the former become `settled`.
+    /// Two version vectors from an earlier round: the writes that were stable then, and all writes
+    /// that this node had then. Once the second vector is stable too, the first becomes `settled`.
     settling: (VersionVector, VersionVector),
     /// See [`ClusterProgress::settled`].
     settled: VersionVector,
-    /// The writes that this node had at three rounds, the oldest first. The recipients have
-    /// confirmed the first two, and are to confirm the third.
+    /// This node's version vector at three rounds, the oldest first. All recipients have confirmed
+    /// the first two, and this node waits for them to confirm the third.
     checkpoints: [Checkpoint; 3],
 }
 
@@ -60,9 +60,9 @@ impl Contacts {
             }
         }
         let absence = last_contact.map(|time| Absence { since: time.plus(round_ms), present });
-        // When a write becomes stable, this node has everything that the other nodes wrote before
-        // they got it (rule "Stability"). Once those writes are stable too, the first write is
-        // settled.
+        // By the time that A.7 is stable, this node has everything that the other nodes wrote
+        // before they got A.7 (rule "Stability"). Once those concurrent writes are stable too, A.7
+        // is settled.
         let stable = table.all_stable();
         if stable.includes(&self.settling.1) {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
@@ -102,7 +102,7 @@ struct Contact {
     confirmed: VersionVector,
     /// The version vector that the other node had reported at its last confirmation.
     reported: Option<VersionVector>,
-    /// The round in which the node was last found to keep up, or was first met.
+    /// The time of the round that last found the node keeping up, or that first saw the node.
     time: Millis,
     has_confirmed: bool,
     /// True if the node's link has been up in every round since `time`.
@@ -119,7 +119,8 @@ impl Contact {
         }
         let reported = table.reported(node).map(|(seen, _)| seen);
         // In a table without new writes, even the old report of a dead node confirms everything. So
-        // a confirmation is a sign of life only if the report is current, or has changed.
+        // a confirmation proves that the node is alive only if its report is current, or has
+        // changed.
         if table.is_current(node) || reported != self.reported {
             self.time = now;
             self.has_stayed_linked = table.is_attached(node);
@@ -142,7 +143,8 @@ pub(crate) struct ClusterProgress {
     pub(crate) delivery: DeliveryProgress,
 }
 
-/// Exists while at least one node is absent: down, cut off, or lagging.
+/// The nodes that are absent: down, cut off, or lagging. There is an `Absence` only while at least
+/// one node is absent.
 #[derive(Clone)]
 pub(crate) struct Absence {
     /// No absent node knows a key that was created after this time.
@@ -162,8 +164,9 @@ pub(crate) struct Checkpoint {
 ///
 /// Suppose that node C increments a counter, and node B deletes it. Node A gets B's reset at once,
 /// while C's increments are delayed. If B now frees the reset, A applies that too, and then shows
-/// the late increments. A has reported the reset, so stability does not prevent that. Nor does it
-/// help to wait for the present nodes only: A counts as absent because of that very delay.
+/// the late increments. Waiting until the reset is stable does not prevent this, because A already
+/// has the reset. Nor does it help to wait for the present nodes only: A counts as absent because
+/// of that very delay.
 #[derive(Clone, Default)]
 pub(crate) struct DeliveryProgress {
     /// The nodes that are present, or lag behind on a link that has not broken.
@@ -218,8 +221,9 @@ impl LeaseContacts {
         table.set_absent_nodes(absent_since, forgotten);
     }
 
-    /// Returns the forgotten nodes. The table remembers the earlier ones, also across a restart, so
-    /// that a restart neither ends the wait for a node nor begins it again.
+    /// Returns the nodes that the cluster has forgotten, but that may still be running. The table
+    /// persists this list, so that a restart of this node neither ends nor restarts the wait for
+    /// such a node.
     fn forgotten_members<S: Store>(
         &self,
         table: &Table<S>,
@@ -240,8 +244,8 @@ impl LeaseContacts {
             }
             // This node has never had contact with the process. If a sync is running, wait: it may
             // bring a peer's record of the last contact. Otherwise assume the worst: the process
-            // may know every lease so far, and has confirmed no write. It is waited for only if the
-            // table had leases before the last two rounds.
+            // may know every lease so far, and has confirmed no write. Leases wait for the process
+            // only if the table had leases before the last two rounds.
             table.progress().next().is_none().then(|| ForgottenNode {
                 process,
                 since: now.plus(round_ms),

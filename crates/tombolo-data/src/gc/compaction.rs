@@ -56,7 +56,8 @@ struct StoredShard<'c> {
 }
 
 impl ShardCompactor {
-    /// Plans a pass if `roster` or `claims` has changed. Returns true if a pass is due or running.
+    /// Plans a pass if the membership (`roster`) or the count of syncs that brought writes
+    /// (`claims`) has changed. Returns true if a pass is due or running.
     pub(crate) fn plan(&mut self, roster: &Arc<Roster>, claims: u64) -> bool {
         if (roster, claims) != (&self.planned_for.0, self.planned_for.1) {
             self.planned_for = (Arc::clone(roster), claims);
@@ -115,8 +116,8 @@ impl ShardCompactor {
     }
 }
 
-/// Returns the names of about `count` elements from `cursor` on, which may have shards, and the
-/// next cursor. A top-level counter has one empty name.
+/// Returns the names of about `count` elements from `cursor` on, and the next cursor. Returns no
+/// names if the collection has no shards. A top-level counter has one element, whose name is empty.
 fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (Vec<Vec<u8>>, u64) {
     let Some(found) = found.filter(|found| found.has_shards()) else { return (Vec::new(), 0) };
     if found.of() == Some(CollectionType::Counter) {
@@ -151,11 +152,12 @@ fn freeze_or_compact(
         // The shards that a process writes in proposals have its id with all bits inverted.
         let writer = CounterShard::writer(it.part.name);
         let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
-        // If the cluster was larger, a forgotten node may have this shard, and stability does not
-        // wait for that node.
+        // If the cluster was larger when the shard was written, a forgotten node may have the shard
+        // too. Stability does not wait for that node, so the shard must stay as it is.
         let is_accounted = it.shard.cluster_size() <= roster.accounted;
-        // The pass has waited only for writes in the version vector. A shard beyond a gap is not
-        // among them, and an absent node may have deleted it.
+        // The pass has waited only for the writes in this node's version vector. That does not
+        // cover a shard which arrived after a gap in its origin's sequence numbers, and an absent
+        // node may have deleted such a shard.
         let is_seen = cluster.covers(&cluster.seen, &it.part.to_bytes());
         has_ended && is_accounted && is_seen && it.entry.is_visible(now)
     };
@@ -166,8 +168,9 @@ fn freeze_or_compact(
     if !has_several && found.count() <= max_single_deletes {
         return Ok(false);
     }
-    // Freezing also replaces siblings. Otherwise another node could replace them by a merged value,
-    // which compaction's delete would miss.
+    // Also freeze a frozen shard again if it has siblings, because the write replaces them.
+    // Otherwise another node could replace them by a merged value, which compaction's delete would
+    // miss.
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.part.to_bytes());
     for it in ended.iter().filter(is_open) {
@@ -182,8 +185,8 @@ fn freeze_or_compact(
     compact(transaction, &shards, &ended).map(|()| false)
 }
 
-/// Compacts the shards `ended` into one of them. `all` has every shard of the same number. Does
-/// nothing if readers would see a change.
+/// Compacts the shards `ended` into one of them. `all` lists every shard of the same counter, hash
+/// field or score. Does nothing if readers would see a different value.
 fn compact(
     transaction: &mut Transaction<'_>,
     all: &[StoredShard<'_>],
@@ -213,8 +216,8 @@ fn total(shards: impl Iterator<Item = CounterShard>) -> CounterTotal {
     shards.filter_map(CounterShard::total).fold(CounterTotal::default(), |total, next| total + next)
 }
 
-/// Writes `shard` as a TTL update, which keeps the old value's timestamp. A new write could escape
-/// a deadline that this node does not know of yet.
+/// Writes `shard` as a TTL update, which keeps the old value's timestamp. With a new timestamp, the
+/// shard could outlive a deadline of its collection that has not reached this node yet.
 fn rewrite(
     transaction: &mut Transaction<'_>,
     found: &StoredShard<'_>,

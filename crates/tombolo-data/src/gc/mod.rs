@@ -28,10 +28,10 @@
 //!
 //! # Bounded memory
 //!
-//! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that
-//! this node may know then waits without a limit. The garbage of newer keys waits only while it
-//! fits into [`TableLimits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits for
-//! absent nodes, and the table raises an alarm if that frees garbage which they need.
+//! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that the
+//! absent node may know then waits without a limit. The garbage of newer keys waits only while it
+//! fits into [`TableLimits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits
+//! for absent nodes, and the table raises an alarm if that frees garbage which they need.
 //!
 //! Exception: even then a record stays while a write that it must hide is still on its way between
 //! connected nodes. Such a key is *racing* ([`RacingKeys`]).
@@ -51,14 +51,14 @@ use std::mem;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, TableLimits, Millis, Store, Table, VersionVector};
 
-/// The most expired keys that one round takes, and the number of collections that it scans besides.
+/// The most expired keys that one round visits. Each round also scans this many collections.
 const KEYS_PER_ROUND: usize = 4_096;
 
 /// If a round has changed this many keys, the next round begins without waiting for its interval.
 const BUSY_ROUND_CHANGES: usize = KEYS_PER_ROUND / 2;
 
-/// The most protected keys that are skipped when a write under memory pressure looks for expired
-/// keys.
+/// When a write under memory pressure looks for expired keys to free, it skips at most this many
+/// protected keys, such as the keys of the write itself.
 const MAX_SKIPPED_PROTECTED_KEYS: usize = 256;
 
 /// The most keys in a [`NotedKeys`]. The scan finds further ones later.
@@ -85,7 +85,7 @@ pub struct GcProgress {
     pub conflicts: Vec<Box<[u8]>>,
 }
 
-/// Elements that a step dropped because their key shows another type, with their records' keys.
+/// The elements that a step deleted because they lost a type conflict, each with its record key.
 pub(crate) type LosingElements = Vec<(Vec<u8>, Entry)>;
 
 /// The state of one table's garbage collection on this node.
@@ -126,8 +126,8 @@ impl GarbageCollector {
         self.noted.has(key) || self.racing.has(key)
     }
 
-    /// Returns the approximate bytes of noted and racing garbage, which the next rounds will free.
-    /// Eviction counts these bytes as free already.
+    /// Returns the approximate bytes of garbage in [`NotedKeys`] and [`RacingKeys`], which the next
+    /// rounds will free. Eviction counts these bytes as free already.
     pub(crate) fn noted_bytes(&self) -> usize {
         self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
     }
@@ -137,9 +137,9 @@ impl GarbageCollector {
         self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
     }
 
-    /// Begins a round, if the last one is finished and the next one is due. A node that does not
-    /// lead visits only the keys in which its own writes have left garbage. Returns true if such a
-    /// node has found work for the leader.
+    /// Begins a round, if the last round is finished and the next is due. A follower visits only
+    /// the keys in which its own writes have left garbage. Returns true if a follower has found
+    /// work that only the leader may do.
     pub(crate) fn begin_round<S: Store>(
         &mut self,
         table: &mut Table<S>,
@@ -186,8 +186,8 @@ impl GarbageCollector {
         needs_leader
     }
 
-    /// Finds keys for one step under memory pressure, unless the round still has keys. Returns
-    /// false if there are none but protected ones.
+    /// Under memory pressure, finds keys for the next step, unless the current round still has
+    /// some. Protected keys are skipped. Returns true if there is a key to visit.
     ///
     /// The sources are tried in order: keys that have expired by `due`, waiting keys, the noted
     /// keys if they exceed their budget, and a scan if a node is absent.
@@ -335,15 +335,17 @@ pub(crate) struct ClusterView<'k> {
     absence: Option<Absence>,
     /// The writes that every present node has. This lags by a few rounds.
     confirmed: VersionVector,
-    /// The writes that have safely reached all [recipients](cluster_progress::DeliveryProgress).
-    /// `None` if no write of another process can still reach a recipient after the ops of this
-    /// step.
+    /// The checkpoint that has safely reached all [recipients](cluster_progress::DeliveryProgress).
+    /// `None` if the recipients already have every write of other processes that this node has, so
+    /// that nothing needs to wait for them.
     pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_far_peers: bool,
-    /// True if an open sync brings entries that this node lacks. They may be older than every
-    /// stable write, because no report names the entries that a peer has beyond a gap.
+    /// True if a running sync is bringing versions that this node lacks. These may be older than
+    /// every stable write: a peer's version vector does not cover the versions that the peer got
+    /// after a gap, so stability does not account for them.
     is_receiving: bool,
-    /// Covers the TTL records whose elements can no longer arrive, or be restored by a sync.
+    /// A TTL record whose dot is covered by this vector is final: no elements can still arrive for
+    /// it, neither by an op nor by a sync that restores them.
     final_ttl_records: VersionVector,
     /// True if the step frees memory for a write. Nothing waits for absent nodes then.
     pub(crate) is_under_pressure: bool,
@@ -359,8 +361,9 @@ impl<'k> ClusterView<'k> {
         let settled = if stable.includes(&seen) { &stable } else { &progress.settled }.clone();
         let limits = table.limits();
         let absence = progress.absence.clone();
-        // A peer that has kept reclaimed elements offers a sync before it confirms the reclaim. So
-        // if no such sync is offered or open, confirmed TTL records are final.
+        // A peer that has kept elements which this node reclaimed offers a sync, and only then
+        // confirms the reclaim. So if no such sync is offered or running, the confirmed TTL records
+        // are final.
         let mut final_ttl_records =
             if table.may_restore() { VersionVector::default() } else { progress.confirmed.clone() };
         final_ttl_records.raise(table.me(), table.last_written());
@@ -381,9 +384,9 @@ impl<'k> ClusterView<'k> {
         }
     }
 
-    /// Returns true if elements may still arrive for the TTL record `record`. It may have overtaken
-    /// its elements, or it may have extended the TTL of reclaimed elements that a sync is about to
-    /// restore (rule "Expired collections").
+    /// Returns true if elements may still arrive for the TTL record `record`. The record may have
+    /// overtaken its elements on the network. Or it may have extended the TTL of reclaimed
+    /// elements, which a sync is about to restore (rule "Expired collections").
     fn may_await_elements(&self, record: &[u8]) -> bool {
         !self.covers(&self.final_ttl_records, record)
     }
@@ -472,16 +475,18 @@ impl NotedKeys {
 }
 
 /// The keys whose garbage does not fit the waiting budget, but must stay for now, because a write
-/// that it hides is still on its way ([`KeyVisit::is_racing`]). The next round visits them again.
+/// that the garbage must hide is still in transit ([`KeyVisit::is_racing`]). The next round visits
+/// these keys again.
 #[derive(Default)]
 struct RacingKeys {
-    /// The keys with a reset. If their bytes exceed [`TableLimits::waiting_bytes`], the resets of
-    /// evictions stop waiting.
+    /// The keys with the reset of a counter shard. If their bytes exceed
+    /// [`TableLimits::waiting_bytes`], resets that evictions have written are freed without
+    /// waiting.
     resets: NotedKeys,
     /// The keys of which only the TTL record waits.
     ttl_records: NotedKeys,
-    /// Every expired key up to this one is racing. Thousands may be, so a write that needs memory
-    /// begins its search after them.
+    /// The end of the leading stretch of expired keys that are all racing. That stretch can have
+    /// thousands of keys, so a write that needs memory starts its search after it.
     last_due: Option<DueCollection>,
 }
 
@@ -523,9 +528,9 @@ impl RacingKeys {
     }
 }
 
-/// The keys whose garbage waits to become stable, within the budget [`TableLimits::waiting_bytes`]. The
-/// budget goes to the keys that come first. Garbage that must wait although it does not fit is not
-/// listed, and the scan finds it again.
+/// The keys whose garbage waits to become stable, within the budget [`TableLimits::waiting_bytes`].
+/// The budget goes to the keys that come first. Garbage that must wait although it does not fit is
+/// not listed, and the scan finds it again.
 ///
 /// Invariant: `bytes` is the sum of [`KeyWait::bytes`] over `keys`.
 #[derive(Default)]
@@ -535,15 +540,15 @@ struct WaitingKeys {
     /// The stable writes at the last round, if a node was absent then.
     stable: Option<VersionVector>,
     rounds: usize,
-    /// A key whose garbage did not fit the budget, and is being freed in several steps. Its rest
-    /// must not begin to wait once it has shrunk enough to fit.
+    /// A key whose garbage did not fit the budget, and is being freed in several steps. The
+    /// remaining garbage must be freed too, even once it is small enough to fit.
     too_large: Option<Box<[u8]>>,
     /// The number of records that were freed under memory pressure, although an absent node may
     /// need them.
     freed_early: u64,
 }
 
-/// The wait of one key.
+/// The state of one key in [`WaitingKeys`].
 struct KeyWait {
     bytes: usize,
     /// The key's TTL record, if that was the only garbage left.
@@ -562,16 +567,17 @@ impl WaitingKeys {
         self.keys.keys().map(|key| &key[..])
     }
 
-    /// Returns the keys that the next round revisits. `stable` has the stable writes if a node is
-    /// absent. While these do not advance, a visit seldom frees anything, so the keys take turns.
+    /// Returns the keys that the next round revisits. `stable` is `Some` while a node is absent. As
+    /// long as `stable` does not advance, a visit seldom frees anything, so each round gets only
+    /// about [`MAX_REVISITED_KEYS`] of the keys, in rotation.
     fn next_round(&mut self, stable: Option<VersionVector>) -> impl Iterator<Item = &[u8]> {
         let is_stuck = stable.is_some() && stable == self.stable;
         let turns = if is_stuck { self.keys.len().div_ceil(MAX_REVISITED_KEYS) } else { 1 };
         self.stable = stable;
         self.rounds += 1;
         let all = self.keys.iter().zip(self.rounds..);
-        // A key that began to wait before the absence was counted as 0 bytes. Visit it at once, so
-        // that it is counted against the budget.
+        // A key that began to wait while no node was absent was counted as 0 bytes. Visit that key
+        // at once, so that its bytes count against the budget.
         let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
         due.map(|((key, _), _)| &key[..])
     }
@@ -594,8 +600,8 @@ impl WaitingKeys {
             return None;
         }
         // If no node is absent, the wait is short, so the rate of writes bounds the memory and no
-        // budget is needed. Only writes that follow a lost write never become stable, and their
-        // process has ended.
+        // budget is needed. The exception is a write that follows a lost write of the same process.
+        // It never becomes stable, but that process has ended, and adds no more.
         if cluster.absence.is_none() {
             return Some(0);
         }
@@ -609,8 +615,8 @@ impl WaitingKeys {
 
 /// Returns true if a collection may have records that readers do not need at `now`.
 fn may_have_garbage(found: &dyn Collection, now: Millis) -> bool {
-    // A TTL record without a deadline stays while there are elements. It is the proof that they
-    // were kept alive, if another node has reclaimed them.
+    // A TTL record without a deadline stays while there are elements. If another node has reclaimed
+    // the elements as expired, this record proves that they are still alive.
     let is_obsolete = |ttl_record: TtlRecord| found.of().is_none() || ttl_record.deadline <= now;
     found.ttl_record().is_some_and(is_obsolete) || found.garbage().next().is_some()
 }
@@ -635,7 +641,8 @@ impl RecentEvictions {
     }
 }
 
-/// When a key must be visited again: in the next step, in the next round, or when it is found.
+/// When the garbage collector visits a key again: in the next step, in the next round, or only when
+/// it finds the key again.
 enum NextVisit {
     AtOnce,
     Round,
@@ -650,7 +657,8 @@ struct KeyVisit<'v, 't, 'k> {
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// True if the racing resets exceed their budget. The resets of evictions then stop waiting.
+    /// True if the resets in [`RacingKeys`] exceed their budget. Resets that evictions have written
+    /// are then freed without waiting.
     is_crowded: bool,
 }
 
@@ -678,8 +686,8 @@ impl KeyVisit<'_, '_, '_> {
         let before = self.transaction.written();
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
         let are_many = || found.garbage().nth(cluster.limits.step).is_some();
-        // The first records may wait for hours, and must not block the others. So also try
-        // elsewhere.
+        // The first garbage records may have to wait for hours, and must not block the others. So
+        // also try from a random rank on.
         if self.transaction.written() == before && are_many() {
             let rank = self.transaction.random() as usize;
             self.free_elements(rank, bytes.is_some())?;
@@ -687,7 +695,8 @@ impl KeyVisit<'_, '_, '_> {
         // The TTL record hides the elements that were just freed, so it goes in a later
         // transaction.
         if self.transaction.written() > before {
-            // Under memory pressure no key may wait, so `None` says nothing about the key's size.
+            // Remember a key that is too large for the budget. Under memory pressure `bytes` is
+            // always `None`, which then says nothing about the key's size.
             if bytes.is_none() && !cluster.is_under_pressure && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
@@ -698,8 +707,8 @@ impl KeyVisit<'_, '_, '_> {
         let is_consistent = !self.transaction.records.is_catching_up();
         let bare = ttl_record.filter(|_| is_consistent && is_leaving && has_no_garbage);
         let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
-        // Deletes leave no dot to check, so all writes up to when the key was found empty must be
-        // stable.
+        // The deletes of the elements have left no dot that could be checked for stability. So wait
+        // for all writes that this node had when it first found the key empty.
         let since = waited.map_or_else(|| Arc::clone(&cluster.seen), |wait| wait.since);
         let name = record.to_bytes();
         let is_stable = cluster.is_stable(&name);
@@ -736,7 +745,7 @@ impl KeyVisit<'_, '_, '_> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record().unwrap_or_default();
-        // If the deadline has not passed, the hidden elements are from an earlier collection under
+        // If the deadline has not passed, the hidden elements belong to an earlier collection under
         // the same key. They can never come back, so they need not wait.
         let has_expired = ttl_record.deadline <= now;
         let is_known = has_expired && self.is_known();
@@ -753,8 +762,9 @@ impl KeyVisit<'_, '_, '_> {
                     !self.has_waited_enough(&name, fits)
                         && self.waits(is_written_elsewhere(part, cluster), fits)
                 }
-                // A hidden shard becomes visible again if its writer has incremented it elsewhere.
-                // The reset among its siblings is needed then.
+                // This shard is hidden, and has a reset among its siblings. If its writer has
+                // incremented the shard elsewhere, the shard becomes visible again, and then needs
+                // that reset.
                 _ if cluster.reset(&name).is_some() && !self.has_waited_enough(&name, fits) => {
                     self.waits(is_known || is_written_elsewhere(part, cluster), fits)
                 }
@@ -789,8 +799,8 @@ impl KeyVisit<'_, '_, '_> {
     /// - A present node may have made a further increment before it got the reset.
     ///
     /// Both waits end within a bounded number of rounds. The resets of evictions take memory, and
-    /// so cause further evictions. They therefore have only the second wait, and only within a
-    /// budget.
+    /// so cause further evictions. Such a reset therefore waits only in the second case, and only
+    /// within a budget.
     fn is_racing(&self, part: PartKey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_far_peers;
@@ -815,17 +825,17 @@ impl KeyVisit<'_, '_, '_> {
         }
     }
 
-    /// Does [`KeyVisit::is_racing`] for the TTL record: returns true if an element from before the
-    /// expiry may not have reached every recipient. That element would show without the record,
-    /// until its own removal arrives.
+    /// Like [`KeyVisit::is_racing`], but for the key's TTL record. Returns true if an element from
+    /// before the expiry may not have reached every recipient. Without the TTL record, that
+    /// recipient would show the element until the element's own removal arrives.
     fn hides_late_elements(&self) -> bool {
         let cutoff = self.found.ttl_record().unwrap_or_default().cutoff(self.transaction.start.now);
         self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
     }
 
-    /// Returns true if a garbage record that cannot be freed safely yet stays. It stays if it
-    /// `fits` the budget, or if it `is_needed` by an absent node. Under memory pressure a needed
-    /// record is freed anyway, and counted in `freed_early`.
+    /// Decides whether to keep a garbage record that cannot be freed safely yet. Returns true if
+    /// the record `fits` the budget, or `is_needed` by an absent node. Under memory pressure a
+    /// needed record is freed anyway, and counted in `freed_early`.
     fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
         let is_freed_early = is_needed && self.cluster.is_under_pressure;
         self.waiting.freed_early += u64::from(is_freed_early);

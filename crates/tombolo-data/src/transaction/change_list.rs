@@ -48,14 +48,15 @@ const STAGED: Incarnation = Incarnation(0);
 
 const UNINDEXED: &str = "the run is indexed before its changes are read";
 
-/// The fewest elements for which pages are built. That many never fit into a small collection.
+/// The fewest elements for which [`PutRun::build_pages`] builds pages. So many elements never fit
+/// into the store's format for small collections.
 const MIN_PAGED_ELEMENTS: usize = 2_048;
 
-/// Length of the longest value in a run, in bytes. Copying a longer value twice costs more than
-/// the run saves.
+/// The longest value that a [`PutRun`] takes, in bytes. Copying a longer value twice costs more
+/// than the run saves.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
-/// Bytes for which an empty run keeps its memory.
+/// The buffer capacity that a [`PutRun`] keeps for reuse, in bytes.
 const KEPT_BYTES: usize = 4_096;
 
 /// A map by record or key. Its seed is not known to clients, so they cannot choose collisions.
@@ -88,7 +89,7 @@ impl ChangeKind {
         matches!(self, ChangeKind::UpdateTtl(_, original) if original.origin == STAGED)
     }
 
-    /// Returns the owner of the value, unless that is the process which asked for the write.
+    /// Returns the owner of the value, or `None` if the owner is the requester of the write.
     pub(crate) fn owner(self) -> Option<Incarnation> {
         match self {
             ChangeKind::Delete | ChangeKind::Withdraw(_) | ChangeKind::Put(None) => None,
@@ -98,8 +99,8 @@ impl ChangeKind {
         }
     }
 
-    /// Returns the change for the core. The `role` of a string is `None`. `requester` is the
-    /// process that asked for the write.
+    /// Converts this to the core's [`Change`]. `role` is `None` for a string. `requester` is the
+    /// process that requested the write.
     #[inline]
     pub(crate) fn change<'c>(
         self,
@@ -117,8 +118,9 @@ impl ChangeKind {
                 Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
             }
             ChangeKind::UpdateTtl(_, original) => {
-                // By default the core updates the newest sibling. For a counter shard that may be a
-                // reset from after its key's deadline, so name the original write explicitly.
+                // By default, the core applies a TTL update to the newest sibling. The newest
+                // sibling of a counter shard may be a reset that was written after its key's
+                // deadline. So name the original write explicitly.
                 let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
                 Change::UpdateTtl { value, expires, owner, original: is_given.then_some(original) }
@@ -189,7 +191,7 @@ pub(crate) struct ChangeList {
     /// The keys of the changed collections, each with the index of its last change.
     collections: KeyMap<Option<u32>>,
     patches: Vec<Patch>,
-    /// The beginning of the innermost attempt.
+    /// The savepoint of the innermost [attempt](crate::Transaction::attempt).
     savepoint: ListSavepoint,
     /// Number of changes that must stay as they are: see [`ChangeList::mark_final`].
     final_changes: usize,
@@ -331,8 +333,8 @@ impl ChangeList {
             ChangeKind::Put(_) => None,
             ChangeKind::UpdateTtl(_, original) => Some(original),
         };
-        // A TTL record hides elements by their timestamps, which must therefore stay within the
-        // millisecond of the transaction.
+        // Keep the timestamp within the millisecond of the transaction, because a TTL record hides
+        // elements by their timestamps.
         let Timestamp(first) = self.first_stamp;
         Some(EntryRef {
             dot: Dot { origin: STAGED, seq: 0 },
@@ -510,9 +512,10 @@ impl ChangeList {
             if !is_needed[offset] {
                 continue;
             }
-            // A range tombstone cannot cover an element that its own transaction has put, so such
-            // an element is followed by a delete. Drop the put as well: otherwise every node would
-            // have to search the collection for elements that survive the tombstone.
+            // A range tombstone cannot cover an element that its own transaction has put, so the
+            // transaction deletes such an element explicitly. Drop the put in that case. Otherwise
+            // every node would have to search the collection for elements that survive the
+            // tombstone.
             let supersedes_all =
                 later.kind == ChangeKind::Delete && deleted.contains(&later.collection);
             let previous = |index: &usize| self.changes[*index].previous_from(first);
@@ -550,10 +553,10 @@ impl ChangeList {
                 owner == earlier_owner
             }
             (kind, _) if kind == earlier.kind => true,
-            // A put leaves the copies of other owners.
+            // In such a bag, a put does not replace the copies of other owners.
             (ChangeKind::Put(_), _) if self.keeps_copies => false,
-            // If a stream's deadline passes before the commit, only its deletes are made
-            // (`LateKeys`). So this delete may still be needed.
+            // If a stream's deadline passes before the commit, the commit writes only the stream's
+            // deletes (see `LateKeys`). So the earlier delete may still be needed.
             (ChangeKind::Put(_), ChangeKind::Delete) => {
                 self.role_of(later) != Some(RecordRole::Element(CollectionType::Stream))
             }
@@ -585,7 +588,8 @@ impl ChangeList {
         std::mem::replace(&mut self.savepoint, savepoint)
     }
 
-    /// Makes `outer` the savepoint again, and drops what only the inner savepoint has needed.
+    /// Ends the innermost attempt: makes `outer` the savepoint again, and drops the patches that a
+    /// rollback to `outer` does not need.
     #[inline]
     pub(crate) fn end_attempt(&mut self, outer: ListSavepoint) {
         let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
@@ -719,7 +723,8 @@ impl PutRun {
         Some((part.key, part.role.of()?))
     }
 
-    /// Appends a put. Returns false if it can neither continue the run nor begin it.
+    /// Appends a put. Returns false, and does nothing, if the put does not qualify: for example,
+    /// its value is too long, or it belongs to another collection than the run.
     #[inline]
     fn try_push(&mut self, record: &[u8], value: &[u8]) -> bool {
         if value.len() > MAX_VALUE_BYTES {
@@ -763,7 +768,8 @@ impl PutRun {
         &self.bytes[put.start + self.prefix_length..put.value_start]
     }
 
-    /// Packs a long run into pages, whose rows `origin` will write with this `mark`.
+    /// Packs a long run into the store's pages, with one row for each put. `origin` will make the
+    /// writes, and `mark` is their metadata.
     ///
     /// The rows of a page have consecutive dots, so the puts of a hash, a set or a sorted set are
     /// sorted first. Two puts of the same record keep their order. Returns the number of rows.

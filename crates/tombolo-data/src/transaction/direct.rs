@@ -29,8 +29,8 @@ type DirectResult = Result<(), NeedsStaging>;
 /// and it keeps every version of a record, where a staged one compacts them.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
 
-/// A table during a direct transaction. The trait erases the store's type, so that `Transaction`
-/// needs no type parameter.
+/// The operations that a direct transaction needs from its table. The trait erases the store's
+/// type, so that `Transaction` needs no type parameter.
 trait DirectTable {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_>;
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection>;
@@ -44,8 +44,8 @@ trait DirectTable {
     fn abort(&mut self);
 }
 
-/// Aborts the direct transaction of a table when it is dropped, unless that has ended. So a panic
-/// in a command does not leave readers waiting for ever.
+/// A table with an open direct transaction. Dropping it aborts the transaction if that is still
+/// open. So a panic in a command does not leave readers waiting for ever.
 pub(crate) struct OpenTable<'t, S: OpenKeys> {
     pub(crate) writer: TableWriter<'t, S>,
     pub(crate) is_open: bool,
@@ -106,15 +106,16 @@ pub(crate) struct Direct<'a> {
     table: &'a mut dyn DirectTable,
     /// The buffers of the table's last staged transaction, in case this transaction becomes staged.
     reusable: &'a mut Option<Box<Staged>>,
-    /// The process that asked for the writes, and owns the new values.
+    /// The process that requested the writes, and owns the new values.
     requester: Incarnation,
-    /// The beginning of the innermost attempt.
+    /// The savepoint of the innermost [attempt](crate::Transaction::attempt).
     savepoint: Savepoint,
     /// Bytes that the transaction may still write.
     free_bytes: usize,
     /// True once a key was opened.
     has_opened: bool,
-    /// Set once the transaction has to run again. It is the work that the meter had counted then.
+    /// `Some` once the transaction must be rolled back and run again as a staged one. Contains the
+    /// units of work that the meter had counted at that moment.
     restart: Option<u64>,
 }
 
@@ -250,13 +251,13 @@ impl<'a> Direct<'a> {
         self.restart.is_some()
     }
 
-    /// Begins an attempt, and returns the savepoint of the one around it.
+    /// Begins an attempt, and returns the savepoint of the enclosing attempt.
     #[inline]
     pub(crate) fn begin_attempt(&mut self) -> Savepoint {
         std::mem::replace(&mut self.savepoint, self.table.savepoint())
     }
 
-    /// Ends an attempt.
+    /// Ends an attempt. `outer` is the result of [`Direct::begin_attempt`].
     #[inline]
     pub(crate) fn end_attempt(&mut self, outer: Savepoint) {
         self.savepoint = outer;
@@ -267,10 +268,10 @@ impl<'a> Direct<'a> {
         self.table.roll_back(self.savepoint);
     }
 
-    /// Ends the direct transaction, and returns the memory for a staged one.
+    /// Leaves the direct mode, and returns the buffers for continuing as a staged transaction.
     ///
-    /// Returns `None` if that is too late, because the transaction has written. It must then run
-    /// again, and its meter has counted the work `spent`.
+    /// Returns `None` if the transaction has already written, and so must run again from the start.
+    /// `spent`, the meter's count so far, is then saved for that second run.
     #[cold]
     pub(crate) fn leave(&mut self, spent: u64) -> Option<Box<Staged>> {
         if self.written() > 0 || self.must_restart() {

@@ -61,12 +61,12 @@ use tombolo_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Units of work that a scan is charged for one call of the table's conflict function. This is less
-/// than a scan earns for each key, so a scan of many conflicts becomes a long transaction but never
-/// fails.
+/// Units of work that a scan is charged for one call of the table's conflict function. A long
+/// transaction's allowance grows by more than this for each key. So a scan of many conflicts may
+/// become a long transaction, but never exceeds that allowance.
 const FUNCTION_CALL: u64 = 256;
 
-/// Size of the pieces in which long announcements are put, in bytes.
+/// The most bytes of announcements that one write of [`Announcement::RECORD`] carries.
 const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
 
 /// Reads and writes of several keys of one table that take effect together, or not at all.
@@ -262,8 +262,8 @@ impl<'a> Transaction<'a> {
         let mut transaction = Transaction::new(records, start);
         transaction.reads = Some(ReadSet::default());
         transaction.version = records.version();
-        // Put runs are only for a local commit. The changes of a proposal and of a strict table are
-        // encoded for other nodes, which needs them indexed.
+        // Use a put run only if this node commits the transaction. A proposal or a strict table
+        // encodes its changes for other nodes, and the encoder reads only indexed changes.
         let commits_here = !start.is_proposal && !start.rules.is_strict;
         if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
             staged.changes.collect_runs();
@@ -418,8 +418,8 @@ impl<'a> Transaction<'a> {
         self.direct.as_ref().map_or_else(staged, Direct::written)
     }
 
-    /// Keeps later writes from replacing the changes so far, so that watchers see each of them.
-    /// Returns the number of those changes. They must not be rolled back afterwards.
+    /// Keeps later writes from superseding the changes so far, so that watchers see each of these
+    /// changes. Returns their number. They must not be rolled back afterwards.
     pub(crate) fn mark_changes_final(&mut self) -> usize {
         let Some(staged) = &mut self.staged else { return self.written() };
         staged.changes.mark_final();
@@ -541,8 +541,8 @@ impl<'a> Transaction<'a> {
         self.meter.as_ref()
     }
 
-    /// Undoes the exhaustion of the meter by which [`Transaction::stage`] has stopped a direct
-    /// transaction. The second run then has the rest of the allowance.
+    /// [`Transaction::stage`] stops a direct transaction by exhausting its meter. This undoes that,
+    /// so that the second run has the rest of the allowance.
     #[inline]
     pub(crate) fn rewind_meter(&self) {
         if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
@@ -611,9 +611,9 @@ impl<'a> Transaction<'a> {
 
     // ---- Validation and statistics of reads ----
 
-    /// Returns true if the keys in `condition` are unchanged, both in the table and by earlier
-    /// requests in this transaction. An optimistic transaction then adds them to its reads, so that
-    /// the commit checks them again.
+    /// Returns true if no key in `condition` has changed, neither in the table nor through an
+    /// earlier request in this transaction. An optimistic transaction then adds these keys to its
+    /// reads, so that the commit checks them again.
     pub(crate) fn requires(&mut self, condition: &ReadSet) -> bool {
         let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
@@ -738,7 +738,8 @@ impl<'a> Transaction<'a> {
     /// separately. It handles own writes, conflicts, revoked leases and long transactions.
     #[inline(never)]
     fn read_key_in_parts(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
-        // The read of the string borrows the entire transaction, so the clone is taken out of it.
+        // Reading the string borrows the entire transaction, so take the clone out of the
+        // transaction meanwhile.
         let is_open = self.is_open(key) && self.open_clone(key).is_some();
         let mut taken = self.staged.as_mut().filter(|_| is_open).and_then(|it| it.take(key));
         let found = match &mut taken {
@@ -1029,8 +1030,9 @@ impl<'a> Transaction<'a> {
         self.write_part(part, ChangeKind::Delete, &[], expired)
     }
 
-    /// Counts gaps in a stream that a group has passed, but cannot remember. The commit may raise
-    /// an alarm for them.
+    /// Counts gaps in a stream that a consumer group has skipped, but that its marks cannot store.
+    /// Entries that arrive late in those gaps may never be delivered, so the commit may raise an
+    /// alarm.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
         if gaps > 0 && self.stage() {
             self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);
@@ -1045,8 +1047,8 @@ impl<'a> Transaction<'a> {
         self.start.may_call_function
     }
 
-    /// Checks that all conflicts which were read since the last call have been decided. Call this
-    /// before the commit.
+    /// Checks that no read since the last call has met an unresolved conflict. Call this before the
+    /// commit.
     ///
     /// If a key has siblings and the conflict function gives no decision, a read returns the newest
     /// sibling (rule "Siblings"). A write that built on that value would replace the other siblings
@@ -1081,14 +1083,15 @@ impl<'a> Transaction<'a> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
     }
 
-    /// Returns true if only the table's conflict function can tell what these siblings show.
+    /// Returns true if these siblings have different values, and the table uses a conflict function
+    /// to choose among them.
     pub(crate) fn needs_function(&self, siblings: &[Entry]) -> bool {
         self.start.rules.has_function
             && siblings.windows(2).any(|two| two[0].as_ref().value != two[1].as_ref().value)
     }
 
-    /// Returns true if a stored key may be one that the conflict function deletes. See
-    /// [`Transaction::is_missing_although_stored`].
+    /// Returns true if the store may contain a key whose conflict the conflict function resolves by
+    /// a delete. See [`Transaction::is_missing_although_stored`].
     pub(crate) fn function_may_have_deleted(&self) -> bool {
         self.start.rules.function_may_delete && self.records.has_siblings()
     }
@@ -1209,8 +1212,8 @@ impl<'a> Transaction<'a> {
     /// `is_protected` gets the key of a record. Deletes silently skip protected records. Writing
     /// another value or expiry to one fails with [`TransactionError::Spared`].
     ///
-    /// The node's new writes may also be still on their way. So the transaction's other deletes and
-    /// values lose against every concurrent write that has replaced the same value.
+    /// Further writes of that node may still be in transit. So the transaction's other changes are
+    /// written so that they lose against any concurrent write that has replaced the same value.
     pub fn protect(&mut self, is_protected: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
         // Delete element by element, because a range tombstone would also delete protected
         // elements.
@@ -1296,13 +1299,13 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Returns true if the transaction keeps its announcements.
+    /// Returns true if the transaction collects [`Announcement`]s.
     #[inline]
     pub fn is_announcing(&self) -> bool {
         self.staged.as_ref().is_some_and(|staged| staged.announced.is_some())
     }
 
-    /// Adds an announcement, if the transaction keeps them. A rollback takes it back.
+    /// Adds an announcement, if the transaction collects them. A rollback removes the announcement.
     #[inline]
     pub fn announce(&mut self, class: u8, name: &str, key: &[u8]) {
         if self.is_announcing() {
@@ -1330,15 +1333,15 @@ impl<'a> Transaction<'a> {
 type OpenKeyVisitor<'s> =
     dyn FnMut(Option<&EntryRef<'_>>, Option<CollectionRef<'_>>, Option<&Meter>) + 's;
 
-/// Returns a number that is greater than `floor` and than `last`, and makes it the last one.
+/// Advances `last` to a number that is greater than both `last` and `floor`, and returns it.
 #[inline]
 pub(crate) fn unique_above(last: &mut u64, floor: u64) -> u64 {
     *last = (*last).max(floor).saturating_add(1);
     *last
 }
 
-/// Returns the stored collection under `key`: the `last_collection` one, or else that of a new
-/// lookup.
+/// Returns the stored collection under `key`, from the cache `last_collection` if possible, and
+/// otherwise by a new lookup.
 #[inline]
 fn find_stored(
     (records, start): (&dyn Records, &TransactionContext),
@@ -1376,7 +1379,8 @@ fn note_found(
         version.take_if(|first| Some(*first) != records.version());
     }
     let found = found.filter(|_| start.rules.has_collections);
-    // A read-only transaction would not use the cached collection, so save the clone.
+    // A read-only transaction never uses `last_collection`, so it skips the cost of cloning the
+    // `Arc`.
     if start.memory_limit.is_some() {
         last_collection.clone_from(&found);
     }

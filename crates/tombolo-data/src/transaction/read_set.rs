@@ -30,8 +30,8 @@ pub struct ReadSet {
     keys: BTreeMap<Box<[u8]>, KeyFingerprints>,
     /// True if two reads of one key gave different fingerprints. The read set is then never valid.
     is_torn: bool,
-    /// Only for `WATCH`: maps each origin to the last of its writes that the watcher's node has
-    /// checked for arrivals. The leader checks the later writes.
+    /// Only for `WATCH`: for each origin, the last write that the watcher's node has checked for
+    /// [arrivals](crate::Subject::arrival). The leader checks the later writes.
     checked: Option<BTreeMap<u64, u64>>,
     /// Only for a proposal that extends a stream's run: the leader that owns this run. No other
     /// leader may commit the proposal.
@@ -89,12 +89,12 @@ impl ReadSet {
         self.checked.is_some()
     }
 
-    /// Requires also that `leader` makes the writes.
+    /// Adds the condition that only `leader` may commit the transaction.
     pub(crate) fn note_leader(&mut self, leader: Incarnation) {
         self.leader = Some(leader.0);
     }
 
-    /// Returns true if `leader` may make the writes.
+    /// Returns true if `leader` may commit the transaction.
     pub(crate) fn allows(&self, leader: Incarnation) -> bool {
         self.leader.is_none_or(|required| required == leader.0)
     }
@@ -246,8 +246,9 @@ fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
 /// Hashes the entry without its value, so that the time does not grow with a string. The dot
 /// identifies the value.
 ///
-/// The exception is a value that a policy has merged from siblings. It has the dot of the newest
-/// sibling, whichever older siblings a node has, so its bytes are hashed too.
+/// The exception is a value that a policy has merged from siblings. Two nodes with different older
+/// siblings may compute different values, yet both values have the dot of the newest sibling. So
+/// the bytes of such a value are hashed too.
 fn record_fingerprint(key: &[u8], entry: &EntryRef<'_>) -> u64 {
     let value = entry.value.map(|value| if entry.meta.is_resolution { value } else { &[] });
     fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)

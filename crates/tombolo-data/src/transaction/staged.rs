@@ -35,7 +35,7 @@ type ProtectedRecords = dyn Fn(&[u8]) -> bool + Send + Sync;
 pub(crate) struct Staged {
     pub(crate) changes: ChangeList,
     clones: KeyMap<ClonedKey>,
-    /// The lengths of `revoked` and `announced` at the beginning of the innermost attempt.
+    /// The lengths of `revoked` and `announced` at the savepoint of the innermost attempt.
     savepoint: [usize; 2],
     /// The changed keys in the order of a scan, once a scan or a count has needed them.
     pub(crate) written_keys: Option<Box<WrittenKeys>>,
@@ -45,7 +45,8 @@ pub(crate) struct Staged {
     pub(crate) is_protected: Option<Box<ProtectedRecords>>,
     /// Number of deletes that `is_protected` has stopped.
     pub(crate) skipped_deletes: usize,
-    /// Number of gaps in streams that a group has passed, and will not go back to.
+    /// The number of gaps in streams that a consumer group has skipped, and that its marks cannot
+    /// store. The group will not go back for entries that arrive in those gaps.
     pub(crate) lost_gaps: u64,
     /// The encoded [announcements](crate::Announcement). `None` if none are kept.
     pub(crate) announced: Option<Vec<u8>>,
@@ -147,7 +148,7 @@ impl Staged {
         StagedSavepoint(self.changes.begin_attempt(), outer_lengths)
     }
 
-    /// Ends an attempt.
+    /// Ends an attempt. The argument is the result of [`Staged::begin_attempt`].
     #[inline]
     pub(crate) fn end_attempt(&mut self, StagedSavepoint(list, lengths): StagedSavepoint) {
         self.changes.end_attempt(list);
@@ -204,7 +205,8 @@ impl Staged {
 pub(crate) struct WrittenKeys {
     /// The serial number of the first change that the index lacks.
     pub(crate) next_serial: u64,
-    /// The cursor at which a scan meets each written key; `None` if the key holds nothing.
+    /// For each written key, the cursor at which a scan reaches the key. `None` if the key is
+    /// missing after the writes.
     cursors: BTreeMap<Box<[u8]>, Option<u64>>,
     /// The written keys that exist after the writes, sorted by cursor.
     existing: BTreeSet<(u64, Box<[u8]>)>,

@@ -1,15 +1,16 @@
 //! The one layer through which every change of a transaction reaches the core.
 //!
-//! A command names only the records that it means, but a few more rules must hold for the result to
-//! merge well. For example, `EXPIRE h 60` writes the TTL record of `h`. That record must also carry
-//! the creation time of `h`, which only the node that assigns the dots can tell. [`TableWriter`]
-//! applies these rules, and both kinds of transactions use it: a direct one for each edit, and a
-//! staged one in the replay of its change list.
+//! A command says only which records to change. For replicas to merge correctly, some of these
+//! changes must be completed or adjusted. For example, `EXPIRE h 60` writes the TTL record of `h`.
+//! That record must also carry the creation time of `h`, which only the node that assigns the dots
+//! can tell. [`TableWriter`] applies these rules, and both kinds of transactions use it: a direct
+//! one for each edit, and a staged one in the replay of its change list.
 //!
 //! - A TTL record gets its creation time ([`TableWriter::with_creation_time`]).
 //! - A range tombstone ends at the version vector ([`TableWriter::write_tombstone`]).
-//! - At the end, a key that has gained an element may get its TTL record once more
-//!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost one.
+//! - At the end, a key that has gained an element may have its TTL record written again
+//!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost an
+//!   element.
 
 use crate::encoding::{
     Bytes, CounterShard, OriginTally, PartKey, RecordRole, TombstoneRange, TtlRecord,
@@ -29,7 +30,8 @@ const KEPT_RECORD_BYTES: usize = 4_096;
 /// The result of a write. Only a direct transaction can get the error.
 type DirectResult = Result<(), NeedsStaging>;
 
-/// A function that gets a key and its collection.
+/// A callback that tells the garbage collector about a key that may have garbage, and about its
+/// collection.
 type NoteGarbage<'f> = dyn FnMut(&[u8], Option<&dyn Collection>) + 'f;
 
 /// A function that gets the op of each write of a replay.
@@ -54,7 +56,8 @@ enum ClosingWork {
 /// Writes the changes of one transaction to a table whose batch or direct transaction is open.
 pub(crate) struct TableWriter<'t, S> {
     pub(crate) table: &'t mut Table<S>,
-    /// `None` in a direct transaction, whose ops are not final before its commit.
+    /// The receiver of each op in a replay. `None` in a direct transaction, whose ops are not final
+    /// before its commit.
     send: Option<&'t mut SendOp<'t>>,
     buffers: &'t mut WriteBuffers,
     /// The time at which the transaction has read the table.
@@ -169,7 +172,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// ends at the version vector, and the later elements are deleted one by one.
     #[cold]
     fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> DirectResult {
-        // An equal tombstone of another node has deleted these elements already.
+        // If the table already has an identical tombstone from another node, that tombstone has
+        // deleted the elements, and the range need not be narrowed.
         let is_known = self.table.store().range_tombstones().contains(&tombstone.to_bytes()[..]);
         if is_known || !reaches_unseen_writes(self.table, tombstone) {
             return self.write_as_it_is(tombstone, change);
@@ -189,8 +193,9 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
                 },
             );
             if is_beyond {
-                // This shard is deleted without the tombstone. If it is frozen, another node may be
-                // compacting into it, and only a reset is sure to cancel that.
+                // This record is beyond the version vector, so it is removed individually. A frozen
+                // counter shard gets a reset: another node may be compacting other shards into it,
+                // and a plain delete might not cancel that.
                 let frozen = element.entry().value.filter(|value| part.is_frozen(value));
                 beyond.push((
                     record,
@@ -216,7 +221,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     ///
     /// - A node that is down may have the record. Its side of the network partition may empty the
     ///   collection, and delete the record.
-    /// - The record is on its way from another site, or in a sync. The element may overtake it.
+    /// - The record is still in transit to some node, from another site or in a sync, and the new
+    ///   element may overtake it.
     fn repeat_ttl(&mut self, key: &[u8]) -> DirectResult {
         let effective = self.collection(key).and_then(Collection::ttl_record);
         let Some(effective) = effective.filter(|ttl| ttl.expires().is_some()) else {
@@ -230,8 +236,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         });
         let Some((_, dot, ttl)) = newest else { return Ok(()) };
         let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
-        // Of concurrent TTL records the greatest is in effect. The newest one may be a repetition
-        // of an outdated record, and then the effective one must be written again.
+        // Of concurrent TTL records, the greatest is in effect, which need not be the newest. If
+        // another node has rewritten an outdated record, write the effective record again.
         let is_due = ttl != Some(effective)
             || self.table.absent_may_have(dot)
             || self.table.may_overtake(dot);
@@ -299,8 +305,8 @@ fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
     part.role.of().is_some() && matches!(change, Change::Put { value, .. } if !part.is_reset(value))
 }
 
-/// Returns true if a write of `value` to `part` removes an element, or begins a collection in place
-/// of one that has expired. The key may then have records that no reader sees. `None` is a delete.
+/// Returns true if writing `value` to `part` may leave garbage: the write removes an element, or
+/// starts a collection in place of an expired one. A `value` of `None` is a delete.
 #[inline]
 fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
     let Some(value) = value else { return true };

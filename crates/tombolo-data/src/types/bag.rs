@@ -28,13 +28,13 @@ const INDEX_SEARCH: u64 = 2 * LOOKUP;
 /// Units of work for indexing one record again.
 const INDEX_UPDATE: u64 = 3 * WRITE;
 
-/// The number of unapplied writes up to which a transaction always keeps its snapshot. Beyond that,
-/// it may take a new snapshot instead.
+/// The snapshot is always kept while it lacks at most this many of the transaction's writes. Beyond
+/// that, the transaction may drop it, and take a new snapshot at its next read.
 const MIN_NOTED_WRITES: usize = 1_024;
 
 /// One owner's copy of an object.
 struct ObjectCopy {
-    /// The owner, as [`ChangeKind::Put`] names it: `None` is the process that asks for the write.
+    /// The owner, as in [`ChangeKind::Put`]: `None` stands for the requester of the write.
     owner: Option<Incarnation>,
     value: Vec<u8>,
     expires: Option<Millis>,
@@ -127,8 +127,9 @@ impl Transaction<'_> {
     /// Notes that the snapshot lacks a write of `record`.
     #[cold]
     pub(crate) fn note_bag_write(&mut self, record: &[u8]) {
-        // A large DEL or FLUSHDB is seldom followed by a read, and must not copy all its keys once
-        // more. A new snapshot would apply all writes, which at most doubles the work.
+        // Drop a snapshot that is far behind. A large `DEL` or `FLUSHDB` is seldom followed by a
+        // read, so copying all its keys into `changed` would be wasted. If a read does follow,
+        // applying all writes to a new snapshot at most doubles the work.
         let limit = MIN_NOTED_WRITES.max(self.written() / 2);
         self.bag.take_if(|bag| bag.changed.len() >= limit);
         if let Some(bag) = &mut self.bag {
@@ -179,8 +180,8 @@ impl Transaction<'_> {
         copies
     }
 
-    /// Returns the changes of `record` that decide which copies it has, the last one first. They
-    /// end with the last change that has replaced all copies.
+    /// Returns the changes that determine which copies `record` has, the newest first. The list
+    /// stops at the newest change that replaced all copies, because older changes do not matter.
     fn changes_of_copies(&self, record: &[u8]) -> Vec<&StagedChange> {
         let mut found = Vec::new();
         for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {

@@ -114,15 +114,15 @@ impl Transaction<'_> {
         Ok(result.into())
     }
 
-    /// Returns true if a float increment is kept even if readers see a slightly different last
-    /// digit. That is so if another leader may exist. If both leaders set the number instead, the
-    /// increments of one would be lost.
+    /// Returns true if a float increment must stay an increment, even if readers then see a
+    /// slightly different last digit than in Redis. That is the case while another leader may
+    /// exist: if both leaders set the number instead, the increments of one would be lost.
     pub(crate) fn may_be_inexact(&self) -> bool {
         !self.start.leads_all
     }
 
-    /// Returns true if a float increment is kept, given that readers see `digits` and Redis would
-    /// store `result`.
+    /// Returns true if a float increment can stay an increment, and the key need not be set.
+    /// `digits` is what readers see, and `result` is what Redis would store.
     pub(crate) fn is_near_enough(&self, digits: &[u8], result: &str) -> bool {
         digits == result.as_bytes()
             || self.may_be_inexact() && float_plus(Some(digits), 0.0.into()).is_ok()

@@ -17,7 +17,8 @@ use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
 use tombolo_core::Millis;
 
-/// The most members that Redis keeps in insertion order, in a set that has not only integers.
+/// The most members for which Redis lists a set in insertion order. This limit applies to sets with
+/// a member that is not an integer.
 const MAX_ORDERED_TEXTS: usize = 128;
 
 /// A collection that a transaction has opened for changes. `last_read` caches facts about it, and
@@ -35,7 +36,7 @@ pub(crate) struct Editor<'t, 'a> {
 /// What a read has found out about a collection.
 #[derive(Default)]
 struct CollectionFacts {
-    /// Number of elements, with those fields that have expired.
+    /// The number of elements, including hash fields that have expired.
     ranks: usize,
     /// The TTL record that an earlier collection has left, if the key has no elements now. The
     /// first write of an element replaces that record, and clears this field.
@@ -126,7 +127,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(())
     }
 
-    /// Reads the facts again if the editor's state is `state` or a later one.
+    /// Reads the facts again if they are at least as outdated as `state`.
     #[inline]
     fn read_if(&mut self, state: EditorState) -> TxResult {
         if self.state >= state { self.read() } else { Ok(()) }
@@ -248,8 +249,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(known.is_none())
     }
 
-    /// Does [`Editor::insert`] without looking the element up. So an element that exists already
-    /// gets the position of a new one.
+    /// Like [`Editor::insert`], but does not look the element up. So an element that exists already
+    /// gets a new position, as if it were new.
     pub(crate) fn append(
         &mut self,
         name: &[u8],
@@ -262,10 +263,10 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(())
     }
 
-    /// Writes the record of an element in place of the one with that name.
+    /// Writes the record of an element, replacing any element with that name.
     ///
-    /// An element that has this value already is written too. Otherwise a concurrent removal on
-    /// another node would remove it.
+    /// The record is written even if the element already has this value. Otherwise a concurrent
+    /// removal on another node would win.
     pub(crate) fn put(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> TxResult {
         self.read_if(EditorState::Stale)?;
         self.replace_old_ttl()?;
@@ -323,7 +324,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.replace_old_ttl()?;
         self.state = EditorState::Stale;
         match known {
-            // A visible field can only have lapsed records, and a missing field only remnants.
+            // Only a visible field can have lapsed records, and only a missing field can have
+            // remnants.
             Some(_) if of == CollectionType::Hash => self.keep_lapsed(name, expires.flatten())?,
             Some(_) => {}
             None => self.remove_remnants(name)?,

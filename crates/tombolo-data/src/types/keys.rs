@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::{EntryRef, Evict, LeaseId, Millis};
 
-/// The longest value that is copied without first requesting the memory from the meter, in bytes.
+/// The longest value that is copied without first reserving its memory with the meter, in bytes.
 const MAX_UNCHARGED_COPY_BYTES: usize = 4_096;
 
 /// Number of keys that one step of a walk over all keys asks for.
@@ -49,7 +49,8 @@ const MAX_EXACT_COUNT: usize = 4 * SCAN_STEP_KEYS;
 /// store's counter is used then.
 const MAX_COUNTING_STEPS: usize = 8;
 
-/// Units of work for a scan step that has skipped as many hidden records as one step may.
+/// Units of work for a scan step that ended early, because it had skipped the maximum number of
+/// hidden records.
 const HIDDEN_STEP_UNITS: u64 = 4_096 * VISIT;
 
 /// The number of random draws before `RANDOMKEY` falls back to a scan. A draw may hit an expired
@@ -114,8 +115,9 @@ impl<'a> Transaction<'a> {
         }
         let was_unresolved = self.is_unresolved;
         let existed = self.exists(key);
-        // If the conflict function was called and has failed, the delete must still work. If it
-        // could not be called, the transaction stays unresolved, and runs again where it can be.
+        // If the conflict function was called and has failed, the delete must still work. If this
+        // transaction may not call the function, it stays unresolved, and the caller runs it again
+        // in a context that allows the call.
         if self.may_call_function() {
             self.is_unresolved = was_unresolved;
         }
@@ -181,8 +183,8 @@ impl<'a> Transaction<'a> {
         if of.is_some() {
             self.remove_elements(key)?;
         }
-        // A clean-up's string loses against a concurrent write, but a new TTL record would not. So
-        // a clean-up leaves the TTL record alone.
+        // In a clean-up (see `Transaction::protect`), the new string loses against a concurrent
+        // write, but a new TTL record would not. So a clean-up leaves the TTL record alone.
         if lasts && may_expire && !self.is_protecting() {
             self.put_ttl_record(key, ttl_record, None)?;
         }
@@ -207,8 +209,10 @@ impl<'a> Transaction<'a> {
         if !self.stage() {
             return Err(TransactionError::Halted);
         }
-        // A tombstone does not cancel the old increments in a later version of a shard, so such
-        // shards get resets. Nor does it cover this transaction's own puts, which have no dots yet.
+        // A range tombstone misses two kinds of records. First, another process may concurrently
+        // write a new version of its counter shard, which repeats the old increments. Such shards
+        // get resets. Second, this transaction's own puts have no dots yet, and are deleted one by
+        // one.
         let me = self.start.writer;
         if tally.may_need_resets(me) {
             self.charge(VISIT * found.count() as u64, 0)?;
@@ -413,8 +417,8 @@ impl<'a> Transaction<'a> {
         if !needs_function && self.revoked_leases().is_empty() {
             return self.scan_stored(cursor, count, visit);
         }
-        // If the scan needs the conflict function but may not call it, the transaction is
-        // unresolved, and runs again where it may.
+        // If the scan needs the conflict function but may not call it, mark the transaction as
+        // unresolved. The caller then runs it again in a context that allows the call.
         self.is_unresolved |= needs_function && !self.may_call_function() && self.staged.is_some();
         self.scan_view(ScanView::Shown, cursor, count, visit)
     }
@@ -456,8 +460,8 @@ impl<'a> Transaction<'a> {
     /// Raises the allowance for a walk over all keys.
     fn earn_for_table(&mut self) {
         let records = self.records;
-        // The allowance is raised once for each key. The reserved prefix is no user's key, so it
-        // can stand for the entire table.
+        // `earn_once` raises the allowance once for each key. No user's key is the reserved prefix,
+        // so that prefix can stand for the entire table.
         self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), records.bytes()));
     }
 
@@ -521,7 +525,8 @@ impl<'a> Transaction<'a> {
         for _ in 0..MAX_RANDOM_DRAWS {
             let random = self.random();
             let may_continue = |records: usize| self.charge(VISIT * records as u64, 0).is_ok();
-            // A draw that finds nothing has walked all records, for example those of ended leases.
+            // If a draw finds nothing, it has walked all records and found only hidden ones, for
+            // example those of ended leases. Further draws would be useless.
             let Some(key) = self.records.any_key(random, self.start.now, &may_continue) else {
                 break;
             };
@@ -666,7 +671,7 @@ impl<'a> Transaction<'a> {
         self.stored_collection(key).is_some()
     }
 
-    /// Returns true if `key` has the record of a collection's expiry, with or without elements.
+    /// Returns true if `key` has a TTL record, whether or not it has elements.
     pub fn has_ttl_record(&mut self, key: &[u8]) -> bool {
         self.stored_collection(key).is_some_and(|found| found.ttl_record().is_some())
     }

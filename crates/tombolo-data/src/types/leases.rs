@@ -25,11 +25,12 @@ const MAX_LEASES_PER_USER: usize = 100_000;
 /// Units of work for the commit of a grant, besides its writes: it publishes the lease to readers.
 const GRANT: u64 = WRITE;
 
-/// The same for a revocation, whose commit also publishes the events of the first 16 keys.
+/// Units of work for the commit of a revocation, which also publishes the events of the lease's
+/// first 16 keys.
 const REVOCATION: u64 = GRANT + 16 * WRITE;
 
 impl Transaction<'_> {
-    /// Takes a lease for `user`, which lasts for `span` after now and after each renewal.
+    /// Grants `user` a lease that lasts for `span`, counted from now and again from each renewal.
     ///
     /// # Errors
     ///
@@ -72,7 +73,7 @@ impl Transaction<'_> {
         Ok(live >= MAX_LEASES_PER_USER)
     }
 
-    /// Begins a new term of a lease, and returns its length. Costs one write.
+    /// Renews a lease, and returns how long the lease lasts from now. Costs one write.
     ///
     /// # Errors
     ///
@@ -137,7 +138,8 @@ impl Transaction<'_> {
         result
     }
 
-    /// The owner of a new value, unless that is the process which has asked for the write.
+    /// Returns the owner of new values inside [`Transaction::with_lease`]. `None` means that they
+    /// belong to the requester of the write.
     #[inline]
     pub(crate) fn owner(&self) -> Option<Incarnation> {
         self.start.lease.map(LeaseId::owner)

@@ -80,8 +80,8 @@ impl<'a> StringValue<'a> {
 }
 
 impl<'a> From<StringValue<'a>> for EntryRef<'a> {
-    /// Returns the string as an entry. That of a counter has the dot and HLC timestamp of its
-    /// latest write.
+    /// Returns the string as an entry. For a counter, the entry has the dot and HLC timestamp of
+    /// the counter's latest write.
     #[inline]
     fn from(text: StringValue<'a>) -> EntryRef<'a> {
         *text.entry
@@ -107,7 +107,8 @@ impl Value<'_> {
         }
     }
 
-    /// The value as a metered transaction shows it: missing once the meter has halted.
+    /// Charges `meter` for reading the value, or attaches `meter` to the value's elements. A string
+    /// becomes [`Value::Missing`] if the meter has halted.
     #[inline(always)]
     fn charged_to(mut self, meter: Option<&Meter>, used: impl FnOnce(usize) -> usize) -> Self {
         let Some(meter) = meter else { return self };
@@ -142,7 +143,8 @@ pub(crate) fn shown_type(found: &dyn Collection, has_string: bool) -> Option<Col
     if has_string { Some(CollectionType::Counter) } else { found.of() }
 }
 
-/// Calls `inspect` with the value that these records make at `now`.
+/// Combines a key's string and its collection into the [`Value`] that readers see at `now`, and
+/// calls `inspect` with that value.
 #[inline(always)]
 pub(crate) fn show<R>(
     string: Option<&EntryRef<'_>>,
@@ -288,9 +290,9 @@ impl Transaction<'_> {
         result
     }
 
-    /// Returns true if a read is nothing but a lookup in the store: there are no own writes to see,
-    /// no read to validate, no conflict function to ask, and no allowance to earn. The transaction
-    /// of a Redis command that only reads is of that kind.
+    /// Returns true if a read is a plain lookup in the store: there are no own writes to see, no
+    /// read to validate, no conflict function to call, and no allowance to raise. That is the usual
+    /// case for a read-only Redis command.
     #[inline]
     fn only_reads_store(&self) -> bool {
         self.start.memory_limit.is_none()

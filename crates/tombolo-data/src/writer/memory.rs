@@ -29,7 +29,7 @@ use tombolo_core::{Budget, Change, Evict, TableLimits, Millis};
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;
 
-/// The bytes of garbage that are looked for between two transactions that evict.
+/// Between two transactions that evict, a write looks for at most this many bytes of garbage.
 const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
 
 /// The most garbage records that one transaction frees under memory pressure.
@@ -295,8 +295,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             let is_last = !self.keyspace.collector.has_work();
             let has_garbage = self.keyspace.rules.has_collections
                 && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
-            // Postponed garbage counts as freed, because `used_bytes` leaves it out. More garbage
-            // may follow it.
+            // Garbage that was postponed to the next round counts as freed, because `used_bytes`
+            // leaves it out. Report progress then, so that the caller looks for more garbage.
             let postponed_keys = self.keyspace.collector.postponed_keys();
             let has_freed = has_garbage && self.collect_step(Some(limits), is_protected)
                 || self.keyspace.collector.postponed_keys() > postponed_keys;
@@ -348,7 +348,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let has_more = self.table.free_leases(self.now, self.pressure > MemoryPressure::None);
         if !self.table.needs_lease_gc() {
-            // Nothing updates the contacts from now on, so they would be too old at the next lease.
+            // The table has no leases left, so nothing will update the contacts. Reset them, or
+            // they would be outdated when the next lease is granted.
             self.keyspace.collector.lease_contacts = LeaseContacts::default();
         }
         has_more
@@ -373,8 +374,8 @@ impl TableMemory {
         self.used_bytes.saturating_add(bytes).saturating_sub(self.max_bytes)
     }
 
-    /// Returns true if a write of `bytes` bytes may be made. At the node's limit, it must have
-    /// evicted something.
+    /// Returns true if a write of `bytes` bytes may be made. At [`MemoryPressure::Full`], that
+    /// requires `has_evicted`.
     pub(crate) fn allows(self, bytes: usize, has_evicted: bool) -> bool {
         let tolerated = if has_evicted { MemoryPressure::Full } else { MemoryPressure::High };
         bytes == 0 || self.excess(bytes) == 0 && self.pressure <= tolerated

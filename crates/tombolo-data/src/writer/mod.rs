@@ -305,8 +305,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         transaction
     }
 
-    /// Returns the process that owns the values of a transaction, which matters in tables with
-    /// `owner_down=hide`. That is the sender of the `request`, if the transaction executes one.
+    /// Returns the process that owns the values which a transaction writes: the sender of
+    /// `request`, or this process if there is no request. Owners matter in tables with
+    /// `owner_down=hide`.
     #[inline]
     fn requester(&self, request: Option<&Request>) -> Incarnation {
         debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
@@ -488,8 +489,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
         let pages = staged.changes.run.take_pages();
         let written = self.write_staged(&staged, pages, start.now, request);
-        // A stream's gap can fill later only after an interrupted sync, which leaves records beyond
-        // the version vector. Raise the alarm only then.
+        // An entry can arrive late in a stream's gap only after an interrupted sync, which leaves
+        // records beyond the version vector. So raise the alarm only if there are such records.
         if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
@@ -569,8 +570,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Ok(self.replay(times, transaction::with_announcements(all, amended), paged, batch, request))
     }
 
-    /// Returns the number of deletes that the replay may write in place of range tombstones, for a
-    /// transaction that `began` at that time.
+    /// Returns how many single deletes the replay may have to write in addition, because a range
+    /// tombstone names dots beyond this node's version vector. `began` is the time of the
+    /// transaction.
     fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
         let is_too_wide = |part: &PartKey<'_>| {
             part.role == RecordRole::RangeTombstone
@@ -602,10 +604,11 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Writes the changes of a transaction that `began` at that time, with timestamps from `now`
     /// on, and sends their ops. Returns the sequence number of the last write.
     ///
-    /// In a `batch`, readers see all changes together. Otherwise they see each at once. The changes
-    /// must then be strings, and only one for a `request`.
+    /// In a `batch`, readers see all changes together. Without a batch, each change is visible as
+    /// soon as it is written. All changes must then be of strings, and a `request` may have only
+    /// one change.
     ///
-    /// `paged` is a run that is part of `changes`, with the pages of some of its puts.
+    /// `paged` is the [`PutRun`] among `changes`, if pages were built for some of its puts.
     #[inline]
     fn replay<'c>(
         &mut self,
@@ -627,7 +630,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let send = &mut |op: &OpRef<'_>| ops.add(op);
         let mut writer = TableWriter::new(table, buffers, [began, now], Some(send));
         while let Some((record, change)) = changes.next() {
-            // A record may be put twice, so only the address of its key tells which put this is.
+            // Find the first put that the pages contain. The same record may be put twice, so
+            // compare the addresses of the keys, and not their bytes.
             let begins_here = |(run, pages): &mut (&PutRun, RunPages)| {
                 run.puts(pages.puts.clone()).next().is_some_and(|(first, _)| ptr::eq(first, record))
             };
@@ -713,7 +717,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     ///
     /// # Errors
     ///
-    /// [`Refusal`], if `put` would fail so.
+    /// The [`Refusal`] that `put` would return.
     #[inline]
     fn prepare<'c>(
         &mut self,
@@ -732,7 +736,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             Resolution::Delete | Resolution::Keep(_) => None,
         };
         // A merged counter shard keeps the timestamp of its last increment. With a new timestamp,
-        // it would escape the deadline of its collection.
+        // the shard could outlive the deadline of its collection.
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
@@ -767,8 +771,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.table.last_written() > before
     }
 
-    /// Deletes the grant of a lease, also on a node that does not lead. Every node then removes the
-    /// other entries by itself.
+    /// Deletes the grant of a lease. A follower may do this too. Every node then frees the lease's
+    /// other records by itself.
     fn delete_grant(&mut self, id: LeaseId) {
         let [grant, _] = id.records();
         if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
@@ -820,8 +824,9 @@ impl<'o> OpSender<'o> {
         evictor: &'o mut Evictor,
         request: Option<ExecutedRequest<'o>>,
     ) -> OpSender<'o> {
-        // A small reply is replicated with the op, so that a later leader can repeat it for a
-        // retry. A large reply would only burden the peers, and is marked as lost.
+        // A small reply is replicated with the op, so that a later leader can repeat the reply for
+        // a retry. A large reply would cost the peers too much memory, so the op only marks it as
+        // lost.
         let request = request.map(|(request, reply)| {
             let payload = Some(&reply[..]).filter(|payload| payload.len() <= MAX_REMEMBERED_PAYLOAD);
             RequestRef {
@@ -876,9 +881,10 @@ fn send_single_op(
 /// `SADD s a` while `s` has a millisecond to live, and is committed two milliseconds later. If `a`
 /// were written, `s` would return with one member and without its TTL.
 ///
-/// So such a collection gains no element (rule "Requests to the leader"). A value that the
-/// transaction has replaced must go all the same: readers would see it if their clocks are behind
-/// the timestamps, or if the other side of a network partition has extended the TTL.
+/// So the commit adds no element to such a collection (rule "Requests to the leader"). It must
+/// still remove each old value that the transaction has replaced. Readers would otherwise see the
+/// old value if their clocks are behind the timestamps, or if the other side of a network partition
+/// has extended the TTL.
 ///
 /// A direct transaction needs none of this. If one of its writes gets an HLC timestamp after the
 /// millisecond in which it began, it is rolled back, and runs again as a staged one.
@@ -947,11 +953,11 @@ impl<'c> LateKeys<'c> {
         let is_late = |part: &PartKey<'_>| self.keys.contains(part.key) && !part.is_reset(value);
         match PartKey::parse(record).filter(is_late).map(|part| part.role) {
             None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
-            // Skip the write. A counter shard then keeps its earlier increments; after a delete it
-            // would be a new record anyway. A stream's marks must match its entries, so only its
-            // deletes are made.
+            // Skip the write. A counter shard then simply keeps its earlier increments. A stream's
+            // marks must match its entries, so only a stream's deletes are written.
             Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
-            // A TTL update has the time of the old value, so the deadline covers it.
+            // Write a TTL update instead of the put. It keeps the old value's timestamp, so the
+            // element expires with its collection.
             Some(RecordRole::Element(_)) if self.stored.contains(record) => {
                 Some(Change::UpdateTtl { value, expires, owner, original: None })
             }

@@ -46,8 +46,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
     }
 
-    /// Calls `write` under the memory pressure of this node or of the requester's, whichever is
-    /// higher. A write takes memory on both.
+    /// Calls `write` under the memory pressure of this node or of the requester's node, whichever
+    /// is higher. A write takes memory on both nodes.
     fn with_pressure_of<R>(&mut self, call: &Call<'_>, write: impl FnOnce(&mut Self) -> R) -> R {
         let own = self.pressure;
         self.pressure = own.max(call.pressure);
@@ -116,8 +116,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.served(request, call, written.map(|last| (payload, last)))
     }
 
-    /// Returns the result of a request with this reply and this commit. `None` if the request must
-    /// run again.
+    /// Converts the outcome of a commit into the result of its request. Returns `None` if a read
+    /// key has changed, so that the request must run again.
     fn served(
         &mut self,
         request: &Request,
@@ -165,8 +165,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         let reply = call::execute_parts(&mut transaction, call.argument, needs_memory);
         let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
-        // In the first run, an earlier part may have overwritten a key in conflict. If that part is
-        // refused now, a later part reads the siblings.
+        // This run can meet a conflict that the first run did not. In the first run, an earlier
+        // part may have overwritten a key in conflict. If that part is refused now, a later part
+        // reads the siblings.
         transaction.check_decided().or(Err(Refusal::MemoryFull))?;
         let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
         Ok((reply, last))

@@ -75,7 +75,7 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
     (record, change)
 }
 
-/// The state of a strict table beside its records, which a snapshot must have.
+/// The state of a strict table besides its records. A Raft snapshot must include it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LogPosition {
     /// The time of the last entry, in milliseconds since the Unix epoch.
@@ -94,7 +94,8 @@ pub struct LogMismatch;
 /// An entry of the log for one table.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEntry<'a> {
-    /// The time of the entry, which readers must use before they see its first write.
+    /// The time of the entry. The caller must advance the readers' clock to this time before it
+    /// applies the entry.
     pub time: Millis,
     after: u64,
     steps: &'a [u8],
@@ -233,8 +234,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }
 
-    /// Adds one short step of garbage collection to a batch without requests. Returns true if
-    /// another step should follow at once.
+    /// Adds one short step of garbage collection to `batch`, which must contain no requests.
+    /// Returns true if another step should follow at once.
     pub fn collect_garbage_into(&mut self, batch: &mut LogEntryBuilder<'_>) -> bool {
         let collector = &mut self.keyspace.collector;
         collector.begin_round(self.table, self.records, batch.transaction.start.now, true);

@@ -48,10 +48,10 @@ const REINDEX_STEP: usize = 256;
 /// Number of bytes of a deadline or a hash in the name of a row.
 const NUMBER_LEN: usize = size_of::<u64>();
 
-/// Number of expired objects after which one call of a scan of a key's objects ends early.
+/// One call of a scan of a key's objects ends early after it has skipped this many expired objects.
 const MAX_EXPIRED_OBJECTS: usize = 1_024;
 
-/// Number of expired keys after which one call of a scan of the keys ends early.
+/// One call of a scan of the keys ends early after it has skipped this many expired keys.
 const MAX_EXPIRED_KEYS: usize = 256;
 
 /// The committed records of a bag, from which the index is derived.
@@ -152,7 +152,7 @@ impl BagTrees {
         (self.by_deadline.bytes() + self.by_hash.bytes()) / self.by_hash.len().max(1)
     }
 
-    /// Returns the rank in `by_deadline` behind the last object of a key.
+    /// Returns the rank in `by_deadline` just after the last object of a key.
     pub(super) fn end_of(&self, key: &BagKey) -> usize {
         // A prefix ends with a zero byte, and is not the prefix of any other key. Replacing that
         // byte by 1 gives a name just after all objects of the key.
@@ -433,8 +433,8 @@ impl BagIndex {
     /// Locks the index for a change. Lock it before readers can see the change in the map.
     pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, BagState> {
         let state = self.state.lock();
-        // Withdraw the cached snapshot, which is about to become stale. Unless a reader still has
-        // it, the trees can then be edited in place.
+        // Discard the cached snapshot, which is about to become stale. Unless a reader still has
+        // the snapshot, the trees can then be edited in place.
         if self.published.load().is_some() {
             self.published.store(None);
         }
@@ -443,7 +443,7 @@ impl BagIndex {
 
     /// Indexes up to `limit` records of the queued owners again. Returns true if more are left.
     pub(crate) fn reindex_step(&self, records: &dyn BagRecords, limit: usize) -> bool {
-        // The cached snapshot need not be withdrawn: there is none while an owner is queued.
+        // There is no cached snapshot to discard, because none is cached while an owner is queued.
         let mut state = self.state.lock();
         state.reindex(records, limit.min(REINDEX_STEP));
         !state.queued.is_empty()

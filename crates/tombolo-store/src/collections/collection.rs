@@ -189,7 +189,7 @@ impl Collection {
     }
 
     /// Wraps `record`, and finds its visible type. For a small collection with a TTL record, `now`
-    /// chooses the time at which to read.
+    /// gets that record, and returns the time at which to read.
     #[inline]
     fn of(
         record: Record,
@@ -530,8 +530,8 @@ impl data::Collection for Collection {
                 .any(|segment| matches!(segment.state, SegmentState::Hidden | SegmentState::Reset))
         };
         match &self.form {
-            // Every removal of an element calls this method, and boxing an empty iterator allocates
-            // nothing.
+            // Every removal of an element calls this method, so the usual cases must be cheap.
+            // Boxing an empty iterator allocates nothing.
             Representation::Packed { hidden: 0 } => Box::new(iter::empty()),
             Representation::Large(large) if !has_remains(large) => Box::new(iter::empty()),
             Representation::Packed { hidden } => {
@@ -582,7 +582,7 @@ impl data::Collection for Collection {
     }
 
     fn snapshot(&self) -> Arc<dyn data::Collection> {
-        // A lent record is about to change in place, so the snapshot needs a copy.
+        // The writer is editing a busy record in place, so the snapshot needs a copy of the record.
         let record = match self.record.is_busy() {
             true => self.record.copy_of_collection(None),
             false => self.record.clone(),

@@ -129,7 +129,7 @@ impl<'a> Elements<'a> {
     }
 
     /// Returns the pending entries of one consumer of a stream, and their count. `number` stands
-    /// for the consumer (see [`stream_filing`]), and the names are limited to `from..to`.
+    /// for the consumer (see [`stream_index_key`]), and the names are limited to `from..to`.
     pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
@@ -143,7 +143,7 @@ impl<'a> Elements<'a> {
         (end.saturating_sub(first), Box::new(found))
     }
 
-    /// Returns the range of ids in each run of a stream's entries. See [`Extents`].
+    /// Returns the range of ids in each run of a stream's entries. See [`RunExtents`].
     pub(super) fn extents(self) -> Cow<'a, RunExtents> {
         self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
             let mut extents = RunExtents::default();
@@ -362,9 +362,9 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
 
     /// Returns the records that make up the element's value.
     ///
-    /// That leaves out those that had already expired when the newest record was written. They
-    /// belong to an earlier field of the same name. No delete removes them, so they stay until
-    /// expiry cleans them up.
+    /// Records that had already expired when the newest record was written are left out: they
+    /// belong to an earlier field of the same name. No delete removes such records, so they stay
+    /// stored until they are freed as expired.
     fn live(self) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         self.0.iter().filter(move |part| {
             let entry = part.entry();
@@ -375,8 +375,8 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         })
     }
 
-    /// If the element has expired at `now`, returns its records that have not. These were written
-    /// concurrently with the expiry, and would bring the element back.
+    /// If the element has expired at `now`, returns its records that have not expired. These were
+    /// written concurrently with the command that set the expiry, and would bring the element back.
     pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         let has_expired = !self.newest().entry().is_visible(now);
         self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
@@ -393,7 +393,8 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         self.live().filter(|part| part.role().is_shard())
     }
 
-    /// Returns the position and the value that were set last, to which the shards add.
+    /// Returns the position and the value from the element's last plain write, such as `HSET`. The
+    /// counter shards are added to that value.
     pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
         Some(of.split(self.live().find(|part| !part.role().is_shard())?.entry().value?))
     }
@@ -483,8 +484,8 @@ pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     }
 }
 
-/// Returns true if the element whose first row is `row` has counter shards. Readers' rows have no
-/// siblings, so several rows imply shards.
+/// Returns true if the element whose first row is `row` has counter shards. The rows that readers
+/// see have no siblings, so an element with several rows must have shards.
 #[inline(always)]
 pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()

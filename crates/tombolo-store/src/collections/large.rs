@@ -157,7 +157,8 @@ impl LargeCollection {
         self.copied > 0
     }
 
-    /// Returns the bytes of the old pages that edits have left to snapshots since the last call.
+    /// Returns the bytes of the pages that edits have copied since the last call. The old pages
+    /// stay allocated for the snapshots that share them.
     pub(super) fn take_copied(&mut self) -> usize {
         std::mem::take(&mut self.copied)
     }
@@ -432,7 +433,7 @@ impl LargeCollection {
     }
 
     /// Updates the collection after a write to the range tombstone `tombstone`. `exists` is false
-    /// if the write has removed it.
+    /// if the write has removed the tombstone.
     fn follow_range_tombstone(
         &mut self,
         tombstone: PartKey<'_>,
@@ -530,8 +531,8 @@ impl LargeCollection {
         if self.newest < earlier || self.oldest >= later {
             return;
         }
-        // Usually all elements move. They can also move back: a transaction keeps its starting
-        // time, so it may read after another reader whose time was later.
+        // Usually all elements move. They can also move from hidden back to visible: a transaction
+        // reads at its starting time, which may be earlier than the time of the previous reader.
         let moves_all = [self.oldest, self.newest].map(|it| self.state_at(it)) == [to; 2];
         let kinds: Vec<PageKind> = self.in_state(from).map(|segment| segment.kind).collect();
         for kind in kinds {

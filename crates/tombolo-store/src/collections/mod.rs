@@ -76,8 +76,8 @@ use tree::Tree;
 pub struct Collections {
     /// The key entries of the table, also those without a collection.
     map: Arc<Map<Record>>,
-    /// Number of key entries with a collection, plus one during a commit. While it is 0, readers
-    /// skip the lookup.
+    /// The number of key entries with a collection, plus one during a commit. While the number is
+    /// 0, readers skip their lookups of collections.
     items: AtomicUsize,
     /// Number of keys that have visible elements and no string. Keys with a string are counted in
     /// `TableMemory::strings`.
@@ -234,7 +234,7 @@ impl Collections {
     }
 
     /// Returns up to `limit` collections whose deadline is `now` or earlier, in the order of their
-    /// deadlines. With `after`, the list continues after that one.
+    /// deadlines. If `after` is given, returns only the collections that follow `after`.
     pub(crate) fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
         self.deadlines.read().due(after, now, limit)
     }

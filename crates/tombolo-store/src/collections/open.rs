@@ -1,10 +1,10 @@
 //! A collection that the writer has opened, to read it and to edit it in place.
 //!
-//! Opening takes the collection away from readers: a small one is [lent](Record::lend) by the map,
-//! and a large one is [taken](LargeSlot::take) out of its slot. Readers of that key wait until
-//! [`ClosedCollection::release`]. In between, an edit changes only the bytes of its own row. For
-//! example, `INCR c` opens `c`, overwrites a few bytes, and releases `c`, usually without an
-//! allocation.
+//! Opening takes the collection away from readers: a small one is marked as busy and
+//! [lent](Record::lend) to the writer, and a large one is [taken](LargeSlot::take) out of its slot.
+//! Readers of that key wait until [`ClosedCollection::release`]. In between, an edit changes only
+//! the bytes of its own row. For example, `INCR c` opens `c`, overwrites a few bytes, and releases
+//! `c`, usually without an allocation.
 //!
 //! A reader that got its snapshot before the opening shares the memory. The first edit then copies
 //! whatever is shared.
@@ -353,7 +353,8 @@ pub(crate) struct ClosedCollection {
     /// The change of the map: `None` to keep the collection's record, `Some(None)` to remove it, or
     /// the new record.
     pub(crate) replacement: Option<Option<Record>>,
-    /// Bytes of old pages that the edits have left to readers and snapshots.
+    /// The bytes of old pages that the edits have copied, and that readers or snapshots keep
+    /// allocated.
     copied: usize,
     /// The collection that readers are waiting for, if it was edited in place.
     loan: Option<Loan>,
@@ -384,7 +385,7 @@ impl ClosedCollection {
     }
 
     /// Lets readers see the edits that were made in place. Returns the bytes of old pages that the
-    /// edits have left to snapshots.
+    /// edits have copied, and that snapshots keep allocated.
     #[inline]
     pub(crate) fn release(self) -> usize {
         self.loan.into_iter().for_each(Loan::end);

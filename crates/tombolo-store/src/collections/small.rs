@@ -197,8 +197,8 @@ impl<'a> SmallCollection<'a> {
             _ if self.irregular() > 0 => None,
             _ if cutoff.0 == 0 || len == 0 => Some(0),
             Some(ttl_record) if cutoff >= ttl_record.deadline => Some(len),
-            // A small collection with this many elements is never partly hidden, so the head has
-            // the answer.
+            // A small collection with this many elements is never partly hidden, so the
+            // `HAS_VISIBLE` bit tells whether all elements are visible or none.
             _ if len > MAX_IRREGULAR => Some(if self.has_visible() { 0 } else { len }),
             _ => self.prefix_before(cutoff),
         }
@@ -268,7 +268,8 @@ impl<'a> SmallCollection<'a> {
         key: &[u8],
         large: &LargeCollection,
     ) -> Result<Option<Record>, NeedsLarge> {
-        // Every write to a large collection gets here, so the usual refusal is inlined.
+        // Every write to a large collection gets here, so the usual check, which finds the
+        // collection still too large, is inlined.
         match large.segments().last() {
             Some(segment)
                 if segment.kind != PageKind::TtlRecord && segment.tree.only_leaf().is_none() =>
@@ -350,8 +351,9 @@ impl<'a> SmallCollection<'a> {
         }
         let [oldest, newest] = self.written().expect("the collection has members");
         match self.irregular() {
-            // Elements from after the deadline form a new collection under the same key. That must
-            // count as a key, which only the statistics of a large collection can express.
+            // Elements that were written after the deadline form a new collection under the same
+            // key. The key must then still count after the deadline, and only the statistics of a
+            // large collection can express that (`has_late_elements`).
             _ if newest >= deadline => Err(NeedsLarge),
             0 if oldest >= floor => Ok(true),
             0 if newest < floor => Ok(false),
@@ -385,7 +387,7 @@ struct EditInfo {
 }
 
 enum EditedRecord {
-    /// The TTL record was edited. This one applied before.
+    /// The TTL record was edited. Contains the TTL record that applied before the edit.
     TtlRecord(TtlRecord),
     /// An element was edited. This is the write time of its new version, or `None` for a removal.
     Element(Option<Millis>),
@@ -465,8 +467,8 @@ pub(super) fn edit_record(
     Ok(record.value().len() > HEAD)
 }
 
-/// The general case of [`edit_record`]. If the fast path has found siblings, `old_versions` has
-/// what it found, and this continues its edit.
+/// The general case of [`edit_record`]. If the fast path has found siblings, it passes them in
+/// `old_versions`, and this function continues that edit.
 #[inline(never)]
 fn edit_any(
     record: &mut Record,
@@ -508,8 +510,9 @@ fn edit_any(
     if old_versions.kept.is_empty() {
         old_versions.edit(record, &placement, part, gone, new)?;
     }
-    // After an error, the caller repeats the change with `gone`. A filter function must not see a
-    // version twice, so replace it by the decisions that it has made.
+    // After an error, the caller repeats the change with `gone`. But `gone` may be a filter
+    // function, which must not see a version twice. So replace `gone` by the list of versions that
+    // it has kept.
     *gone = Removal::AllBut(old_versions.kept.iter().map(|version| version.dot).collect());
     irregular += match old_versions.kept.is_empty() {
         true => irregular_versions(part.role, new),
@@ -537,8 +540,8 @@ fn placement_of(
     of: Option<CollectionType>,
     owns_anchor: bool,
 ) -> PagePlacement {
-    // Grow in steps that are proportional to the size. In a larger record, the slack then stays
-    // below 1/8, and is 1/32 on average.
+    // Grow the block in steps that are proportional to its size. In a larger record, the unused
+    // space then stays below 1/8 of the block, and is 1/32 on average.
     let step = 1 << ((bytes.end | 256).ilog2() - 4);
     PagePlacement { bytes, limit: limit(of), is_leaf: false, owns_anchor, step, step_at_ends: step }
 }
@@ -554,9 +557,9 @@ struct OldVersions {
 }
 
 impl OldVersions {
-    /// Replaces all versions of the record `part` by `new`, if `gone` removes all of them.
-    /// Otherwise changes nothing, and collects the survivors in `kept` for a second edit. After an
-    /// error, `gone` was not used.
+    /// Replaces all versions of the record `part` by `new`, if `gone` removes all old versions.
+    /// Otherwise changes nothing, and collects the surviving versions in `kept` for a second edit.
+    /// If this fails, `gone` has not been consulted.
     #[inline(always)]
     fn edit(
         &mut self,

@@ -195,7 +195,8 @@ pub(super) fn stats_of_large(key: &[u8], large: &LargeCollection) -> CollectionS
 
 /// The result of changes of a large collection.
 pub(super) struct LargeEditResult {
-    /// Bytes of old pages that the edits have left to readers and snapshots.
+    /// The bytes of old pages that the edits have copied, and that readers or snapshots keep
+    /// allocated.
     pub(crate) copied: usize,
     /// `Some` if the collection is no longer large: the record of the small collection, or
     /// `Some(None)` if no record is left.
@@ -247,9 +248,9 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
     let growth = bytes(after.as_ref()) - before;
     match after.as_ref().and_then(LargeSlot::of) {
         None => (growth, 0),
-        // The changes only remove records. Credit them with a proportional share of the trees'
-        // fixed overhead. A walk that removes the collection in several steps measures each step
-        // separately, so none of them would see that overhead go.
+        // The changes only remove records, so count a proportional share of the trees' fixed
+        // overhead as freed. A large collection is removed in several steps, which are estimated
+        // separately. Without this share, no step would account for the overhead.
         Some(_) if changes.iter().all(|it| it.new.is_empty()) => (
             growth
                 + LARGE_EXTRA_BYTES * growth.min(0)
@@ -278,8 +279,8 @@ fn apply_to_copy(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     rows
 }
 
-/// A callback that is offered each page of a walk, and decides whether the walk still has to visit
-/// the page's records.
+/// A callback that gets each page of a walk. Its result says whether the walk must still visit the
+/// page's records one by one.
 pub(crate) type PageOffer<'o, 'f> = &'o mut (dyn FnMut(&OutgoingPage<'_>) -> PageChoice + 'f);
 
 /// A snapshot of all versions of a collection, including those that readers do not see.
@@ -351,7 +352,8 @@ impl StoredCollection {
         kinds.find_map(|segments| {
             let kind = segments[0].kind;
             let after = after.filter(|after| after.kind == kind);
-            // The shown segment is the first of its kind.
+            // `Visible` sorts first among the states, so the visible segment is the first of its
+            // kind.
             let shown = self.large.as_ref().and_then(|large| {
                 large.in_state(SegmentState::Visible).find(|segment| segment.kind == kind)
             });

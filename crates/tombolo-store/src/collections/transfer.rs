@@ -34,8 +34,9 @@ use tombolo_core::{
 use tombolo_data::NewRows;
 use tombolo_data::encoding::PartKey;
 
-// Unpacking a page repeats the key for each record. These two limits bound the memory that this
-// takes on the receiver. A page beyond them is sent as single records.
+// The longest key and the largest page that may be sent as a page, in bytes. Unpacking a page
+// repeats the key for each record, so these limits bound the receiver's memory. A page beyond the
+// limits is sent as single records.
 const MAX_KEY_BYTES: usize = 1_024;
 const MAX_PAGE_BYTES: usize = 16 << 10;
 

@@ -32,9 +32,9 @@ use tombolo_data::encoding::Bytes;
 /// Returns the size limit in bytes for a leaf with several elements. With the headers of its record
 /// and its block, a full leaf takes 2 or 4 KiB.
 ///
-/// Hashed kinds get the larger size. Random insertions leave their leaves a third empty on average,
-/// so the fixed overhead of a leaf weighs more. Their tags also keep the search of a large leaf
-/// fast.
+/// Hashes, sets and sorted sets get the larger size. Random insertions leave their leaves a third
+/// empty on average, so the fixed overhead of a leaf weighs more. Their tags also keep the search
+/// of a large leaf fast.
 #[inline]
 pub(super) fn leaf_limit(kind: PageKind) -> usize {
     (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
@@ -305,9 +305,9 @@ impl Tree {
         }
     }
 
-    /// Does one step of a compaction: examines up to [`MAX_CHILDREN`] leaves from the element with
-    /// `rank` on, and copies those that lie in a closed arena. Returns the rank for the next step,
-    /// or `None` at the end.
+    /// Does one step of a heap compaction: examines up to [`MAX_CHILDREN`] leaves from the element
+    /// with `rank` on, and copies those that lie in an arena which is being emptied. Returns the
+    /// rank for the next step, or `None` at the end.
     pub(super) fn compact(
         &mut self,
         mut rank: usize,
@@ -547,9 +547,9 @@ impl TreeEdit<'_, '_> {
 
     /// Puts a new element into a leaf of its own, after the full `leaf` or before it.
     ///
-    /// So a list that grows at one end leaves full leaves behind, and not half-full ones. The new
-    /// leaf gets the entire gap in the sort order, so it also fills up if elements arrive in the
-    /// opposite order.
+    /// So a list that grows at one end leaves full leaves behind, and not half-full ones. All sort
+    /// keys between the two leaves belong to the new leaf. So the new leaf also fills up if the
+    /// elements arrive in the opposite order.
     fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
         let RecordAddress { kind, sort_key, .. } = self.change.address;
         let mut new = self.change.to_leaf();
@@ -634,8 +634,8 @@ impl LeafInsertion<'_> {
     fn beside(&mut self, old: &mut Record, sort_key: &SortKey<'_>) -> Child {
         let page = Page::of(self.kind, old);
         let rank = page.rank(*sort_key);
-        // The new leaf gets the gap that follows it, because the next page of a sync probably
-        // belongs there.
+        // The sort keys after the new leaf belong to the new leaf, because the next page of a sync
+        // probably goes there.
         let low = match rank == page.len() {
             true => LowerBound::above(&page.row(rank - 1), sort_key.order),
             false => LowerBound::at(&page.row(rank), self.page.row(self.page.len() - 1).order()),

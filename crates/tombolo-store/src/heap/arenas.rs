@@ -30,8 +30,8 @@ const MIN_GAP_BYTES: usize = 3 << 20;
 /// have 1/16 unused at its end, so with a lower threshold compactions would never end.
 const GAP_DIVISOR_UNDER_PRESSURE: usize = 15;
 
-/// Writers must wait for the compaction once the heap exceeds its limit by 1/14, if the gaps also
-/// exceed 1/14 of the records.
+/// The heap *overflows* if it exceeds its limit by more than 1/14, and the gaps also exceed 1/14 of
+/// the records. Writers must then wait for the compaction.
 const OVERFLOW_DIVISOR: usize = 14;
 
 /// Without memory pressure, a compaction begins when gaps exceed 1/3 of the heap.
@@ -50,7 +50,7 @@ pub(super) struct Heap {
     open: Vec<Arena>,
     /// The start of each open arena with its index, sorted.
     by_address: Vec<(usize, usize)>,
-    /// By size class, the index of the first open arena that may have room.
+    /// For each size class, the index of the first open arena that may have a large enough gap.
     first_fit: [usize; CLASSES],
     /// The arenas that are being emptied, sorted by address.
     closed: Vec<Arena>,
@@ -259,8 +259,8 @@ impl Heap {
     /// Ends a generation after a compaction has walked the tables. Returns the empty arenas for the
     /// caller to drop, and the tasks to wake if another generation begins at once.
     pub(super) fn end_generation(&mut self, generation: u64) -> (Vec<Arena>, Vec<Waker>) {
-        // A process may run several nodes, each with its own compaction. Another one has already
-        // ended this generation.
+        // A process may run several nodes, each with its own compaction. If the generation has
+        // advanced, another node's compaction has already ended this one.
         if generation != self.generation {
             return Default::default();
         }
@@ -320,7 +320,7 @@ mod tests {
     ) -> Vec<NonNull<u8>> {
         let (freed, kept): (Vec<_>, Vec<_>) = (0..).zip(blocks).partition(|(at, _)| is_freed(*at));
         for (_, block) in freed {
-            // SAFETY: Each block was allocated so, and is freed once.
+            // SAFETY: Each block was allocated with this layout, and is freed once.
             drop(unsafe { heap.dealloc(block.as_ptr(), BLOCK) });
         }
         kept.into_iter().map(|(_, block)| block).collect()

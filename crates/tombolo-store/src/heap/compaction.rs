@@ -59,8 +59,9 @@ impl Compaction {
     pub fn is_behind(&self) -> bool {
         let heap = HEAP.lock();
         let grown = heap.footprint().saturating_sub(self.footprint);
-        // A compaction frees about one growth step, so writers may add half a step during the
-        // entire compaction. The allowance grows with the share of blocks examined so far.
+        // A compaction frees about the size of one new arena (`growth_step`). So writers may add
+        // half that size during the entire compaction. The allowed amount grows with the share of
+        // blocks that were examined so far.
         let allowed = heap.growth_step() / 2;
         heap.overflows()
             || grown as u128 * self.blocks as u128 > allowed as u128 * self.examined as u128

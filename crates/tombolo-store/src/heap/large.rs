@@ -99,9 +99,10 @@ mod tests {
             }
             let taken = resident() - before;
             assert!(taken < count * length + 8 * MIB, "{length}: {taken}");
-            // The last one stays, which must not keep the others' pages.
+            // The last block stays allocated. That must not keep the pages of the other blocks
+            // resident.
             for block in &blocks[..count - 1] {
-                // SAFETY: It was taken so, and is given back once.
+                // SAFETY: The block was allocated with this layout, and is freed once.
                 unsafe { free_large(*block, layout) };
             }
             let left = resident().saturating_sub(before);

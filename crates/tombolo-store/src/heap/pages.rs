@@ -200,7 +200,8 @@ pub(super) mod tests {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !is_resident() {
             assert!(Instant::now() < deadline, "the page is not touched");
-            // Ask again, because other tests ask for other pages.
+            // Request the page again, because other tests overwrite the request with their own
+            // pages.
             touch_ahead(page.addr());
             std::thread::sleep(Duration::from_millis(1));
         }

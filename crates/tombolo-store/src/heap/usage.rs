@@ -119,7 +119,7 @@ impl CountedSystem {
     }
 }
 
-// Without `#[inline]`: the calls would be compiled with the program, which may not be optimised.
+// No `#[inline]`: inlined calls would be compiled with the application, which may be unoptimised.
 // SAFETY: Every call is passed on to the system's allocator as it is.
 unsafe impl GlobalAlloc for CountedSystem {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -71,8 +71,9 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
         self.key() == key
     }
 
-    /// Returns the item that readers get in place of this one, if any. That must be `self`, or an
-    /// item with the same key that `self` owns. The writer always gets `self`.
+    /// Returns the item that readers see in place of this item, or `None` if they must see none.
+    /// The result must be `self`, or an item with the same key that `self` owns. The writer always
+    /// gets `self`.
     fn shown(&self) -> Option<&Self> {
         Some(self)
     }

@@ -1,8 +1,8 @@
 //! The ordered index: the keys of a table in the order of their bytes, for range reads.
 //!
-//! The hash map cannot answer "all keys from `user:100` to `user:200`". An ordered table therefore
-//! also lists its keys in this B+ tree. The tree has no values, so it changes only when a key is
-//! added or removed.
+//! The hash map cannot answer "all keys from `user:100` to `user:200`". A table whose keys are
+//! sorted (kind `ordered_set` or `bag`) therefore also lists its keys in this B+ tree. The tree has
+//! no values, so it changes only when a key is added or removed.
 //!
 //! # Concurrency
 //!

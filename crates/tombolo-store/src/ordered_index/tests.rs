@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 type Model = BTreeSet<Vec<u8>>;
 
-/// Keys with many common prefixes, some of them too long for an end of two bytes.
+/// Keys with many common prefixes. Some are too long for end offsets of two bytes.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let few = vec(prop_oneof![Just(0), Just(b'a'), Just(0xff)], 0..4);
     let before = prop_oneof![

@@ -8,8 +8,8 @@
 //! - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the tags and the
 //!   header agree with them, and packing each row again gives the same bytes.
 //!
-//! A page that passes only the first check cannot be adopted, but is still usable: its records are
-//! merged one by one.
+//! A page that passes only the first check cannot be linked into a collection as it is (*adopted*),
+//! but is still usable: its records are merged one by one.
 //!
 //! Invariant: [`check_row`] consumes the same parts of a row as `RowRef::new` and the methods of
 //! `RowRef` do. A change of the row format must change both.

@@ -34,8 +34,8 @@ use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::Bytes;
 
-/// A new page inherits the old page's list of incarnations if that has at most this many. A longer
-/// list is rebuilt, which drops the incarnations that no row refers to any more.
+/// A new page inherits the old page's list of incarnations if the list has at most this many
+/// entries. A longer list is rebuilt, which drops the incarnations that no row refers to any more.
 const INHERITED_PROCESSES: usize = 4;
 
 /// Where a page lies in its [`Record`], and how it may grow.
@@ -48,7 +48,8 @@ pub(crate) struct PagePlacement {
     /// True for the leaf of a tree. A leaf with only one element may exceed `limit`, because it
     /// cannot be split.
     pub(crate) is_leaf: bool,
-    /// True if no other page has the same anchor, so that the edit may change it.
+    /// True if no other page in the same record shares the anchor, so that the edit may change the
+    /// anchor.
     pub(crate) owns_anchor: bool,
     /// The granularity in bytes with which the record's block grows and shrinks. See
     /// [`Record::resize`].
@@ -424,8 +425,8 @@ impl Splice {
     fn shift_bytes(&self, page: &mut [u8], page_end: usize, tag: u8) {
         let Splice { rank, cell_growth, added, elements, directory, .. } = *self;
         let old_elements = elements.wrapping_add_signed(-added);
-        // The last element has no end in the directory. So adding or removing the last element adds
-        // or removes the end of its predecessor.
+        // The directory stores no end offset for the last element. So adding or removing the last
+        // element adds or removes the end offset of its predecessor.
         let end_at = directory + 2 * rank.min(elements.max(old_elements).saturating_sub(2));
         let tag_at = directory + 2 * (old_elements - 1) + rank;
         let removed = usize::from(added < 0);
@@ -466,7 +467,7 @@ impl Splice {
 pub(crate) struct PageBuilder {
     kind: PageKind,
     anchor: Anchor,
-    /// The base, and then the processes.
+    /// The page's base, followed by its list of incarnations.
     numbers: Vec<u8>,
     flags: u16,
     cells: Vec<u8>,
@@ -526,9 +527,9 @@ impl PageBuilder {
     /// be empty.
     pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
         let mut builder = PageBuilder::like(page);
-        // The entries of an index are sorted by their order, so a new base makes the distances
-        // short again. In other pages the rank says nothing about the versions, so the old anchor
-        // is as good as any.
+        // The entries of an index are sorted by their `order`, so taking the first entry as the new
+        // base makes the stored distances short again. In other pages, the rank says nothing about
+        // the versions, so the old anchor is as good as any.
         if builder.kind == PageKind::Index && ranks.start > 0 {
             let first = page.row(ranks.start);
             let anchor = Anchor::of(&RecordChange::index_entry(first.expires(), &[]));

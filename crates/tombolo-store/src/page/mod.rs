@@ -57,7 +57,7 @@ const HEADER: usize = 2;
 
 /// The bits of the header that count the elements.
 const ELEMENT_COUNT: u16 = (1 << 13) - 1;
-/// Flag of the header: the page lists processes.
+/// Flag of the header: the page has a list of *processes*, the incarnations that its rows refer to.
 const HAS_PROCESSES: u16 = 1 << 13;
 /// Flag of the header: a row may have an expiry. Removing that row does not clear the flag.
 const MAY_EXPIRE: u16 = 1 << 14;
@@ -318,7 +318,7 @@ impl SortKey<'_> {
 struct PageBases<'a> {
     kind: PageKind,
     anchor: &'a Anchor,
-    /// The bytes of the base, and then those of the processes.
+    /// The bytes of the base, followed by those of the list of incarnations.
     numbers: &'a [u8],
 }
 

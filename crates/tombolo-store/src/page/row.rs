@@ -256,8 +256,8 @@ impl<'a> RowRef<'a> {
         Some((rest.len(), owner))
     }
 
-    /// Returns the number from the name of a counter shard relative to which the shard's value is
-    /// packed.
+    /// Returns the last number in a counter shard's name. The shard's value is packed relative to
+    /// this number.
     #[inline(always)]
     pub(super) fn shard_base(&self) -> u64 {
         self.numbers[1]

@@ -9,7 +9,7 @@ fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..3_u64, 0..70_000_u64, any::<u64>(), Just(u64::MAX), Just(1 << 63)]
 }
 
-/// Names that each type packs, and near misses.
+/// Generates names that have a short form in some type, and names that almost do.
 fn name() -> impl Strategy<Value = Vec<u8>> {
     let numbers =
         |count| vec(number(), count).prop_map(|all| all.into_iter().flat_map(u64::to_be_bytes));

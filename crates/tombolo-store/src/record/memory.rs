@@ -186,7 +186,8 @@ impl Record {
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
-    /// Creates the record of a string with siblings, or a pending entry without collections.
+    /// Creates a record with [`Indirect`] content: a string with siblings, or a pending entry whose
+    /// key has no collection.
     pub(crate) fn indirect(key: &[u8], indirect: Indirect) -> Record {
         let indirect = Box::into_raw(Box::new(indirect));
         Record::allocate(Header::empty(), OptionalFields::Indirect(indirect), key, 0, |_| ())
@@ -532,8 +533,8 @@ impl Record {
         if flags & COLLECTION == 0 {
             return Some(self);
         }
-        // SAFETY: The flag says that a record was written to this aligned place when `self` was
-        // created. It stays there until `self` is freed.
+        // SAFETY: The flag `STRING` says that a record was written at this aligned offset when
+        // `self` was created. That record stays there until `self` is freed.
         let owned = || unsafe { self.0.cast::<u8>().add(string_at(flags)).cast().as_ref() };
         (flags & STRING != 0).then(owned)
     }

@@ -100,7 +100,8 @@ impl SnapshotKey {
     /// follow the record `after`.
     ///
     /// `visit` gets each record with all its versions. Where possible, `visit_page` gets an entire
-    /// page instead. Returns the `after` for the next call, or `None` once the key is complete.
+    /// page instead. Returns the value of `after` for the next call, or `None` once the key is
+    /// complete.
     pub(crate) fn step(
         &self,
         after: Option<&[u8]>,
@@ -161,8 +162,8 @@ struct SnapshotState {
     /// The keys that have changed since the snapshot began, each as its position and a second hash.
     /// Keys that the walk has passed are listed only if `reader_keeps_records` is true.
     changed: BTreeSet<(u64, u64)>,
-    /// Content that waits for the reader, each with the bytes that it adds to `queued`. Content
-    /// that the walk has found adds 0, because the table still has it too.
+    /// The keys that wait for the reader, each with the bytes that it adds to `queued`. A key that
+    /// the walk has found adds 0, because the table shares its memory.
     ready: VecDeque<(SnapshotKey, usize)>,
     /// Bytes of the content that the writer has preserved. Invariant: this is the sum of the sizes
     /// in `ready`, unless `is_overrun` is true.

@@ -119,9 +119,9 @@ impl ConcurrentStore {
         // bag index, which this commit needs, so they would deadlock.
         let is_short = matches!(self.batch, Some(BatchKind::Short | BatchKind::Direct))
             && self.records.bag.is_none();
-        // A read of several keys is retried if it overlaps a commit, and finally takes the table's
-        // lock. A long batch therefore begins its count only later, after it has updated the
-        // totals.
+        // A read of several keys is retried if it overlaps a commit, and in the end takes the
+        // table's lock. To keep that window short, a long batch increments the `commits` counter
+        // only later, after it has updated the totals.
         if is_short {
             self.records.count_commit();
         }

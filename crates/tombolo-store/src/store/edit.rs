@@ -427,8 +427,8 @@ pub(crate) struct OpenKey {
     pub(crate) string: Option<Record>,
     pub(crate) is_string_changed: bool,
     pub(crate) collection: OpenCollection,
-    /// Set by a commit of several keys that has to return to this key's entry after the batch
-    /// becomes visible.
+    /// Set during a commit of several keys, if the commit must update this key's entry again after
+    /// the batch has become visible.
     pub(crate) marker: Option<CommitMarker>,
 }
 

@@ -177,8 +177,8 @@ impl ConcurrentStore {
     }
 
     /// Implements [`Store::announce_expiry`]: builds the keyspace notification for the expired
-    /// `records` of the hash `key`. Returns no bytes if readers did not see these records anyway,
-    /// and `None` if all their fields still exist.
+    /// `records` of the hash `key`. Returns an empty notification if readers did not see these
+    /// records anyway, and `None` if all their fields still exist.
     fn announce_fields(&self, key: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
         let hash = Collection::at(self.current_collection(key)?, time)?;
         let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
@@ -545,7 +545,7 @@ impl Store for ConcurrentStore {
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
         let Some(deadline) = self.note_deadline(key, time) else { return false };
-        // The key expires with its collection, unless its string was visible until the same
+        // The key expires with its collection, unless the key's string was visible up to that
         // deadline. A string that expired earlier does not count, although it may still be stored.
         let last = Millis(deadline.0.saturating_sub(1));
         let mut is_alone = true;

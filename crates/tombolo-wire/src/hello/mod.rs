@@ -299,9 +299,9 @@ fn check_protocol(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refu
     if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
 }
 
-/// Checks that the other release speaks the protocol version that this node writes. Even a newer
-/// release is refused otherwise: its higher version would finish an upgrade that the operator has
-/// not finished.
+/// Checks that the other release speaks the protocol version that this node writes. If it does not,
+/// even a newer release is refused. Its higher version would otherwise finish a rolling upgrade
+/// before the operator has decided to.
 fn check_range(ours: u16, speaks: &RangeInclusive<u16>) -> Result<(), Refusal> {
     if speaks.contains(&ours) {
         return Ok(());
@@ -317,7 +317,8 @@ fn check_cluster(mine: &Identity, clusters: &[String]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns the cluster name of a link: the dialer's first one that the acceptor accepts, too.
+/// Returns the cluster name of a link: the first of the dialer's names that the acceptor also
+/// accepts.
 pub fn common_cluster<'a>(dialer: &'a [String], acceptor: &[String]) -> Option<&'a str> {
     dialer.iter().find(|name| acceptor.contains(name)).map(String::as_str)
 }

@@ -26,8 +26,8 @@ pub enum Refusal {
          use the address given as --listen of a Tombolo node (Redis clients use --resp)"
     )]
     NotTombolo,
-    /// One node does not speak the protocol version that the other writes. Of a node's range of
-    /// versions, the one nearest to the other node's is reported.
+    /// One node does not speak the protocol version that the other writes. If a node speaks several
+    /// versions, the refusal reports the version nearest to that of the other node.
     #[error(
         "the protocol versions differ: the refusing node speaks {ours}, the refused node \
          {theirs}; {}",

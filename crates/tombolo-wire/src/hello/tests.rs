@@ -174,9 +174,9 @@ fn a_proof_covers_every_field_of_both_sides() {
 
 #[test]
 fn a_proof_is_a_plain_hmac() {
-    // Detects a change of the covered bytes, which would keep releases of the same version apart.
-    // The expected value was computed with Python's `hmac` module from the layout in
-    // docs/internals/protocol.md, for a handshake that names version 7.
+    // Detects a change of the covered bytes, which would keep two releases with the same protocol
+    // version from linking. The expected value was computed with Python's `hmac` module from the
+    // layout in docs/internals/protocol.md, for a handshake that names version 7.
     let hello = Hello { protocol: 7, speaks: 7..=8, ..hello() };
     let welcome = Welcome { protocol: 7, speaks: 7..=8, ..welcome() };
     let proof = proof(&Secret::from("shibboleth"), Role::Dialer, &hello, &welcome);

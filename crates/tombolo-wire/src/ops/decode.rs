@@ -107,7 +107,8 @@ struct RecordExtent {
     key_end: usize,
     after_end: usize,
     replaces_end: usize,
-    /// The [`BEGINS`] bits of the record's flags.
+    /// The [`BEGINS`] bits of the record's flags, which say whether the record begins a new op or
+    /// commit.
     begins: u8,
 }
 
@@ -298,7 +299,9 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         }
     }
 
-    /// Adds a record to the open op, or reads the key of the op that the record `begins`.
+    /// Handles the [`BEGINS`] bits of the next record: either adds the record to the open op, or
+    /// starts a new op and reads its key. `left_before` is the number of unread bytes before the
+    /// record.
     #[inline]
     fn enter_op(&mut self, begins: u8, left_before: usize) -> DecodeResult<()> {
         if begins >= NEW_COMMIT {

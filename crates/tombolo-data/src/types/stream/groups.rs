@@ -42,8 +42,8 @@ const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 /// The most gaps that a mark remembers. Beyond that, it keeps the first 16 and the latest 16.
 const MAX_GAPS: usize = 32;
 
-/// Maximum number of entries that are searched to tell if a gap has filled. Entries of other runs
-/// may lie in the gap, and every read of the group repeats the search.
+/// The most entries that are examined to tell whether a late entry has arrived in a gap. Entries of
+/// other runs may lie in the gap, and every read of the group repeats the search.
 const MAX_GAP_SEARCH: usize = 64;
 
 /// When a group is created or moved, gaps are noted only among this many of the last skipped
@@ -63,7 +63,8 @@ pub struct Group<'s> {
 }
 
 impl<'s> Group<'s> {
-    /// Returns the sum of [`Stream::count_crowded_gaps`] over all marks of the group.
+    /// Counts the gaps in the group's marks in which a late entry may be overlooked. See
+    /// [`Stream::count_crowded_gaps`].
     pub(super) fn count_crowded_gaps(&self) -> u64 {
         self.marks.iter().map(|(run, mark)| self.stream.count_crowded_gaps(*run, &mark.gaps)).sum()
     }
@@ -242,7 +243,8 @@ impl<'a> PendingEntry<'a> {
     /// The count of deliveries saturates at this number.
     pub const MAX_DELIVERIES: u64 = i64::MAX as u64;
 
-    /// An entry that its consumer has given back. Any other may claim it at once.
+    /// Returns a pending entry that its consumer has given back with `XNACK`. Any consumer may
+    /// claim it at once.
     pub fn released(id: StreamId, deliveries: u64) -> PendingEntry<'static> {
         PendingEntry { id, consumer: &[], delivered: 0, deliveries }
     }
@@ -363,8 +365,9 @@ impl Stream {
         let marks = self.with_prefix(mark_name(name, generation, &[]));
         let mut marks: Vec<(RunId, GroupMark)> =
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
-        // Move a mark back if one of its gaps has filled. Not while the table is catching up,
-        // though: the mark may have arrived before the deletes that made its gaps.
+        // Move a mark back if a late entry has arrived in one of its gaps. Skip this while the
+        // table is catching up: the entry may have been deleted, and the mark may have overtaken
+        // that delete.
         for (run, mark) in marks.iter_mut().filter(|_| !self.is_catching_up) {
             if let Some(at) = mark.gaps.iter().position(|gap| self.is_filled(*run, gap)) {
                 mark.passed = mark.gaps[at].back_to;
@@ -455,7 +458,8 @@ impl GroupMut<'_, '_, '_> {
         Ok(self.stream.editor.get(&name)?.and_then(stream::parse_entry).map(inspect))
     }
 
-    /// Returns the cluster time of the transaction, which [`PendingEntry`] and [`Consumer`] go by.
+    /// Returns the time of the transaction as a cluster time, like the times in [`PendingEntry`]
+    /// and [`Consumer`].
     fn now(&self) -> u64 {
         self.stream.editor.transaction.cluster_millis().0
     }
@@ -602,7 +606,8 @@ impl GroupMut<'_, '_, '_> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut later = group.pending(from..=StreamId::MAX);
-        // The new number of deliveries of each entry. `None` ends the delivery of a missing one.
+        // The new number of deliveries of each entry. `None` if the stream lacks the entry, so that
+        // it must stop being pending.
         let mut changes = Vec::new();
         let now = self.now();
         for _ in 0..count.saturating_mul(CLAIM_ATTEMPTS_FACTOR) {
@@ -729,7 +734,8 @@ impl GroupMut<'_, '_, '_> {
         self.stream.put(&Section::Consumers.name_in(self.name, name), &stored)
     }
 
-    /// Removes a consumer, and ends its deliveries. Returns their number, if it was there.
+    /// Removes a consumer and its pending entries. Returns the number of those entries, or `None`
+    /// if there was no such consumer.
     pub fn remove_consumer(&mut self, name: &[u8]) -> TxResult<Option<usize>> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
@@ -752,7 +758,7 @@ impl GroupMut<'_, '_, '_> {
     }
 }
 
-/// The writes by which a group passes entries that it has not delivered before.
+/// The result of reading new entries for a group: what to deliver, and the marks to write.
 struct GroupAdvance {
     /// The entries that are delivered.
     ids: Vec<StreamId>,
@@ -765,15 +771,15 @@ struct GroupAdvance {
 /// The entries of one run that a group has yet to deliver.
 struct Backlog<'s, I> {
     run: RunId,
-    /// The id that the group had passed before this read.
+    /// The id of the group's mark in this run before this read.
     before: StreamId,
     passed: StreamId,
     last: StreamId,
     /// True if no entry of the run is on its way to this node.
     is_complete: bool,
-    /// The gaps that were passed. `None` if no gap can fill.
+    /// The gaps that the mark must remember. `None` if no entry of the run can arrive late.
     gaps: Option<Vec<Gap>>,
-    /// Number of gaps that were forgotten for later ones.
+    /// The number of gaps that were dropped from `gaps`, to stay within [`MAX_GAPS`].
     lost: u64,
     later: I,
     next: Option<StreamEntry<'s>>,
@@ -795,14 +801,14 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
     }
 }
 
-/// Notes that a run has no entry after the id `passed`, up to `last`. Returns the number of gaps
-/// that were forgotten for this one.
+/// Adds to `gaps` the ids after `passed` and up to `last`, in which a run has no entry. Returns 1
+/// if an older gap had to be dropped to stay within [`MAX_GAPS`], and otherwise 0.
 fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
     let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
     let is_full = gaps.len() >= MAX_GAPS;
     if is_full {
-        // Forget a gap in the middle. If a later gap fills, the mark goes back far enough for this
-        // one too.
+        // Drop a gap in the middle. The later gaps inherit its `back_to`, so if an entry arrives in
+        // one of those, the mark goes back over the dropped gap too.
         let Gap { back_to, .. } = gaps.remove(MAX_GAPS / 2);
         gaps[MAX_GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
     }

@@ -172,8 +172,8 @@ impl Stream {
         runs.filter_map(|record| parse_run(&record))
     }
 
-    /// Returns the runs, completed from the entries. A run whose record is missing or outdated gets
-    /// the id of its last stored entry as `last`.
+    /// Returns all runs, each with a range that covers its stored entries. If a run's record is
+    /// missing or outdated, its `last` is raised to the id of its last stored entry.
     fn covering_runs(&self) -> Vec<(RunId, Run)> {
         self.cover(self.runs().collect())
     }
@@ -406,8 +406,8 @@ impl StreamMut<'_, '_> {
         self.add_entry(id, fields, true)
     }
 
-    /// Does [`StreamMut::add`] for one of many entries that are loaded. It saves the write of the
-    /// record that counts the entries, so the caller must end with [`StreamMut::set_last_id`].
+    /// Like [`StreamMut::add`], but for loading many entries. It skips the write of the run's
+    /// record, which counts the entries, so the caller must end with [`StreamMut::set_last_id`].
     pub fn append<'f>(
         &mut self,
         id: StreamId,
@@ -469,8 +469,8 @@ impl StreamMut<'_, '_> {
     /// Returns the batch that the next entry may join.
     fn open_batch(&self) -> TrimBatch {
         let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
-        // Two sides of a partition must not fill one batch: it could grow beyond the limit of a
-        // trim.
+        // Two sides of a partition must not add to the same batch. The merged batch could be larger
+        // than the `LIMIT` of an approximate trim, which removes only entire batches.
         let is_open =
             |run: &&Run| self.has_entries() && (self.has_written(run) || self.is_only_writer());
         latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
@@ -519,8 +519,8 @@ impl StreamMut<'_, '_> {
     /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
     /// names the record that makes it pending.
     fn may_arrive(&mut self, id: StreamId, delivery: &[u8]) -> bool {
-        // The runs of several sites overlap in their ids. Only the tag in an id tells which run it
-        // is from.
+        // The id ranges of runs from different sites overlap. Only the tag in an id (see
+        // `free_seq`) tells which run the id belongs to.
         let has_had = |(_, run): &(RunId, Run)| {
             (run.first..=run.last).contains(&id)
                 && [run.first, run.last]
@@ -528,7 +528,8 @@ impl StreamMut<'_, '_> {
                     .filter_map(tag_of)
                     .any(|it| Some(it) == tag_of(id))
         };
-        // The delivery of an entry by a second site may overtake the entry itself (rule "Sites").
+        // Site A may add an entry, and site B deliver it. B's pending entry may then reach this
+        // node before A's entry does (rule "Sites").
         let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
         self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
     }
@@ -644,9 +645,10 @@ impl StreamMut<'_, '_> {
             return Ok(false);
         }
         self.create()?;
-        // An earlier group of this name may have left records: another side of a partition used it
-        // while it was destroyed here. Remove them, unless they may belong to a group that is still
-        // on its way. That group's marks have passed these pending entries, so they would be lost.
+        // An earlier group of this name may have left records: another side of a partition used
+        // that group while it was destroyed here. Remove those records, unless they may belong to a
+        // group whose definition is still in transit. That group's marks are already past its
+        // pending entries, so removing those entries would lose them.
         if !self.is_catching_up && !self.has_sites() {
             self.remove_records_of(name)?;
         }
@@ -688,9 +690,10 @@ impl StreamMut<'_, '_> {
         // A floor also skips entries that this node has not seen. So use one only for an id beyond
         // the stream's end, which marks cannot express.
         let floor = if after > self.head.last { after } else { StreamId::MIN };
-        // If two sides each create an empty stream with the same group, they should share their
-        // marks, and not repeat each other's deliveries. So the generation is not random then. It
-        // depends on the floor, because a mark has also passed the entries below its floor.
+        // If two sides of a partition each create an empty stream with the same group, they should
+        // share their marks, and not repeat each other's deliveries. So for an empty stream the
+        // generation is not random. It is derived from the floor, because a mark also skips the
+        // entries below its group's floor, and so is valid only with that floor.
         let generation = match !self.has_entries() && !self.is_catching_up {
             true if floor == StreamId::MIN => Generation::default(),
             true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
@@ -729,7 +732,8 @@ impl StreamMut<'_, '_> {
         self.editor.transaction.start.committer().0.to_be_bytes()
     }
 
-    /// Returns true if this writer has added the entries of `run`, and so has all that are left.
+    /// Returns true if this writer has added the entries of `run`. None of them can then arrive
+    /// late.
     fn has_written(&self, run: &Run) -> bool {
         run.writer == self.writer()
     }
@@ -742,7 +746,8 @@ impl StreamMut<'_, '_> {
             self.has_written(run) && run.head.lowerings == lowerings && run.last <= last
         };
         self.runs.iter().position(|(_, run)| is_own(run)).unwrap_or_else(|| {
-            // Marks in a deleted stream may survive, so a run never gets the id of an earlier one.
+            // Always use a new run id. Marks from a deleted stream under this key may survive a
+            // merge, and must not apply to the new run.
             let id = self.editor.transaction.new_name();
             let run = Run { writer: self.writer(), head: self.head, ..Run::default() };
             let at = self.runs.partition_point(|(other, _)| *other < id);
@@ -905,8 +910,8 @@ fn removable(stream: &Stream, keep: Keep, limit: usize, references: References) 
         Keep::Last(count) => (StreamId::MAX, stream.len().saturating_sub(count)),
         Keep::From(id) => (id.previous().unwrap_or_default(), usize::MAX),
     };
-    // Stop at the slowest group's last delivery. Otherwise each trim would walk that group's entire
-    // backlog.
+    // Stop at the last delivered id of the slowest group. Otherwise each trim would walk that
+    // group's entire backlog.
     let last = groups.iter().map(|group| group.last_delivered()).fold(below, StreamId::min);
     let ids = stream.range(StreamId::MIN..=last).map(|entry| entry.id);
     ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(limit)).collect()

@@ -81,16 +81,17 @@ fn name_in(kind: u8, producer: &[u8], rest: &[u8]) -> Vec<u8> {
     [&name_prefix(kind)[..], &(producer.len() as u32).to_be_bytes(), producer, rest].concat()
 }
 
-/// Returns the producer in the name of a record that is listed by id.
+/// Returns the producer in the name of a `BY_ID` record.
 fn producer_of(name: &[u8]) -> &[u8] {
     name.get(PRODUCERS.len() + 5..name.len().saturating_sub(16)).unwrap_or_default()
 }
 
 impl Stream {
-    /// Returns the names of the records of a message, given the one that is listed by id.
+    /// Returns the names of a message's records, given its `BY_ID` record.
     fn records_of_message(&self, record: &Member<'_>) -> impl Iterator<Item = Vec<u8>> + use<> {
         let message = Message { producer: producer_of(record.name()), name: record.value() };
-        // The name may have been used again since.
+        // The producer may have reused the message's name. The `BY_NAME` record then belongs to the
+        // newer message, and must stay.
         let is_latest = self.entry_of(message) == Some(StreamId::ending(record.name()));
         let by_name = is_latest.then(|| name_in(BY_NAME, message.producer, message.name));
         by_name.into_iter().chain([record.name().to_vec()])
@@ -200,7 +201,7 @@ impl StreamMut<'_, '_> {
         self.editor.put(&name_in(BY_ID, producer, &id.to_bytes()), name, None).map(drop)
     }
 
-    /// Gives a new stream the producers of the one that it is a copy of.
+    /// Restores the producers of a copied or imported stream.
     pub fn restore_producers(&mut self, producers: Producers<'_>) -> TxResult {
         let Producers { dedup_limits, messages, counts } = producers;
         self.set_dedup_limits(dedup_limits)?;

@@ -26,7 +26,7 @@ fn write() -> impl Strategy<Value = Write> {
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
     let stamp = Timestamp(time << 16);
-    // A TTL record usually names an original, and its page is then read by a faster path.
+    // A TTL record usually names its original write, and its page is then read by a faster path.
     let is_ttl_record = value.as_deref().and_then(TtlRecord::parse).is_some();
     let original = OriginalWrite { timestamp: Timestamp(1), origin: dot.origin };
     let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
@@ -68,7 +68,8 @@ fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug
     let owned = |part: CollectionRecord<'_>| (part.key().to_bytes(), part.entry().to_entry());
     let shown: Vec<_> = found.entries().map(owned).collect();
     let remains: Vec<_> = found.garbage().map(owned).collect();
-    // Only a large collection notices that it has nothing but tombstones.
+    // Only a large collection detects that it contains nothing but tombstones, so normalise that
+    // case.
     if shown.is_empty() && remains.is_empty() && found.ttl_record().is_none() {
         return None;
     }

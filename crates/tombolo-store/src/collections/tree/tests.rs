@@ -77,7 +77,8 @@ fn leaves_are_well_filled_in_any_order_of_arrival() {
     for order in orders {
         let mut tree = Tree::default();
         (0..COUNT).for_each(|it| put(&mut tree, 0, &order(it).to_be_bytes(), Some(&[0; 12])));
-        // An entry has 20 bytes of data, and 4 for its row and its end in the directory.
+        // An entry has 20 bytes of data, and 4 more for its row's header and its offset in the
+        // directory.
         assert!(tree.bytes() < 28 * COUNT as usize, "{}", tree.bytes());
         let gone = (0..COUNT).map(order).filter(|it| it % 10 > 0);
         gone.for_each(|it| put(&mut tree, 0, &it.to_be_bytes(), None));
