@@ -25,9 +25,10 @@ use crate::timeouts::ADMIN_TIMEOUT;
 pub(crate) const DEFAULT_LIST_LIMIT: usize = 1_000;
 /// Highest limit that a client may request for such a listing.
 pub(crate) const MAX_LIST_LIMIT: usize = 100_000;
-/// Maximum bytes of keys and values in one list of conflicts. Its first entry may exceed them.
+/// Maximum total size of the keys and values in one list of conflicts, in bytes. The first entry is
+/// listed even if it is larger.
 const MAX_LIST_BYTES: usize = 16 << 20;
-/// Number of unresolved keys that are copied under one hold of a table's lock.
+/// Number of unresolved keys that are copied each time a table's lock is taken.
 const KEYS_PER_LOCK: usize = 1_024;
 
 /// The error of an administrative operation. Nothing was changed, unless the variant says
@@ -106,7 +107,8 @@ impl From<CreateError> for AdminFailure {
     fn from(error: CreateError) -> AdminFailure {
         match error {
             CreateError::Invalid(_) | CreateError::Field(_) => AdminFailure::Bad(error.to_string()),
-            // For a difference in the encoding, the error's own text is more helpful.
+            // If the encodings differ, fall through to the last arm, because the error's own text
+            // is more helpful then.
             CreateError::Mismatch(found) if found.ours.encoding == found.theirs.encoding => {
                 AdminFailure::Conflict(format!(
                     "configuration mismatch: table {:?} already exists with {}, but the request \
@@ -166,7 +168,8 @@ pub(crate) fn check_synced(table: &RawTable) -> Result<(), AdminFailure> {
     )))
 }
 
-/// Waits until this node has every acknowledged write of a strict table. That takes a majority.
+/// Waits until this node has every acknowledged write of a strict table (a read barrier). Fails
+/// without a majority of the voters.
 async fn pass_barrier(table: &RawTable) -> Result<(), AdminFailure> {
     table
         .barrier(ADMIN_TIMEOUT)
@@ -174,8 +177,8 @@ async fn pass_barrier(table: &RawTable) -> Result<(), AdminFailure> {
         .map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))
 }
 
-/// Fails if a strict table may have `number` without this node's knowledge. A table that is not
-/// strict must not get the number then.
+/// Fails if the database `number` may belong to a strict table that this node does not know yet. In
+/// that case, the number must not be given to a table that is not strict.
 pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), AdminFailure> {
     node.admin().doubt_about(number).map(AdminFailure::retry_later).map_or(Ok(()), Err)
 }
@@ -219,8 +222,8 @@ pub(crate) async fn alter(
         return Err(AdminFailure::Bad(text.to_owned()));
     }
     let change = |old| changes.clone().apply_to(old);
-    // Check this here, because the node would take `bytes` for a default that the caller did not
-    // mean, and ignore it.
+    // Refuse a change of the encoding here. The node cannot tell a requested `bytes` from the
+    // default value, and would silently ignore the request.
     if change(table.declaration()).encoding != table.declaration().encoding {
         return Err(AdminError::Encoding(name.to_owned()).into());
     }
@@ -253,8 +256,9 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), AdminFailure> {
     match table(node, name) {
         Ok(table) => node.admin().drop_table(table.name()).await?,
         Err(missing) if numbers.is_empty() => return Err(missing),
-        // The table is gone, but its numbers are not: a crash has interrupted a drop. Release them,
-        // unless the table may be a strict one that this node has not heard of.
+        // The table is gone, but still has database numbers, because a crash has interrupted an
+        // earlier drop. Release the numbers, unless they may belong to a strict table that this
+        // node does not know yet.
         Err(_) => numbers.into_iter().try_for_each(|number| check_not_strict(node, number))?,
     }
     // Release the database numbers last, so that a table keeps them if the drop is refused.
@@ -384,8 +388,7 @@ pub(crate) async fn resolve(
     timeout: Duration,
 ) -> Result<Option<Receipt>, AdminFailure> {
     if table.kind() == Kind::Bag && matches!(choice, Choice::Value(_)) {
-        // In a bag, the record's key is derived from its value, so the record cannot get another
-        // value.
+        // A bag stores each value in the key of its record, so a record cannot get another value.
         let text = "a conflict in a bag cannot be resolved with a new value; take one of the \
                     siblings or delete the value, and then add the new value separately";
         return Err(AdminFailure::Conflict(text.to_owned()));
@@ -403,7 +406,7 @@ pub(crate) async fn undo(
 ) -> Result<(RawTable, Option<Receipt>), AdminFailure> {
     for table in tables {
         match table.undo(id, ack, timeout).await {
-            // An id does not name its table, so try each table in turn.
+            // The id does not say which table it belongs to, so try each table in turn.
             Err(ResolveError::NoEntry { .. }) => {}
             Err(other) => return Err(AdminFailure::of_resolution(other, timeout)),
             Ok(acked) => return Ok((table.clone(), acked.receipt)),

@@ -39,9 +39,9 @@ pub(crate) fn value_of(of: CollectionType, element: Member<'_>) -> Value {
     }
 }
 
-/// Returns about `max_bytes` bytes of a collection as JSON, and true if that is all of it. The last
-/// text may be truncated. Hashes and sorted sets become objects; sets, lists and streams become
-/// arrays.
+/// Returns about `max_bytes` bytes of a collection as JSON, and true if that is the entire
+/// collection. The last text may be truncated. Hashes and sorted sets become objects; sets, lists
+/// and streams become arrays.
 pub(crate) fn to_json(collection: &Members, max_bytes: usize) -> (String, bool) {
     let budget = DisplayBudget { left: max_bytes.into(), is_complete: true.into() };
     let of = collection.of();
@@ -67,7 +67,7 @@ pub(crate) fn to_json(collection: &Members, max_bytes: usize) -> (String, bool) 
     (json.to_string(), budget.is_complete.get())
 }
 
-/// The bytes that are left for showing a collection.
+/// The number of bytes that [`to_json`] may still output, and whether nothing was left out so far.
 struct DisplayBudget {
     left: Cell<usize>,
     is_complete: Cell<bool>,
@@ -84,8 +84,8 @@ impl DisplayBudget {
         left > 0
     }
 
-    /// Charges a text, and returns it. It is truncated only if it exceeds the budget by over 1,000
-    /// bytes.
+    /// Subtracts the length of `bytes` from the budget, and returns them as text. The text is
+    /// truncated only if it exceeds the budget by over 1,000 bytes.
     fn text(&self, bytes: &[u8]) -> String {
         let left = self.left.replace(self.left.get().saturating_sub(bytes.len()));
         let shown = &bytes[..bytes.len().min(left + 1_000)];

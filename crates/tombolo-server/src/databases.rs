@@ -100,7 +100,8 @@ pub(crate) async fn release_numbers(node: &Node, name: &str) {
                  drop` to release it"
             );
         }
-        // The drop survives a crash, so this must too. The status reports a failing disk.
+        // The drop survives a crash, so the release of the numbers must be saved too. An error can
+        // be ignored, because the status reports a failing disk.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, node.admin().save(NUMBERS)).await;
     }
 }
@@ -132,8 +133,8 @@ pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
     let given = node.raw_table(NUMBERS)?.get(database.to_string().as_bytes());
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
-    // Never map a number to an internal table, however the record got there. Otherwise a permission
-    // on that database would allow changing the users.
+    // Never map a number to an internal table, whoever wrote the record. Otherwise a permission on
+    // that database would allow changing the users.
     given.filter(|name| !name.starts_with(INTERNAL_TABLE_PREFIX))
 }
 

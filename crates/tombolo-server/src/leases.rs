@@ -1,8 +1,8 @@
 //! An operator's actions on client leases, shared by the Redis protocol and HTTP.
 //!
 //! A client can only use the leases of its own user. An operator also needs to see which leases a
-//! table has, and to end one whose client is gone: a term can be as long as a year. The same
-//! revocation ends the leases of a deleted user.
+//! table has, and to end one whose client is gone: without that, a lease can last up to a year. The
+//! same revocation ends the leases of a deleted user.
 //!
 //! A table can have a million leases, so all work is done in short steps, between which other
 //! clients are served. Leases store a number for their user, so callers pass the users' names by
@@ -19,7 +19,7 @@ use tombolo_redis::protocol::quoted;
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Number of leases or users that are read under one hold of a table's lock.
+/// Number of leases or users that are read each time a table's lock is taken.
 const READS_PER_LOCK: usize = 1_024;
 
 /// Number of leases that one transaction revokes.

@@ -41,7 +41,8 @@ impl RecordPermissions<'_> {
         }
         // Build the equivalent Redis command, so that the same ACL check applies.
         let mut args: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
-        // TOMBOLO subcommands take the table as an argument, unless their key comes first.
+        // A `TOMBOLO` subcommand takes the table as its first argument, except for those whose
+        // first argument is a key, such as `TOMBOLO SIBLINGS`.
         if args.len() > 1 && spec.keys.0 != 2 {
             args.extend(table.map(str::as_bytes));
         }

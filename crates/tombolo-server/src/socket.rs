@@ -136,8 +136,9 @@ fn at_once<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<io::Result<T>>) -> io:
 
 /// Estimates how long accepted connections have waited in the kernel's backlog.
 ///
-/// After a pause of the process there may be thousands. The last one is accepted much later than
-/// the first, but its commands are just as old, and must be treated as delayed too.
+/// After the process was suspended, the backlog may have thousands of connections. The last is
+/// accepted much later than the first, but its commands may be just as old. So they must wait until
+/// the node has caught up too; see `Connection::may_be_stale`.
 #[derive(Default)]
 pub(crate) struct AcceptBacklog {
     /// The monotonic time since which the backlog has not been empty.
@@ -151,8 +152,8 @@ impl AcceptBacklog {
         let mut accept = pin!(accept);
         poll_fn(|context| {
             let polled = accept.as_mut().poll(context);
-            // tokio also returns `Pending` to a task that has used up its budget. That says nothing
-            // about the backlog.
+            // tokio also returns `Pending` to a task that has used up its cooperative scheduling
+            // budget. Such a `Pending` does not mean that the backlog is empty.
             if polled.is_pending() && has_budget_remaining() {
                 self.nonempty_since = None;
             }

@@ -100,7 +100,8 @@ async fn reserve_unless_kept(
     reserve(node, number, name).await.map(Some)
 }
 
-/// Commits to the Raft log the number that a strict table has only by its name, or from a restore.
+/// Commits the database number of an existing strict table to the Raft log. This is needed if the
+/// table has the number only through a default name such as `db7`, or from a restore.
 pub(crate) async fn log_number(
     node: &Node,
     table: &RawTable,
@@ -176,8 +177,9 @@ pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
 /// Commits the missing numbers of strict tables to the Raft log, and removes the records that the
 /// log contradicts.
 ///
-/// `seen` has the contradicted records of the previous call. Only those are removed, so that a
-/// running restore has time to report them.
+/// `seen` has the contradicted records that the previous call found. A record is removed only when
+/// it is found for the second time, so that a running restore has time to report it to the
+/// operator.
 pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
     // Any node could do this, but one is enough, so only the Raft leader does.
     let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());

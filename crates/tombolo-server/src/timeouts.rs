@@ -20,14 +20,14 @@ use std::time::Duration;
 
 // Startup and shutdown.
 
-/// How long startup waits for database 0, and again for the tables of the configuration, before
-/// clients get an error that says what is missing.
+/// How long startup waits for database 0, and again for the tables from the setting `tables`,
+/// before clients get an error that says what is missing.
 pub(crate) const STARTUP_TABLES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay between two attempts to open a strict database 0, for example while its voters start.
 pub(crate) const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Delay between two attempts to create a table of the configuration.
+/// Delay between two attempts to create a table from the setting `tables`.
 pub(crate) const CREATE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long connections may finish their commands at shutdown, before they are aborted.
@@ -55,7 +55,8 @@ pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether an internal table, such as that of the users, exists yet.
 pub(crate) const INTERNAL_TABLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a table of the configuration checks whether its Lua conflict function was loaded.
+/// How often the node checks whether the Lua conflict function of a table from the setting `tables`
+/// has been loaded.
 pub(crate) const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often new databases are checked for the cluster's `maxmemory-policy`.
@@ -100,23 +101,25 @@ pub(crate) const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(2
 /// for clients. Disconnecting the client before it has read the reply would lose the elements.
 pub(crate) const POP_REPLY_LOAN: Duration = Duration::from_secs(10);
 
-/// The same exemption for any other write. It lasts until the link has freed its own copies of the
-/// request and the reply, which count towards the budget too.
+/// How long the large reply of any other write is exempt from the memory budget for clients. That
+/// is long enough for the link to the leader to free its copies of the request and the reply, which
+/// count towards the budget too.
 pub(crate) const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
 
 /// Upper limit for the timeout of `WAIT`, `WAITAOF` and `TOMBOLO WAITFOR`. A timeout of 0, which
 /// means "for ever" in Redis, becomes this value.
 pub(crate) const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often the notifier checks whether a table has skipped writes. A skip does not wake it.
+/// How often the notifier checks whether a sync has skipped writes of a table, which is a gap in
+/// the notifications. A skipped write causes no event, so the notifier has to poll.
 pub(crate) const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 // Blocking commands.
 
-/// Shortest delay before a command retries that had to let blocked clients go first.
+/// Shortest delay before a command is retried, if it had to let blocked clients go first.
 pub(crate) const MIN_WAITER_BACKOFF: Duration = Duration::from_millis(1);
 
-/// Longest such delay.
+/// Longest delay before such a retry.
 pub(crate) const MAX_WAITER_BACKOFF: Duration = Duration::from_millis(16);
 
 /// How long a command lets blocked clients go first. Then it overtakes them, because a wait queue

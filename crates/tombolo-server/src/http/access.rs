@@ -41,8 +41,8 @@ use crate::resp::acl::log::{self, Context};
 use crate::resp::commands::TABLE;
 use crate::timeouts::{HTTP_USER_POLL_INTERVAL, WRONG_PASSWORD_DELAY};
 
-/// The text that stands for the command name when a request that needs an unrestricted user is
-/// refused.
+/// The name that errors and `ACL LOG` show instead of a command name, if a request needs an
+/// unrestricted user.
 const EVERY_COMMAND: &str = "every command";
 
 /// The address of the client, which [`connection`](super::connection) adds to every request.
@@ -65,8 +65,8 @@ impl ApiState {
         let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
         let Claim::Credentials { name, password } = claim else {
-            // If `default` has a password, only requests from this machine may omit it, even if the
-            // node is open.
+            // If `default` has a password, only requests from this machine may omit it, even with
+            // `Access::open`.
             let is_local = peer.to_canonical().is_loopback();
             let admits = |user: &Arc<User>| user.needs_no_password() || is_local && user.is_on();
             let user = Some(self.users.default_user()).filter(admits);
@@ -97,8 +97,9 @@ impl ApiState {
     }
 }
 
-/// After a pause of the process, waits until the node has caught up with its peers. Fails if the
-/// client has disconnected, because it may have sent a newer request to another node.
+/// If the process was suspended recently, for example by a migration of its virtual machine, waits
+/// until the node has caught up with its peers. Fails if the client has disconnected meanwhile,
+/// because the client may have sent a newer request to another node.
 async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
     let now = current().steady();
     if !node.may_have_delayed(now, now) {
@@ -120,7 +121,8 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = matches!(needs, RouteAccess::Nothing);
-    // The status must respond at once, not least to say that the node is behind.
+    // Routes such as the status never wait, because an operator needs them to see that the node is
+    // behind.
     let reads_tables = matches!(needs, RouteAccess::Command(spec) if !spec.has(WHILE_JOINING))
         || matches!(needs, RouteAccess::Everything);
     if reads_tables || !is_public && request.method() == Method::POST {
@@ -129,7 +131,8 @@ pub(super) async fn check(
             return refusal.into_response();
         }
     }
-    // Check this before reading the users, which may become known in between.
+    // Test `are_known` before authenticating. In the other order, the cluster's users could arrive
+    // in between, and a login against the local ACL file would count as verified.
     let is_joining = !is_public && !state.users.are_known();
     let identified = (!is_public).then(|| state.identify(&request, peer.ip()));
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
@@ -304,7 +307,8 @@ pub(super) enum RouteAccess {
     Login,
     /// The permissions of this Redis command.
     Command(&'static Spec),
-    /// An unrestricted user. Backup and restore check that again for each chunk.
+    /// An unrestricted user, that is, one with all ACL permissions. Backup and restore repeat the
+    /// check for each chunk.
     Everything,
 }
 
@@ -332,7 +336,8 @@ pub(super) struct Caller {
     pub(super) needs: RouteAccess,
     /// The memory budget of the request's connection.
     pub(super) budget: Arc<ConnectionBudget>,
-    /// The memory of the parameters, which is charged for as long as the request runs.
+    /// The memory that the request's parameters take. It counts against `budget` for as long as the
+    /// request runs.
     pub(super) request: Option<Arc<MemoryShare>>,
 }
 
@@ -364,8 +369,8 @@ impl Caller {
             let key = key.key(&table)?;
             Ok((table, key))
         });
-        // Check the permissions even if the lookup has failed, because its error reveals something
-        // about the table.
+        // Check the permissions even if the lookup has failed, because the lookup's error would
+        // reveal, for example, whether the table exists.
         let key_name = match &found {
             Ok((table, key)) => named(table, key),
             Err(_) => key.bytes().into(),

@@ -92,7 +92,8 @@ pub(super) async fn restore(
     let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact, adopt } = query_of(request.uri())?;
     let _permit = state.restores.take()?;
-    // A restore may create numbered databases, and assign numbers.
+    // A restore may create numbered databases and assign database numbers, so first make sure that
+    // it cannot take the number of a strict table.
     if table.as_ref().is_none_or(|it| it == NUMBERS || default_number(it).is_some_and(|it| it > 0))
     {
         protect_strict_numbers(&state.node).await?;
@@ -115,8 +116,8 @@ pub(super) async fn restore(
     let mut body = request.into_body();
     let progress = watch::Sender::new(RestoringView { size: body.size_hint().exact(), done: 0 });
     state.restoring().push(progress.subscribe());
-    // Collect the numbers that the Raft log contradicts as they appear, because its leader soon
-    // removes them.
+    // The backup may assign a database number that the Raft log gives to a strict table. Collect
+    // such numbers after each frame, because `strict_tables::reconcile` soon removes their records.
     let mut overruled = BTreeMap::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame =
@@ -131,7 +132,8 @@ pub(super) async fn restore(
             restore.feed(chunk).await.map_err(restore_error)?;
             progress.send_modify(|view| view.done += chunk.len() as u64);
         }
-        // A restore that replaces the users may delete its own user. It must still run to its end.
+        // A restore that replaces the users may delete the user who has requested it. The restore
+        // must still run to its end.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
         share.set_bytes(restore.held());
         overruled.extend(strict_tables::overruled(&state.node).filter(|_| !dry_run));
@@ -163,7 +165,8 @@ fn has_users(state: &ApiState) -> bool {
 /// Gives the restored tables their database numbers. Returns a warning for each table whose keys
 /// clients will not find under the number that they had in the backup.
 async fn finish_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
-    // A dry run has not written the backup's numbers, so the current ones would mislead.
+    // A dry run has not written the backup's database numbers, so a warning that is based on the
+    // current numbers would be misleading.
     let restored = tables.iter().filter(|_| !dry_run);
     let mut warnings: Vec<_> =
         restored.filter_map(|table| warn_of_hidden_keys(caller.node(), table)).collect();
@@ -185,8 +188,8 @@ fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), Admi
 /// Gives a table that was restored alone its saved database number. Returns a warning for each
 /// number that the table does not get.
 ///
-/// This follows the rules of `TOMBOLO CREATE … INDEX`, so it takes no number that is in use.
-/// A table that has a number already keeps it, and gets no other.
+/// This follows the rules of `TOMBOLO CREATE … INDEX`, so it takes no number that is in use. A
+/// table that already has a database number keeps that number.
 async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
     let node = &caller.state.node;
     let server = caller.state.settings.activity.server();
@@ -269,8 +272,8 @@ async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
     Ok(())
 }
 
-/// Fails if the backup's database numbers cannot take effect. `overruled` has those that the Raft
-/// log gives to other tables.
+/// Fails if the backup's database numbers cannot take effect. `overruled` has the numbers that the
+/// Raft log gives to other tables, each with the table name from the backup.
 fn check_numbers(
     node: &Node,
     dry_run: bool,
@@ -295,7 +298,8 @@ fn check_numbers(
     Err(ApiError::new(StatusCode::CONFLICT, error))
 }
 
-/// Returns a function that keeps the request's connection alive, because its transfer advances.
+/// Returns a function that reports progress of the request's transfer, so that its connection is
+/// not closed at the maximum age.
 fn progress_of(request: &Request) -> impl Fn() + use<> {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
     move || connection.iter().for_each(|connection| connection.advance())

@@ -1,4 +1,5 @@
-//! Charges the memory of an HTTP connection to the node's budget for clients.
+//! Counts (*charges*) the memory of an HTTP connection against the node's *budget for clients*,
+//! which limits the memory of all HTTP and Redis connections together.
 //!
 //! A value of 1 MB takes several MB while it is shown as JSON and base64, and a client may never
 //! read the response. Without accounting, a few hundred connections could exhaust the node's
@@ -25,8 +26,8 @@ use crate::lock::lock;
 /// Size of a connection's buffers in bytes, which is also the limit of a request's head.
 pub(super) const BUFFER: usize = 64 * 1024;
 
-/// Number of copies of a text while it is shown: as text and as base64, in the view and in the
-/// growing JSON.
+/// Memory that showing a key or value takes, as a multiple of its size. It is copied as text and as
+/// base64, first into the view and then into the growing JSON output.
 const COPIES_PER_TEXT: usize = 8;
 
 /// Size of a share, in bytes, above which its work runs in `block_in_place`, so that it does not
@@ -41,7 +42,8 @@ const LARGE_SHARE_BYTES: usize = 2 << 20;
 )]
 pub(super) struct OverBudget;
 
-/// The account of a connection. If the budget closes the account, the connection is closed.
+/// One connection's account in the node's budget for clients. If the budget is exceeded and the
+/// node closes this account, the connection is closed too.
 pub(super) struct ConnectionBudget {
     state: Mutex<BudgetState>,
 }
@@ -103,7 +105,7 @@ impl MemoryShare {
         state.update_account();
     }
 
-    /// Reserves the memory for showing `texts` in JSON. Fails if the budget does not have it.
+    /// Reserves the memory for showing `texts` in JSON. Fails if that would exceed the budget.
     pub(super) fn reserve<'t>(
         &mut self,
         texts: impl IntoIterator<Item = &'t [u8]>,
@@ -128,7 +130,8 @@ impl MemoryShare {
 
     fn grow(&mut self, more: usize) -> Result<(), OverBudget> {
         let BudgetState { account, total, .. } = &mut *lock(&self.budget.state);
-        // Consult the account only every [`BUFFER`] bytes, because that is slow near the limit.
+        // Update the account only once for every `BUFFER` bytes, because an update is slow when the
+        // budget is nearly used up.
         let is_due = (*total + more) / BUFFER > *total / BUFFER;
         if is_due && !account.try_hold(*total + more) {
             return Err(OverBudget);
@@ -163,7 +166,8 @@ pub(super) async fn charge_response(
     })
 }
 
-/// A body that is passed on in small parts, because hyper copies whatever it is given.
+/// A response body that is handed to hyper in small chunks, because hyper copies whatever it gets.
+/// The body's memory stays charged until the body is dropped.
 struct ChargedBody {
     body: Body,
     /// The unsent rest of the latest chunk. It keeps that entire chunk in memory.

@@ -103,7 +103,8 @@ pub(super) async fn serve(
             .layer(middleware::from_fn_with_state(budget, budget::charge_response))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(ClientAddress(peer)))
-            // After a pause of the process, a request runs only if its client is still there.
+            // `access::check` needs the stream to test whether the client is still connected after
+            // the process was suspended.
             .layer(Extension(stream.clone()))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), track_activity));
         let tls = tls.clone();
@@ -141,7 +142,8 @@ async fn accept_with_slot(
 ) -> io::Result<(Stream, SocketAddr, ConnectionLimits, OwnedSemaphorePermit)> {
     let (stream, peer) = listener.accept().await?;
     if regular.available_permits() == 0 {
-        // Connections that were just accepted may have a request to read, and must not look idle.
+        // Let the connections that were just accepted read their requests first. Otherwise they
+        // would look idle, and could be closed.
         tokio::task::yield_now().await;
         if idle.end_longest() {
             // The slot is free once the task of that connection has run.

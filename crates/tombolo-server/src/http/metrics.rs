@@ -42,7 +42,8 @@ const SAMPLE_PAUSE_FACTOR: u32 = 1_000;
 /// first sample of a series, so an alert would miss the first errors.
 const WATCHED_ERRORS: [&str; 4] = ["NOACK", "OOM", "TRYAGAIN", "UNCERTAIN"];
 
-/// All metrics of a node and its Redis server. `applied` has the times for applying peers' writes.
+/// All metrics of a node and its Redis server. `applied` has the times that this node took to apply
+/// the writes of its peers.
 pub(super) fn render(status: &Status, activity: &ServerMetrics, applied: &Latencies) -> String {
     let mut text = MetricsText(String::with_capacity(4096));
     node(&mut text, status);
@@ -681,7 +682,7 @@ mod tests {
     #[tokio::test]
     async fn calls_that_wait_together_share_a_text_and_later_ones_get_a_new_one() {
         let metrics_cache = MetricsCache::default();
-        // Holding the lock stands for a text that is being made.
+        // Hold the lock, as a call does while it renders the metrics.
         let making = metrics_cache.0.lock().await;
         let over = async {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -31,7 +31,8 @@ use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
 use crate::time::moment;
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// A stand-in for the JSON of one listed lease without its user, for reserving memory.
+/// A placeholder of about the size of one lease's JSON, without the user name. It is only used to
+/// reserve memory.
 const ENTRY_TEXT: &[u8] = &[b' '; 160];
 
 pub(super) async fn list_tables(Extension(caller): Extension<Caller>) -> Response {
@@ -136,7 +137,7 @@ fn table_response(caller: &Caller, name: &str) -> ApiResult {
     Ok(response::ok(table.ok_or_else(gone)?))
 }
 
-// Nodes that will not return, and the end of an upgrade.
+// Forgetting and removing nodes, recovering strict tables, and finishing an upgrade.
 
 pub(super) async fn forget_node(Authorized(caller, query): Authorized<NameQuery>) -> ApiResult {
     caller.node().admin().forget(&query.name).map_err(AdminFailure::from)?;

@@ -190,8 +190,8 @@ impl<'t> SearchPage<'t> {
                 found,
             )
         });
-        // The step may have visited only counters and expired collections, which it does not
-        // return. Count it all the same.
+        // The step may have visited only counters and expired collections, which `found` omits.
+        // Count at least one record for it, so that the page still reaches its limit.
         self.searched += found.len().max(usize::from(next > 0));
         for (key, members) in found {
             let may_read =
@@ -237,7 +237,8 @@ impl<'t> SearchPage<'t> {
                 if !has_records || !table.takes_collections() {
                     return Ok(None);
                 }
-                // Collections are scanned last, and their scan also begins with cursor 0.
+                // The scan of the strings is finished. Continue with the scan of the collections,
+                // which starts at cursor 0 again.
                 has_records = false;
             }
             if self.is_full() {
@@ -422,7 +423,8 @@ async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Rece
     Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)
 }
 
-/// Responds with the receipt of a write. There is none only after the delete of a missing key.
+/// Responds with the receipt of a write. `receipt` is `None` only if a missing key was deleted,
+/// which gives a 404.
 pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> ApiResult {
     let nothing = || {
         let error = format!("table {:?} has no such key, so nothing was deleted", table.name());

@@ -86,7 +86,7 @@ pub(super) fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
 
 // Keys and values.
 
-/// A key or a value as the request has it.
+/// A key or a value in the form in which the request has passed it.
 pub(super) enum KeyOrValue {
     /// Text, which is JSON for a typed table.
     Text(String),

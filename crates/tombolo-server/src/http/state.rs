@@ -30,8 +30,8 @@ pub(super) struct ApiState {
     /// Limits the backups. If a client stops reading, its backup keeps the latest chunks in memory
     /// until the connection closes.
     pub(super) backups: ConcurrencyLimit,
-    /// Exempts one backup at a time from the memory budget for clients. The budget of a full node
-    /// may be smaller than one of its values.
+    /// Exempts one backup at a time from the memory budget for clients. On a node at its memory
+    /// limit, that budget may be smaller than a single value that the backup must copy.
     pub(super) backup_loan: Arc<Semaphore>,
     /// Limits the restores. Each keeps the incoming record in memory.
     pub(super) restores: ConcurrencyLimit,

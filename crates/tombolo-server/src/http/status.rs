@@ -43,12 +43,15 @@ pub(super) async fn health() -> &'static str {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReadyQuery {
-    /// Present if no table may be catching up. Its value means nothing.
+    /// If the parameter is present, the node is not ready while a table is catching up. The
+    /// parameter's value is ignored.
     #[serde(rename = "caught-up")]
     caught_up: Option<String>,
-    /// Present if the node must be linked with a majority. Its value means nothing.
+    /// If the parameter is present, the node is ready only if it is linked with a majority. The
+    /// parameter's value is ignored.
     majority: Option<String>,
-    /// Present if the node must be the master. Its value means nothing.
+    /// If the parameter is present, the node is ready only if it is the master. The parameter's
+    /// value is ignored.
     master: Option<String>,
 }
 
@@ -69,8 +72,9 @@ pub(super) async fn ready(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let query: ReadyQuery = request::query_of(&uri)?;
-    // With `master`, skip the readiness check, because only a ready node is a candidate. That check
-    // can wait for a large transaction, and a proxy would then take a busy master for a dead one.
+    // With `master`, skip the usual readiness check, because only a ready node can be the master.
+    // That check may have to wait for a large transaction, and a proxy would then mistake a busy
+    // master for a dead one.
     let mut missing = match query.master {
         Some(_) => Vec::from_iter(why_not_master(&state)),
         None => state.node.missing(),

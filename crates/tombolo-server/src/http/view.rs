@@ -127,7 +127,7 @@ impl RecordView {
     /// The type of the records of a typed table.
     pub const JSON: &str = "json";
 
-    /// Shows a record with at most `most` bytes of its value.
+    /// Shows a record with at most `limit` bytes of its value.
     pub(super) fn new(
         share: &mut MemoryShare,
         table: &RawTable,
@@ -369,7 +369,8 @@ pub struct ClientsSample {
     pub p99_micros: Option<f64>,
 }
 
-// Checksums, for comparing a table between nodes: as a whole, by part and by key.
+// Checksums for comparing a table between nodes: of the entire table, of each part, and of each
+// key.
 
 /// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

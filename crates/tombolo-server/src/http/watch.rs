@@ -30,7 +30,7 @@ pub(super) async fn watch(
     Authorized(caller, query): Authorized<WatchQuery>,
 ) -> ApiResult {
     let table = admin::table_to_read(caller.node(), &query.table).await?;
-    // A browser that opens a stream again names the last event that it got.
+    // When a browser reconnects, it sends the id of the last event that it has received.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
     let cursor = cursor.map_err(|error| bad(format!("invalid cursor: {error}")))?;
@@ -107,7 +107,8 @@ async fn follow(
             Err(error) => return end_with(error, watch, client).await,
         };
         let mut sent = pin!(client.send(Ok(text)));
-        // Changes pile up while the client does not read, so keep charging them.
+        // Changes pile up in the watch while the client does not read, so keep charging their
+        // memory to the budget.
         while timeout(HTTP_USER_POLL_INTERVAL, &mut sent).await.is_err() {
             waiting.set_bytes(watch.held());
             if !caller.is_current() {

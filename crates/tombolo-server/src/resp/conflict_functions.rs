@@ -163,8 +163,8 @@ pub(super) async fn prepare_create(
                  is loaded now"
             );
         } else if find(node, function).is_none() {
-            // The cluster has lost the stored text, and the client has loaded the same library
-            // again.
+            // The cluster has lost the library text that the policy refers to, but the client has
+            // loaded the same library again. Store the text again.
             prepare(node, table, &mut policy.clone()).await?;
         }
     }
@@ -172,8 +172,8 @@ pub(super) async fn prepare_create(
     Ok(())
 }
 
-/// Returns true for `lua(NAME)` without a digest. Requests have that form, and so has a table of
-/// the configuration until its function is loaded.
+/// Returns true for `lua(NAME)` without a digest. Clients request a policy in that form. A table
+/// from the setting `tables` also has it, until the function's library is loaded.
 pub(super) fn lacks_digest(policy: &Policy) -> bool {
     matches!(policy, Policy::Lua(function) if !function.contains('@'))
 }

@@ -2,8 +2,9 @@
 //!
 //! Redis has one policy for the server, but in Tombolo each table has its own. So
 //! `CONFIG SET maxmemory-policy allkeys-lru` alters every numbered database. It also stores the
-//! policy in the internal table of settings, for databases that are created later. A background
-//! task repairs a database that some node created before it had received that record.
+//! policy in the internal table of settings, for databases that are created later. A node may
+//! create a database before it has received that record, so a background task applies the policy to
+//! such databases afterwards.
 
 use std::sync::Arc;
 
@@ -65,7 +66,8 @@ impl ServerState {
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
-    /// Gives one database the policy, unless it cannot evict.
+    /// Sets the eviction policy of one table. Does nothing for a bag or a strict table, which
+    /// cannot evict.
     async fn apply_policy(&self, table: &RawTable, evict: Evict) -> Result<(), AdminFailure> {
         let old = table.declaration();
         if !supports_eviction(table) || old.evict == evict {
@@ -82,7 +84,8 @@ impl ServerState {
         let settings = internal_table(self.node(), SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(POLICY_AT_START) != Some(evict) {
-            // A table of the configuration has its own option `evict`, which wins.
+            // Exclude the tables from the setting `tables`, because their own option `evict` takes
+            // precedence.
             self.set_eviction_policy_except(evict, &self.settings().tables).await?;
             let stored =
                 settings.insert(POLICY_AT_START.as_bytes(), evict.to_string().as_bytes(), None);
@@ -92,7 +95,7 @@ impl ServerState {
     }
 
     /// Applies the stored policy to databases that a node created before it had received the
-    /// policy. A database that was altered since keeps its own.
+    /// policy. A database that has been altered since its creation keeps its policy.
     async fn apply_policy_to_new_databases(&self) -> Result<(), AdminFailure> {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
         let tables =

@@ -5,11 +5,11 @@
 //! then encodes the file as fast as the client reads it, while writers continue. The keys of a bag
 //! become sets, and leases become expiries: see [`TableExport`].
 //!
-//! The reply to `SYNC` has no place for remarks, so they go into auxiliary fields of the file,
-//! which Redis ignores. A note named [`LEFT_OUT`] describes data that the file lacks, such as a
-//! table without a number; `tombolo export` then exits with an error status. A note named
-//! [`WARNING`] describes data that will live longer in Redis than it would here. The node also logs
-//! the notes, because `redis-cli --rdb` does not show them.
+//! The reply to `SYNC` has no place for warnings to the operator, so such *notes* go into auxiliary
+//! fields of the file, which Redis ignores. A note named [`LEFT_OUT`] describes data that the file
+//! lacks, such as a table without a number; `tombolo export` then exits with an error status. A
+//! note named [`WARNING`] describes data that will live longer in Redis than it would here. The
+//! node also logs the notes, because `redis-cli --rdb` does not show them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};

@@ -17,7 +17,8 @@
 //! majority on every call, and does not wait for the next renewal of the candidacy.
 //!
 //! There are two exceptions to the lowest name. Nodes with a Sentinel port come first, because a
-//! Sentinel can name only those. And a node that keeps losing its majority stands back for a while.
+//! Sentinel can name only those. And a node that keeps losing its majority is not a candidate for a
+//! while, if another node can be the master.
 //!
 //! # Fencing
 //!
@@ -142,8 +143,8 @@ impl MasterChoice {
         if let Some(best) = self.candidates().into_iter().next() {
             return Ok(best);
         }
-        // A node that has just become ready is listed only after its next renewal, but may serve
-        // already.
+        // A node that has just become ready becomes a candidate only at the next
+        // `Candidacy::renew`, but it may already serve clients.
         match self.node.missing().first() {
             None => Ok(self.own.clone()),
             Some(why) => Err(format!("no node is ready; on this node, {why}")),
@@ -180,7 +181,7 @@ pub(super) struct Candidacy<'c> {
     has_served: bool,
     /// The time at which the node last lost its majority.
     lost_at: Option<Instant>,
-    /// True if that loss came within [`FLAPPING_WINDOW`] of the loss before.
+    /// True if the loss at `lost_at` came within [`FLAPPING_WINDOW`] of the previous loss.
     was_loss_repeated: bool,
 }
 
@@ -348,7 +349,8 @@ impl Sentinel {
         );
         let is_down = !self.sentinel_candidates().contains(&old);
         for name in &self.names {
-            // node-redis does not listen to `+switch-master`.
+            // Also publish `+sdown`, because the client library node-redis does not listen to
+            // `+switch-master`.
             if is_down {
                 self.channels.publish("+sdown", format!("master {name} {}", old.data));
             }

@@ -15,8 +15,8 @@ use crate::admin::AdminFailure;
 /// Returns the reply to a failed write on this node.
 pub(crate) fn of_write(error: WriteError) -> Failure {
     match error {
-        // A dropped table may have been created again. `LOADING` makes the client retry, which
-        // finds that out.
+        // A dropped table may have been created again. `LOADING` makes the client retry, and the
+        // retry finds the new table if there is one.
         WriteError::NotReady | WriteError::TableDropped => Failure::Loading,
         WriteError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
         kind @ WriteError::Kind(_) => Failure::Other(format!("WRONGTYPE {kind}")),

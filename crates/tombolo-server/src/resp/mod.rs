@@ -18,6 +18,20 @@
 //! *Data commands*, such as `GET` and `INCR`, are implemented in the crate `tombolo_redis`. *Server
 //! commands*, such as `INFO` and `CLIENT`, are in `commands`. No command touches the socket. The
 //! state of one connection is a `Session`, and all connections share one `ServerState`.
+//!
+//! # Terms
+//!
+//! These terms appear throughout this module:
+//!
+//! - *Charging* memory counts it against the *budget for clients*, which limits the memory of all
+//!   connections together. If the budget is exceeded, the connection that uses the most is closed.
+//! - A *short run* executes a command on the connection's thread, with a small allowance of work. A
+//!   command that needs more is undone, and restarted as a *long run* on a thread of its own.
+//! - A *receipt* identifies a write, so that a connection can wait for its acknowledgements.
+//! - A *read barrier* waits until this node has every acknowledged write of a strict table.
+//! - A *placeholder* is a table such as `db4` that clients have selected but never written to, so
+//!   that its database number can still be given to another table.
+//! - An *unrestricted* user has all ACL permissions.
 
 pub mod acl;
 pub(crate) mod clients;
@@ -128,8 +142,9 @@ pub fn run(
     listen(listener.into(), sentinel, node, settings, shutdown)
 }
 
-/// Registers the procedures with which this node executes the requests of other nodes. Every node
-/// needs them, because any node may become the leader. The caller must keep `node` alive.
+/// Registers the *procedures*: the named functions with which this node executes the requests that
+/// other nodes forward to it. Every node needs them, because any node may become the leader. The
+/// caller must keep `node` alive.
 ///
 /// Returns the wait queues for blocked clients, which the procedures share.
 fn set_procedures(node: &Arc<Node>) -> Arc<WaitQueues> {
@@ -156,7 +171,7 @@ async fn listen(
 ) -> Result<(), CreateError> {
     let kept = Arc::new(node.clone());
     let waiters = set_procedures(&kept);
-    // An embedded node cannot execute Redis commands, so a server makes the better leader.
+    // An embedded node cannot execute Redis commands, so prefer this server as the leader.
     node.admin().prefer_as_leader();
     let port = listener.local_addr().map_or(0, |address| address.port());
     let (sentinel, of_sentinel) = sentinel.map(|port| Sentinel::new(&node, port)).unzip();
@@ -391,8 +406,8 @@ async fn open_default(
                 None => accept.as_mut().poll(cx),
             });
             match unless_opened.await {
-                // Close without a reply. All clients try the next Sentinel then, but not all do
-                // after an error.
+                // Close a Sentinel connection without a reply. All client libraries then try the
+                // next Sentinel, but not all of them do so after an error reply.
                 Ok(Accepted { is_sentinel: true, .. }) => {}
                 Ok(Accepted { stream, .. }) => {
                     let why =
@@ -434,7 +449,8 @@ fn admit(
             return;
         }
     };
-    // Only this task admits connections, so the free slot cannot be taken before `add`.
+    // Only this task admits connections, so no other connection can take the free slot between this
+    // check and `add`.
     if server.clients().registry().len() >= server.settings().max_connections
         && !server.clients().registry().evict_unauthenticated()
     {

@@ -90,8 +90,8 @@ impl UseSignal {
 /// Returns true if a key has a word such as `lock`, `redlock` or `mutex`.
 fn is_named_lock(key: &[u8]) -> bool {
     let key = &key[..key.len().min(MAX_INSPECTED_BYTES)];
-    // A quick filter: each such word has a `k` or an `x`, and splitting the key takes several times
-    // as long.
+    // A quick filter, because splitting the key into words takes several times as long: `lock`
+    // contains a `k`, and `mutex` an `x`.
     let may_end_word = |byte: &u8| matches!(byte | 0x20, b'k' | b'x');
     if !key.iter().skip("loc".len()).any(may_end_word) {
         return false;
@@ -109,8 +109,9 @@ fn is_named_lock(key: &[u8]) -> bool {
     words.filter(|word| word.len() >= "lock".len()).any(is_lock)
 }
 
-/// Returns true if a `SET` with options takes a lock. Caches and rate limiters use `NX` too, but
-/// with seconds, or with a number or an encoded object as the value.
+/// Returns true if a `SET` with options takes a lock. A lock typically has `NX`, `PX` and a random
+/// token as its value. Caches and rate limiters use `NX` too, but with `EX`, or with a number or an
+/// encoded object as the value.
 fn sets_lock(args: Args<'_>) -> bool {
     let is_token = |value: &[u8]| {
         value.len() <= MAX_INSPECTED_BYTES
@@ -123,7 +124,7 @@ fn sets_lock(args: Args<'_>) -> bool {
 
 /// The risky uses that this node has seen from its clients.
 pub(crate) struct UsageDetector {
-    /// The signal of each command, by the command's number.
+    /// For each command number, the kind of risky use that the command can indicate.
     signs: Vec<Option<UseSignal>>,
     /// Seconds since the start, counted from 1. A connection reports each use at most once a
     /// second.

@@ -5,9 +5,10 @@
 //! Those of `SCRIPT LOAD` stay until `SCRIPT FLUSH`. Those of `EVAL` form a cache with a TTL and a
 //! size limit of its own.
 //!
-//! A forwarded command should not carry its script each time. So a short call has only a
-//! *reference*: the SHA1, and for a library also its name and version ([`StoredScript`]). If the
-//! leader lacks the text, the command is restarted as a long call, which carries the text itself.
+//! A forwarded command should not carry its script each time. So the call for a short run has only
+//! a *reference*: the SHA1, and for a library also its name and version ([`StoredScript`]). If the
+//! leader lacks the text, the command is restarted as a long run, whose call carries the text
+//! itself.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -36,8 +37,8 @@ const MAX_LOADED: usize = 10_000;
 const MAX_CACHED: usize = 1_000;
 /// Memory of a stored script beside its text, in bytes.
 const SCRIPT_OVERHEAD: usize = 128;
-/// Number of tombstones in the table of scripts from which `EVAL` caches no more scripts.
-/// Tombstones pile up while a node is down.
+/// `EVAL` caches no more scripts once the table of scripts has this many tombstones. Tombstones
+/// pile up while a node is down.
 const MAX_TOMBSTONES: usize = 4 * MAX_CACHED;
 
 /// Number of SHA1s that a thread remembers.
@@ -91,12 +92,12 @@ impl StoredScript {
         Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
     }
 
-    /// Returns the source for a short call, with a reference instead of the text.
+    /// Returns the source for the call of a short run, with a reference instead of the text.
     pub(crate) fn reference(&self) -> ScriptSource<'_> {
         ScriptSource { text: &self.reference, ..self.source() }
     }
 
-    /// Returns the source for a long call, with the entire text.
+    /// Returns the source for the call of a long run, with the entire text.
     pub(crate) fn source(&self) -> ScriptSource<'_> {
         let text: &[u8] = match &self.text {
             Text::Script(text) => text,
@@ -243,8 +244,8 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
         session.writes_mut().wrote(&table, receipt);
         return Ok(());
     };
-    // In a zonal table, wait only for the nodes of this site, and only briefly. The clients of a
-    // node that lacks the script load it again.
+    // With zonal tables, wait only for the nodes of this site, and only briefly. If another node
+    // lacks the script, its clients get `NOSCRIPT` and load the script again.
     let neighbours = table.info().other_nodes.into_iter().filter(|name| site.contains(name));
     let _ = table
         .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
@@ -253,8 +254,9 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     Ok(())
 }
 
-/// Creates the table of scripts as soon as the cluster has zonal tables and several sites. Creating
-/// a table waits for all sites, and the first script of a client should not.
+/// Creates the table of scripts in advance, as soon as the cluster has zonal tables and several
+/// sites. Creating a table waits for all sites, and a client's first script should not have to wait
+/// that long.
 pub(crate) async fn prepare_for_sites(node: &Node) {
     while node.site_members().is_none() || !node.has_joined() || table(node).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -7,7 +7,7 @@
 //!
 //! `SELECT 4` must give the same table on every node, although numbers are assigned at run time
 //! (see [`crate::databases`]). Suppose that node A has given the number 4 to the table `rooms`, and
-//! that node B has just restarted. If B created the default table `db4` before it has heard of
+//! that node B has just restarted. If B created the default table `db4` before it has learned of
 //! `rooms`, the clients of A and B would write to different tables.
 //!
 //! So [`ServerState::select_number`] hands out a default table only once the node can rule out
@@ -378,23 +378,25 @@ impl ServerState {
         Ok(table)
     }
 
-    /// Fails while `number`, whose default table is missing or unwritten, may belong to another
-    /// table. `is_strict` says whether the default table is, or would be, strict.
+    /// Fails while the database `number`, whose default table is missing or has never been written,
+    /// may belong to another table. `is_strict` says whether the default table is, or would be,
+    /// strict.
     fn check_unclaimed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
         if !knows_numbers(&self.node) {
             return Err(Failure::Loading);
         }
         self.pending_tables.check("", Some(number))?;
-        // The Raft log may have given the number to a strict table that this node has not heard of.
-        // A strict default table needs no such check, because its own commands go through that log.
+        // The Raft log may have given the number to a strict table that this node does not know
+        // yet. A strict default table needs no such check, because its own commands go through that
+        // log.
         if is_strict { Ok(()) } else { Ok(check_not_strict(&self.node, number)?) }
     }
 
     /// Returns true if `table` is the placeholder of `number`, and another table may own that
     /// number.
     pub(crate) fn is_number_uncertain(&self, table: &RawTable, number: u8) -> bool {
-        // A table in its initial sync refuses all data commands anyway, and they check again
-        // afterwards.
+        // A table in its initial sync refuses all data commands anyway. Each command repeats this
+        // check once the sync has finished.
         table.is_writable()
             && is_placeholder(table, number)
             && self.check_unclaimed(number, table.is_strict()).is_err()
@@ -436,8 +438,9 @@ impl ServerState {
             let details = client.details();
             let was = &details.table;
             let now = details.number.map(|number| (number, &names[usize::from(number)]));
-            // If the table was dropped, its clients should get errors rather than reconnect to an
-            // empty database.
+            // If the old table was dropped and no other table has got its number, keep the
+            // connection open. Its client should get errors, and not reconnect to an empty
+            // database.
             let is_given = |number: u8, is: &str| {
                 is != default_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
             };
@@ -538,7 +541,8 @@ pub(crate) struct RunInfo {
     start_time: u64,
     /// The `run_id` of `INFO`: 40 random hexadecimal digits, as in Redis.
     run_id: String,
-    /// A random number by which a leader tells this node's blocked clients from those of others.
+    /// A random number that identifies this node in the tickets of its blocked clients. The leader
+    /// uses it to remove all tickets of a node that seems to be down.
     node_number: u64,
 }
 

@@ -195,8 +195,8 @@ impl Histogram {
         let mut seen = 0;
         let reached = counts.iter().position(|count| {
             seen += count;
-            // Require at least one call, so that an empty histogram reports 0 and not its first
-            // limit.
+            // Require at least one call, so that an empty histogram reports 0 and not the limit of
+            // its first bucket.
             seen >= wanted.max(1)
         });
         reached.map_or(0.0, |bucket| limit(bucket) as f64 / 1e3)

@@ -1,5 +1,5 @@
 //! Creates tables and gives them their database numbers: for `TOMBOLO CREATE`, for HTTP, and for
-//! the tables of the configuration.
+//! the tables that the node's configuration lists in the setting `tables`.
 //!
 //! An application may create its tables at each start. So a create never changes an existing table,
 //! and succeeds if the table has the requested settings. It can still give such a table a number.
@@ -116,8 +116,8 @@ pub(crate) async fn create_exactly(
     }
     settings.check_fixed(number, config.is_strict())?;
     if let Some(table) = request.placeholder(number) {
-        // Only a synced placeholder is known to be unwritten. After a timeout, `check_free` reports
-        // the error.
+        // Wait for the placeholder's initial sync, because only then is it known to be unwritten.
+        // After a timeout, `check_free` reports the error.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
     }
     for _ in 0..MAX_DROPS {
@@ -145,8 +145,8 @@ struct CreateRequest<'a> {
 }
 
 impl CreateRequest<'_> {
-    /// Returns true if `number` is set aside for a strict table, which any node may create without
-    /// first reserving the number.
+    /// Returns true if `number` is set aside for a strict table, for example by the setting
+    /// `strict_databases`. Any node may then create that table without first reserving the number.
     fn is_fixed(&self, number: u8) -> bool {
         self.settings.consistency_of(number) == Consistency::Strict
             || self.node.admin().is_kept_strict(number)
@@ -237,10 +237,10 @@ fn taken(number: u8, owner: &str) -> AdminFailure {
     ))
 }
 
-// Tables of the configuration.
+// The tables from the setting `tables`.
 
-/// Creates one table of the configuration, and retries for as long as that takes. Each table has
-/// its own task, so that a strict table without a majority delays no other table.
+/// Creates one table from the setting `tables`, and retries for as long as that takes. Each table
+/// has its own task, so that a strict table without a majority delays no other table.
 pub(super) async fn create_declared(
     node: &Node,
     settings: &Settings,
@@ -342,7 +342,7 @@ async fn bind_function(node: &Node, name: &str) {
     }
 }
 
-/// The tables of the configuration that this node has not created or found yet. `SELECT` and
+/// The tables from the setting `tables` that this node has not created or found yet. `SELECT` and
 /// `TOMBOLO CREATE` consult the list, so that they do not take such a name or number first.
 pub(crate) struct PendingTables {
     by_name: Mutex<BTreeMap<String, PendingTable>>,

@@ -142,7 +142,7 @@ impl AclLog {
         entries.truncate(self.max_entries.load(Relaxed));
     }
 
-    /// The latest entries, at most `most`, the newest first.
+    /// Returns up to `max_entries` entries, the newest first.
     pub(crate) fn latest(&self, max_entries: usize) -> Vec<AclLogEntry> {
         lock(&self.entries).iter().take(max_entries).cloned().collect()
     }
@@ -166,7 +166,7 @@ impl AclLog {
 
 #[derive(Debug, Default)]
 struct WrongPasswords {
-    /// Refused logins since the latest line in the node's log.
+    /// Number of refused logins since the last warning in the node's log.
     count: u64,
     /// Time of the last warning in the node's log.
     logged: Option<Instant>,

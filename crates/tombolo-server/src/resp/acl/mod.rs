@@ -58,7 +58,7 @@ const IN_USE: &str = "in use";
 /// The suffix of the record of a deleted user. That record keeps the user's id.
 const DELETED: &str = " deleted";
 
-/// The bits of a user's number that contain the id.
+/// The bits of a [user number](user_number) that contain the user's id.
 const ID_BITS: u64 = 0xffff;
 
 /// A write to the users' table.
@@ -124,7 +124,8 @@ impl Users {
         self.file.as_ref().map(|file| file.users.clone()).unwrap_or_default()
     }
 
-    /// Adds the default user if it is missing, and the password that the configuration gives it.
+    /// Adds the user `default` to `users` if it is missing, and gives that user the password from
+    /// the configuration.
     fn with_default(&self, mut users: UserMap) -> UserMap {
         let user = users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
         if let Some(password) = self.password {
@@ -182,8 +183,8 @@ impl Users {
         if cache.records.is_empty() {
             return self.initial();
         }
-        // Keep the ACL file's default user, so that a change of another user on another node does
-        // not remove its password here.
+        // Start from the default user of the ACL file. Otherwise, as soon as any node changed
+        // another user, the default user would lose its password on this node.
         let mut users = self.initial();
         users.retain(|name, _| name == DEFAULT_USER);
         let records = cache.records.iter().map(|(key, record)| (key.as_str(), record));
@@ -249,8 +250,8 @@ impl Users {
         }
         let is_ready = |name| self.node.raw_table(name).map(|table| table.is_writable());
         let [default, users] = [DEFAULT_TABLE, USERS].map(is_ready);
-        // The table of users can be created at any time. A ready node must not refuse clients
-        // during its initial sync.
+        // The table of users can be created at any time. If this node is already ready by then, it
+        // must not refuse clients during that table's initial sync.
         let are_known = self.node.has_joined()
             && default != Some(false)
             && (users != Some(false) || self.node.missing().is_empty());
@@ -340,8 +341,8 @@ impl Users {
         }
         for (name, old) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
             writes.extend(change_keys(name, old.id).map(|key| UserWrite::Delete { key }));
-            // This record masks a copy from the ACL file, so it must not expire if there is such a
-            // copy.
+            // The record of the deletion hides the user's copy from the ACL file, if there is one.
+            // The record must then never expire, or the copy would bring the user back.
             let is_copied =
                 copies.contains_key(name) || cache.records.contains_key(&format!("{COPIED}{name}"));
             let expires = (!is_copied).then(|| cluster_time() + DELETED_USER_TTL);
@@ -385,8 +386,8 @@ impl Users {
         *lock(&self.in_file) = self.with_default(users);
     }
 
-    /// Returns true if `rules` would remove the default user's password from the configuration.
-    /// That password would stay valid, so the command must be refused.
+    /// Returns true if `rules` try to remove the password that the configuration gives the user
+    /// `default`. That password would stay valid regardless, so the command must be refused.
     pub(crate) fn would_revoke_configured_password(&self, rules: &[&[u8]]) -> bool {
         let Some(password) = &self.password else { return false };
         let mut user = User::clone(&self.default_user());
@@ -446,7 +447,8 @@ impl UserCache {
     fn deleted_users(&self) -> DeletedUsers {
         let mut deleted = DeletedUsers::default();
         for (name, (text, user)) in self.records.iter().filter(|(key, _)| !key.contains(' ')) {
-            // A user that exists has replaced the one with the previous id, if there was any.
+            // If the user exists with the id N, then the user with the id N - 1, if there was one,
+            // has been deleted.
             let is_deleted = text.ends_with(DELETED.as_bytes());
             if let Some(id) = user.id.checked_sub(u64::from(!is_deleted)) {
                 deleted.insert(name, id);

@@ -117,8 +117,9 @@ impl InvalidationQueue {
         }
     }
 
-    /// Writes the queued messages before and after the reply to `command`, which is the end of the
-    /// buffer from `start` on. The protocol must be RESP3. Returns the new position of that reply.
+    /// Writes the queued messages around the reply to `command`: the invalidations of the command's
+    /// own keys after the reply, and the others before it. The reply occupies `reply` from the
+    /// offset `start` to the end. Returns the reply's new position. The protocol must be RESP3.
     pub(crate) fn write_around(
         &self,
         command: &CommandKeys,

@@ -119,10 +119,10 @@ impl Clients {
 pub(crate) struct ClientRegistry {
     latest_id: AtomicU64,
     connections: Mutex<Connections>,
-    /// Each connection with subscriptions has a clone, so that `INFO` can count them by the
-    /// reference count.
+    /// A counter of the connections with subscriptions, for `INFO`. Each such connection keeps a
+    /// clone, so the reference count gives their number.
     pub(crate) subscribed: Arc<()>,
-    /// The same for connections that watch keys.
+    /// A counter of the connections that watch keys, which works like `subscribed`.
     pub(crate) watching: Arc<()>,
 }
 
@@ -215,8 +215,8 @@ pub(crate) struct ClientInfo {
     /// of that batch's last command.
     last_active: AtomicU64,
     command: AtomicU16,
-    /// This and the next two fields are copies from the latest [`ClientActivity`]. -1 means "not in
-    /// `MULTI`".
+    /// `queued`, `watched` and `memory_bytes` are copied from the latest [`ClientActivity`].
+    /// `queued` is -1 outside `MULTI`.
     queued: AtomicI64,
     watched: AtomicUsize,
     memory_bytes: AtomicUsize,
@@ -285,7 +285,7 @@ impl ClientInfo {
     }
 
     /// Marks the client as blocked, until the returned receiver is dropped. [`ClientInfo::unblock`]
-    /// sends to it.
+    /// wakes the client through that receiver.
     pub(crate) fn expect_unblock(&self) -> oneshot::Receiver<Unblock> {
         let (sender, receiver) = oneshot::channel();
         *lock(&self.unblock) = Some(sender);
@@ -485,8 +485,8 @@ impl Monitors {
         MonitorReceiver(lines)
     }
 
-    /// Returns how many of its commands a script that starts now should report: none without
-    /// monitors.
+    /// Returns the maximum number of commands that a script starting now should record for
+    /// `MONITOR`. That is 0 if there are no monitors.
     pub(crate) fn shown_of_script(&self) -> usize {
         if self.count.load(Relaxed) > 0 { MAX_LINES_PER_SCRIPT } else { 0 }
     }
@@ -523,7 +523,7 @@ impl MonitorReceiver {
             .map(|line| line.map(|line| reply.simple(&line)).ok_or_else(unread))
     }
 
-    /// Writes the lines that have come, until the reply has more than `limit` bytes.
+    /// Writes the queued lines, until `reply` has more than `limit` bytes.
     pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
         while reply.len() <= limit
             && let Ok(line) = self.0.try_recv()

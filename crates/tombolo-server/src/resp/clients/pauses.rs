@@ -110,7 +110,7 @@ impl PauseBudget {
 
 #[derive(Default)]
 struct Bucket {
-    /// Time that is spent. It grows during pauses, and shrinks slowly between them.
+    /// The used part of the budget. It grows during pauses, and shrinks slowly between them.
     spent: Duration,
     /// Time at which `spent` was last brought up to date.
     updated: Option<Instant>,
@@ -144,7 +144,7 @@ impl Bucket {
     }
 }
 
-/// Spends the budget until it is dropped.
+/// A guard for one pause. The pause uses up the budget until the guard is dropped.
 pub(crate) struct PauseCharge(PauseBudget);
 
 impl Drop for PauseCharge {

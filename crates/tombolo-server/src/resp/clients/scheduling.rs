@@ -4,8 +4,9 @@
 //! - Busy connections. Each runs for one *turn* of about a millisecond, and then queues in
 //!   [`Scheduler::yield_turn`]. With 100 busy connections, a quiet one waits for one turn, not for
 //!   100.
-//! - A slow command. It gets a limited allowance of work, and is restarted on a thread of its own
-//!   if that is not enough. [`Scheduler::reserve_thread`] limits those threads for each user.
+//! - A slow command. It first gets a *short run*, with a limited allowance of work. If that is not
+//!   enough, it is restarted as a *long run* on a thread of its own. [`Scheduler::reserve_thread`]
+//!   limits those threads for each user.
 //! - The order in which tokio runs woken tasks. [`in_order`] restores the order of arrival.
 
 use std::cell::Cell;
@@ -35,7 +36,8 @@ pub(crate) struct Scheduler {
     /// For each user with long work, the permits for its threads.
     of_users: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
-    /// Each long read that runs or waits has a clone, so the reference count counts them.
+    /// A counter of the long reads that are running or waiting. Each keeps a clone, so the
+    /// reference count gives their number.
     long_reads: Arc<()>,
 }
 
@@ -61,25 +63,25 @@ impl Scheduler {
         tokio::task::yield_now().await;
     }
 
-    /// Returns the work that a command may do on the thread of its connection. It shrinks while
-    /// long reads run: many connections probably send the same slow command, and each would waste a
-    /// full short run on it.
+    /// Returns the work that a command may do on the thread of its connection. The allowance is
+    /// smaller while long reads are running: many connections are then probably sending the same
+    /// slow command, and each would waste a full short run before it is restarted.
     #[inline]
     pub(crate) fn allowance(&self) -> Allowance {
         if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }
     }
 
-    /// Returns the [allowance](Scheduler::allowance) of a command that shares one hold of a table's
-    /// lock with earlier commands, which have `spent` units of work. Together they get no more than
-    /// [`Allowance::SHORT`].
+    /// Returns the [allowance](Scheduler::allowance) of a command that runs under a table's lock
+    /// right after other commands, which have `spent` units of work without releasing the lock.
+    /// Together they get no more than [`Allowance::SHORT`].
     #[inline]
     pub(crate) fn allowance_after(&self, spent: u64) -> Allowance {
         let units = |(Allowance::Fixed(units) | Allowance::Proportional(units))| units;
         Allowance::Fixed(units(self.allowance()).min(units(Allowance::SHORT).saturating_sub(spent)))
     }
 
-    /// Waits until `user` may occupy another thread, and returns guards to keep while it does. The
-    /// long reads of one user never wait for those of another.
+    /// Waits until `user` may occupy another thread. Keep the returned guards for as long as the
+    /// thread is in use. The long reads of one user never wait for those of another user.
     pub(crate) async fn reserve_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
         let counted = Arc::clone(&self.long_reads);
         let threads = {
@@ -96,8 +98,8 @@ impl Scheduler {
 }
 
 thread_local! {
-    /// The number of connections that this thread has woken since it last ran one, and the last of
-    /// them.
+    /// The number of connections that this thread has woken since it last polled a connection, and
+    /// the waker of the connection that it woke last.
     static WOKEN: Cell<(usize, *const RecordingWaker)> = const { Cell::new((0, std::ptr::null())) };
 }
 

@@ -263,7 +263,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
     let file = session.server().users().file().ok_or_else(|| Failure::other(NO_FILE))?;
     let path = file.path().to_owned();
     let commands = session.server().commands();
-    // Read the file before the change, which holds the lock on the users.
+    // Read the file first, so that the users are not locked while the disk is accessed.
     let read = on_the_disk(move || AclFile::read(&path, commands)).await?;
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
     session.server().users().note_file(read.users.clone());

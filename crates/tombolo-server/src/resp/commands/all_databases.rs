@@ -96,7 +96,8 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-/// Starts an export. The connection streams it instead of a reply.
+/// Executes `SYNC`, which starts an export. It writes no reply: the connection streams the RDB file
+/// afterwards.
 async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
     if session.queue().is_some() {
         return Err(Failure::NotInside("sync"));

@@ -129,7 +129,8 @@ fn to_text(name: &[u8]) -> String {
 }
 
 fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
-    // The last command is recorded only once per batch, so record this one before printing it.
+    // `CLIENT INFO` must show itself as the last command, but that field is normally updated only
+    // at the end of a batch.
     session.touch();
     reply.verbatim(&format!("{}\n", session.describe()));
     Ok(())
@@ -270,7 +271,7 @@ impl ClientCondition {
 /// Conditions that must all hold.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ClientFilter {
-    /// The conditions by their keywords. One whose keyword begins with `not-` is negated.
+    /// The conditions, by keyword. A condition is negated if its keyword begins with `not-`.
     conditions: BTreeMap<Vec<u8>, ClientCondition>,
     skips_self: Option<bool>,
 }

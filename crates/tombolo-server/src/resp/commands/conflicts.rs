@@ -39,7 +39,8 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in
 /// [`ListOptions::parse`], the last TABLE option counts.
 fn listed_table(args: Args<'_>) -> Scope {
-    // The ACL check of an HTTP request builds this command without the keyword `TABLE`.
+    // For an HTTP request, `RecordPermissions::permit` builds this command as
+    // `TOMBOLO CONFLICTS table`, without the keyword `TABLE`.
     if args.len() == 3 {
         return Scope::Named(2);
     }

@@ -53,14 +53,14 @@ pub(crate) struct CommandEntry {
     /// Returns the position of the first argument that may be a password. The slow log and
     /// `MONITOR` redact the arguments from there on.
     pub(crate) secret_from: fn(Args<'_>) -> Option<usize>,
-    /// The position of an argument that is a script's text, which a later command of the same
-    /// transaction may name.
+    /// The position of an argument that is a script's text, as in `SCRIPT LOAD`. Inside `MULTI`,
+    /// that script is stored before `EXEC` runs, because a queued `EVALSHA` may name it.
     pub(crate) script_at: Option<usize>,
-    /// Maximum size of the command in bytes, 16 KiB by default. It bounds the work of a server
-    /// command, which is not metered.
+    /// Maximum size of the command in bytes, 16 KiB by default. The work of a server command is not
+    /// counted, so only its size limits that work.
     pub(crate) max_bytes: usize,
-    /// True if the command does not use up a preceding `CLIENT CACHING`, which then applies to the
-    /// next one.
+    /// True if a preceding `CLIENT CACHING` skips this command, and applies to the next command
+    /// instead.
     pub(crate) keeps_caching: bool,
 }
 

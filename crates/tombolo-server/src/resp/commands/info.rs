@@ -172,8 +172,9 @@ fn databases(server: &ServerState) -> impl Iterator<Item = (usize, RawTable)> {
     names.filter_map(|(number, name)| Some((number, server.node().raw_table(&name)?)))
 }
 
-/// Reports whether the node is loading. Clients delay their first command until loading ends. So a
-/// table that can never load, because of a configuration mismatch, is ignored.
+/// Writes the section `Persistence`, which says whether the node is loading. Clients delay their
+/// first command until loading ends. So a table that can never load, because of a configuration
+/// mismatch, does not count as loading.
 fn persistence(session: &Session, text: &mut String) -> fmt::Result {
     let server = session.server();
     let is_open = databases(server).all(|(_, table)| table.is_writable());
@@ -282,10 +283,10 @@ fn latency_stats(session: &Session, text: &mut String) -> fmt::Result {
     Ok(())
 }
 
-/// Reports the processor time of the whole process. Known on Linux only.
+/// Reports the processor time of the entire process. Known on Linux only.
 fn cpu(_: &Session, text: &mut String) -> fmt::Result {
     let Some((user, system)) = processor_ticks() else { return Ok(()) };
-    // Linux counts these times in hundredths of a second on every architecture of today.
+    // Linux counts these times in hundredths of a second on all current architectures.
     for (name, ticks) in [("used_cpu_sys", system), ("used_cpu_user", user)] {
         write!(text, "{name}:{}.{:02}0000\r\n", ticks / 100, ticks % 100)?;
         write!(text, "{name}_children:0.000000\r\n")?;

@@ -77,7 +77,8 @@ fn listen(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
-    // Another node may just have turned notifications on.
+    // Reload `notify-keyspace-events`, because a client of another node may just have turned
+    // notifications on.
     session.server().notifier().refresh();
     // Publish the notifications of earlier writes now, so that the new subscriber does not get
     // them.

@@ -72,8 +72,8 @@ fn sentinel_of(session: &Session) -> Result<&Sentinel, Failure> {
     session.sentinel().ok_or_else(|| Failure::other(text))
 }
 
-/// Returns the Sentinel, and the master name that the client has given. Fails if that name is
-/// unknown.
+/// Returns the Sentinel, and the master name that the client has given. Fails if the Sentinel does
+/// not know that name.
 fn named<'s>(session: &'s Session, args: Args<'_>) -> Result<(&'s Sentinel, &'s str), Failure> {
     let sentinel = sentinel_of(session)?;
     let Some(name) = sentinel.names.iter().find(|name| name.as_bytes() == args.at(2)) else {

@@ -95,14 +95,15 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
     Ok((peers, timeout))
 }
 
-/// Executes `WAITAOF`. Only strict tables write to disk before they reply. One disk of their
-/// majority counts as the local one.
+/// Executes `WAITAOF`. Only strict tables write to disk before they reply, on a majority of the
+/// voters. The reply reports one of these disks as the local disk, and the others as those of
+/// replicas.
 async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_on_disk = has_durable_writes(session.table())
         && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
-    // The goal can never be reached. Wait all the same, so that a client that retries does not
-    // spin.
+    // No peer will ever have these writes on disk. Wait for the timeout anyway, so that a client
+    // that retries does not spin.
     if peers > 0 && !is_on_disk {
         tokio::time::sleep(timeout).await;
     }
@@ -115,7 +116,7 @@ fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult 
     parse_for_disks(args, false).map(|_| reply.each([0, 0], Reply::count))
 }
 
-/// Returns the size of a majority of the voters, less one: the number of peers that certainly have
+/// Returns the size of a majority of the voters, minus one: the number of peers that certainly have
 /// each successful write to a strict table.
 fn rest_of_majority(node: &Node) -> usize {
     let nodes = node.status().strict.unwrap_or_default().nodes;

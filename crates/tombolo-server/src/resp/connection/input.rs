@@ -34,12 +34,12 @@ const MIN_READ_AHEAD: usize = 1 << 20;
 const FIRST_READ: usize = 16 * 1024;
 /// Bytes to reserve for a read if the previous one filled its buffer.
 const LARGE_READ: usize = 64 * 1024;
-/// Maximum bytes of unexecuted input that a waiting connection copies, in order to release its
-/// buffer.
+/// Maximum size of the unexecuted input that a waiting connection copies into a small allocation,
+/// so that it can release its read buffer.
 const MAX_COPIED: usize = 512;
 
-/// Bytes that must be transferred within each time limit. Otherwise a client could keep a large
-/// buffer for ever by trickling single bytes.
+/// Bytes that must be transferred to restart a [`StallTimer`]. Without a minimum, a client could
+/// keep a large buffer for ever by trickling single bytes.
 const MIN_PROGRESS_BYTES: usize = 64 * 1024;
 
 /// Returns how many bytes of further commands a waiting connection buffers. Beyond that it stops
@@ -49,8 +49,9 @@ pub(super) fn read_ahead(server: &ServerState) -> usize {
     MAX_READ_AHEAD.min(reserved as usize) / 8
 }
 
-/// Returns true if a blocked connection may buffer more input. During a pause many connections
-/// block at once, and they must stop reading before they exhaust the budget and get disconnected.
+/// Returns true if a blocked connection may buffer more input. During `CLIENT PAUSE`, for example,
+/// many connections block at once, and they must stop reading before they exhaust the budget and
+/// get disconnected.
 fn may_read_ahead(buffer: &ReadBuffer, server: &ServerState) -> bool {
     let memory = server.node().memory();
     let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);

@@ -4,7 +4,7 @@
 //! 1. Wait for input, or for a push message such as a published message.
 //! 2. Execute all complete commands, in batches of up to 32 (see [`dispatch`]). Executing never
 //!    waits. A command that needs to wait returns a [`Step`], which names the reason, and
-//!    [`Connection::finish`] takes it from there. For example, `INCR` on a follower returns
+//!    [`Connection::finish`] does the waiting. For example, `INCR` on a follower returns
 //!    [`Step::Call`], and [`Connection::forward`] sends it to the leader.
 //! 3. Wait once until the writes are acknowledged, and send all replies together.
 //!
@@ -71,9 +71,10 @@ const OVER_BUDGET: &[u8] =
     b"-OOM this client uses too much of the node's memory, and is disconnected; send smaller \
       commands and transactions\r\n";
 
-/// Maximum bytes of input behind a command that are forwarded together with it.
+/// Maximum size of the further input that is forwarded to the leader in one call with the current
+/// command, in bytes.
 const MAX_GATHERED_BYTES: usize = 256 << 10;
-/// Bytes of that input for which a pipeline allocates memory in advance.
+/// Maximum number of bytes that a [`Pipeline`] allocates in advance for that further input.
 const PREALLOCATED_BYTES: usize = 16 << 10;
 
 thread_local! {
@@ -94,15 +95,16 @@ pub(crate) struct Connection {
     /// True if input was buffered during a blocked write, and has not been executed yet.
     has_read_ahead: bool,
     /// The monotonic time at which the oldest unexecuted input was first seen. It shows whether
-    /// that input predates a pause of the process.
+    /// that input arrived before the process was last suspended.
     input_seen_at: Option<Duration>,
     /// The time by which the client must have authenticated.
     login_deadline: Option<Instant>,
     /// Number of upcoming commands that are forwarded one by one, because the leader has refused
     /// them as a pipeline.
     forward_singly: usize,
-    /// True if the last command was forwarded to the leader. The next one probably is too, and its
-    /// [`Pipeline`] parses the commands behind it, so parsing a batch first would be wasted.
+    /// True if the last command was forwarded to the leader. The next command probably will be too.
+    /// Its [`Pipeline`] parses the following commands itself, so parsing a batch first would be
+    /// wasted.
     has_forwarded: bool,
     /// The arguments with which a blocking command is retried. They can differ from the input:
     /// `XREAD` replaces the id `$` with the stream's last id at the time of the first attempt.
@@ -365,8 +367,8 @@ impl Connection {
     #[inline]
     fn execute_batch(&mut self, batch: &mut RequestBatch) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
-        // Before authentication the parser applies lower limits, which only `execute_one` passes
-        // on.
+        // A client that has not authenticated has lower size limits, and only `execute_one` tells
+        // the parser to apply them.
         if !session.login().is_authenticated() || self.has_forwarded {
             return self.execute_one();
         }
@@ -399,8 +401,8 @@ impl Connection {
         }
     }
 
-    /// Parses and executes a single command. This is the path for whatever the batch parser leaves,
-    /// such as a command that arrives in several reads.
+    /// Parses and executes a single command. This handles all input that `Parser::parse_batch`
+    /// declines, such as a command that arrives in several reads.
     #[inline(never)]
     fn execute_one(&mut self) -> Option<BatchEnd> {
         let Connection { read_buffer, parser, session, reply, .. } = self;
@@ -580,7 +582,7 @@ impl Connection {
         )
     }
 
-    /// Streams the RDB file that `SYNC` has begun, if any, and then closes the connection.
+    /// Streams the RDB file if `SYNC` has started an export, and then closes the connection.
     async fn send_export(&mut self) -> io::Result<()> {
         let Some(mut chunks) = self.session.export_mut().chunks.take() else { return Ok(()) };
         self.send().await?;
@@ -631,7 +633,8 @@ impl Connection {
         dispatch::retry(&mut self.session, args, has_turn, &mut self.reply)
     }
 
-    /// Selects the connection's database number again, and then starts the current command anew.
+    /// Handles [`Step::FollowNumber`]: selects the connection's database number again, which may
+    /// give another table now, and then restarts the current command.
     async fn after_following(&mut self) -> io::Result<Step> {
         let followed = self.session.follow_number().await;
         if self.session.closes() || !self.session.refresh_user() {
@@ -670,8 +673,9 @@ impl Connection {
         pop: &mut BlockedCommand,
         blocked: &mut Option<BlockedClients>,
     ) -> io::Result<Step> {
-        // Check once more, because the number may have moved before `close_renumbered` could see
-        // that this client is blocked. From now on that function disconnects the client.
+        // The database number may have been given to another table before this client counted as
+        // blocked, so that `close_renumbered` has spared the connection. Check for that now. After
+        // any later change, `close_renumbered` disconnects the client.
         if self.session.has_moved() {
             return Err(io::Error::other("the selected database is another table now"));
         }
@@ -710,7 +714,8 @@ impl Connection {
         blocked: &mut Option<BlockedClients>,
     ) -> io::Result<T> {
         let result = loop {
-            // The client may need the earlier replies to produce what this command waits for.
+            // Send the earlier replies first. The client may need them before it can, for example,
+            // push the element that this command waits for.
             self.send().await?;
             self.session.expire_barrier();
             let Connection { stream, read_buffer, session, reply, .. } = self;
@@ -803,8 +808,8 @@ impl Connection {
                     self.parse_again();
                     return Step::BehindWaiters;
                 }
-                // Only the first command has failed. Those behind it have not run, and get their
-                // own attempt.
+                // Only the first command has failed. The following commands have not run, and are
+                // dispatched again.
                 Err(failure) if CallResponse::has_failed(&result) => {
                     return self
                         .end_forwarded_commands(pipeline, CallResults::First(Some(failure)))
@@ -877,14 +882,14 @@ impl Connection {
         }
     }
 
-    // Pauses of the process.
+    // Suspensions of the process, for example by `SIGSTOP` or a migration of its virtual machine.
     //
     // Suppose that this process is suspended for a minute while `SET k old` is in its socket. The
     // client times out, closes the connection, and sends `SET k new` to another node. The old
-    // command must not run afterwards. So input from before a pause runs only once the node has
-    // caught up with its peers, and only if its client is still connected.
+    // command must not run afterwards. So input from before a suspension runs only once the node
+    // has caught up with its peers, and only if its client is still connected.
 
-    /// Returns true if the next command may have arrived before a pause of the process.
+    /// Returns true if the next command may have arrived before the process was suspended.
     /// [`Connection::wait_out_process_pause`] must then run first.
     #[inline]
     fn may_be_stale(&mut self) -> bool {
@@ -945,7 +950,8 @@ impl Connection {
         }
         let counters = self.session.server().counters();
         counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
-        // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
+        // Keep a buffer of up to twice `MAX_UNSENT_BYTES`. It doubles as it grows, so a normal
+        // batch of replies can reach that capacity.
         self.reply.sent(2 * MAX_UNSENT_BYTES);
         self.session.end_loan();
         self.charge_memory()
@@ -961,7 +967,7 @@ impl Connection {
             *writing.blocked.get_or_insert_with(Instant::now) + NOT_READING_TIMEOUT;
         let is_not_reading = Instant::now() >= not_reading_at;
         // A client that merely sends faster than it reads gets backpressure, and stays connected.
-        // Only one that reads nothing may exceed the usual read-ahead.
+        // Only a client that reads nothing at all may have more than `read_ahead` bytes buffered.
         let is_little = read_buffer.unread().len() < read_ahead(server);
         let reads = (is_little || is_not_reading)
             && session.login().is_authenticated()
@@ -1050,9 +1056,9 @@ impl Connection {
     ) -> io::Result<()> {
         let max_withheld =
             withheld.len().saturating_add(self.session.server().settings().max_unread);
-        // A RESP2 client expects no message before its first confirmation. And an invalidation must
-        // not overtake the withheld reply of a transaction, which may contain the value that it
-        // invalidates.
+        // Two reasons forbid sending invalidations now. A RESP2 client expects no push message
+        // before its first confirmation. And the withheld reply of an `EXEC` may contain a value,
+        // whose invalidation must not reach the client before that value.
         let expects_pushes = unconfirmed.was_subscribed || self.reply.protocol == Protocol::Resp3;
         let sends_invalidations = expects_pushes && !unconfirmed.has_transaction;
         loop {

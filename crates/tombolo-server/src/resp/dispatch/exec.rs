@@ -7,8 +7,8 @@
 //! No transaction spans two tables. Suppose that a client queues `SET a 1`, `SELECT 1`, `SET b 2`.
 //! The first table's commands form the *first part*, and `SET b 2` a *later part*. Each later part
 //! is a call of its own, which runs when the reply reaches the part's first command. So each part
-//! is atomic, but the whole is not. The commands behind `MOVE`, `COPY … DB` and `FLUSHALL` also
-//! start a later part, because those three use several tables.
+//! is atomic, but the transaction as a whole is not. The commands behind `MOVE`, `COPY … DB` and
+//! `FLUSHALL` also start a later part, because those three use several tables.
 //!
 //! Invariant: only the first part is checked against the watched keys, so a part that writes to a
 //! watched table is always made the first. If that is impossible, `EXEC` fails before it writes.
@@ -126,8 +126,8 @@ impl ExecState {
         session: &mut Session,
     ) -> Result<Vec<StoredScript>, Failure> {
         let ExecState { queue, watches, script_keys, .. } = self;
-        // The session no longer counts the queue, which is about to be copied twice. Charge all
-        // three.
+        // The queue has left the session, so the session no longer charges its memory. Charge the
+        // queue here, together with the two copies that are about to be made.
         session.charge_memory(3 * queue.bytes + watches.memory_bytes())?;
         if queue.has_error {
             let text = "EXECABORT Transaction discarded because of previous errors.";
@@ -177,7 +177,7 @@ impl ExecState {
     }
 
     /// Returns true if no watched key has changed. A read-only transaction calls this after its
-    /// reads, so a `true` also holds for the time of the reads.
+    /// reads, so `true` proves that the keys were also unchanged during the reads.
     pub(super) async fn watches_are_unchanged(
         &self,
         session: &mut Session,
@@ -299,8 +299,8 @@ fn prepare(
     Ok(stored)
 }
 
-/// Executes a queued command that is in no call, such as `PUBLISH` or `MOVE`. The reply of `EXEC`
-/// begins at the offset `transaction_start`.
+/// Executes a queued command that belongs to no part, such as `PUBLISH` or `MOVE`. The reply of
+/// `EXEC` begins at the offset `transaction_start`.
 async fn execute_server_command(
     session: &mut Session,
     args: Args<'_>,
@@ -337,8 +337,8 @@ async fn execute_server_command(
         }
     };
     let done = done.await;
-    // A queued `SUBSCRIBE` has its confirmation inside the reply of `EXEC`, so all of that reply
-    // must wait.
+    // The confirmation of a queued `SUBSCRIBE` is inside the reply of `EXEC`. So that entire reply
+    // must wait until the other nodes know the subscription.
     session.subscriptions_mut().withhold_from(transaction_start);
     replace_if_failed(session, done, start, reply);
 }

@@ -12,7 +12,7 @@
 //!
 //! # Batches
 //!
-//! `INCR` itself is cheap, but its surroundings are not: the checks of the connection's state, the
+//! `INCR` itself is cheap, but the work around it is not: the checks of the connection's state, the
 //! executor, the clock, the table's lock, and a frame for each peer. A client that sends 16
 //! commands in one packet should pay for those once. So [`run_batch`] tests once that the
 //! connection is in no special state, and then runs consecutive data commands in one
@@ -22,9 +22,9 @@
 //!
 //! Invariant: a command joins a batch only if all checks of [`begin`] would let it run at once.
 //!
-//! Invariant: the batch releases the table's lock before anything that takes other locks, or that
-//! lock again: tracking keys for a client's cache, reporting a risky use, the slow log, and
-//! [`begin`].
+//! Invariant: the batch releases the table's lock before anything that takes another lock, or takes
+//! the table's lock again: tracking keys for a client's cache, reporting a risky use, the slow log,
+//! and [`begin`].
 
 mod exec;
 mod pipeline;
@@ -64,8 +64,9 @@ const QUEUED_COMMAND_OVERHEAD: usize = 64;
 pub(crate) enum Step {
     /// The reply is written.
     Done,
-    /// The command has not begun, because the selected database number may mean another table now.
-    /// The session has to select the number again.
+    /// The command has not begun, because the selected database number is provisional, and may mean
+    /// another table now. The session has to select the number again; see the overview of
+    /// `session`.
     FollowNumber,
     /// The command waits for the end of `CLIENT PAUSE` or `TOMBOLO PAUSE`.
     Paused,
@@ -76,12 +77,13 @@ pub(crate) enum Step {
     /// The command has to be packed into a call, which goes to the leader. `EXEC` always takes this
     /// step; its call runs on this node if the transaction only reads.
     Call,
-    /// The command needs too much work for the connection's thread, and has to run on its own.
+    /// The command needs too much work for the connection's thread, and has to be restarted as a
+    /// long run on a thread of its own.
     Long,
     /// The command waits until the messages of earlier scripts are published, or until earlier
     /// subscriptions are confirmed. That keeps the order of a connection's effects.
     BehindMessages,
-    /// The command would take an element from a blocked client that came first, and retries
+    /// The command would take an element that a blocked client has been waiting for. It is retried
     /// shortly.
     BehindWaiters,
     /// A blocking command, such as `BLPOP`, has found no element.
@@ -198,9 +200,10 @@ fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     (is_data_command && !is_rare && spec.takes(args.len())).then_some(spec)
 }
 
-/// Counts the leading commands that may join the batch, and that the user is permitted to run.
+/// Counts how many commands at the front of `requests` may join the batch, and are permitted to the
+/// user.
 ///
-/// This happens before the table's lock is taken, because matching key patterns can take long.
+/// Call this before the table's lock is taken, because matching key patterns can take long.
 #[inline(never)]
 fn count_permitted(session: &Session, requests: &Requests<'_>) -> usize {
     let is_permitted = |args: &Args<'_>| {
@@ -303,7 +306,8 @@ fn first_attempt(
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
     let found = session.server().commands().resolve(args);
-    // Follow the number first, so that the checks apply to the table that the command will use.
+    // Select a provisional database number again before the checks, so that they apply to the table
+    // that the command will really use.
     if session.has_provisional_numbers()
         && matches!(found, Ok(Some(spec)) if session.must_follow(spec))
     {
@@ -466,8 +470,9 @@ fn step_after_failure(
 fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
     let name = args.at(0);
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
-        // This is an HTTP request. A web page can make a browser send one here, with commands in
-        // its body. So close the connection without a reply, before the body is read.
+        // This is an HTTP request. A hostile web page can make a browser send one to this port,
+        // with Redis commands in its body. So close the connection without a reply, before the body
+        // is read.
         tracing::warn!(
             "closed a Redis connection that sent an HTTP request; this is either a client that \
              uses the wrong port, or a cross-site attack"
@@ -561,7 +566,7 @@ fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 #[inline]
 fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<bool, Failure> {
     let table = written_table(session);
-    // A table that was dropped during its pause blocks nobody any more.
+    // If the table was dropped during its pause, the pause no longer blocks any command.
     if !table.is_paused() || table.is_withdrawn() || !may_write(session, spec, args) {
         return Ok(false);
     }
@@ -573,8 +578,8 @@ fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<boo
     Ok(true)
 }
 
-/// Returns true if a command, or a transaction that contains it, skips the short run. Any other
-/// command starts short, and is restarted as a long run if [`Failure::needs_long_run`].
+/// Returns true if a command, or the transaction that contains it, starts as a long run at once.
+/// Any other command starts short, and is restarted as a long run if [`Failure::needs_long_run`].
 #[inline]
 fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let is_large = |queue: &MultiQueue| {
@@ -628,8 +633,8 @@ impl ActivePause {
     }
 }
 
-/// Returns the table that the current command writes to. If a transaction uses several tables, a
-/// paused one is preferred.
+/// Returns the table that the current command writes to. If a transaction uses several tables,
+/// returns a paused table if there is one.
 #[inline]
 fn written_table(session: &Session) -> &RawTable {
     let tables = session.queue().into_iter().flat_map(|queue| queue.tables());

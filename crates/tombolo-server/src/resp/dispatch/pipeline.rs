@@ -3,9 +3,9 @@
 //! Without this, each write of a client's pipeline would cost a round trip between nodes.
 //!
 //! For example, a follower receives `SET a 1`, `GET a`, `INCR n` and `GET b` together. It checks
-//! each command, and copies the client's bytes of the first three into a call. `GET a` has to go
-//! along, to keep its place between the writes. `GET b` stays behind, because it is faster on the
-//! follower. The leader runs the commands in order, each as its own transaction, and returns their
+//! each command, and copies the client's bytes of the first three into a call. `GET a` is forwarded
+//! too, because it must run between the two writes. `GET b` is not, because the follower can serve
+//! it faster. The leader runs the commands in order, each as its own transaction, and returns their
 //! encoded replies. The follower copies those to the client.
 //!
 //! The connection drives a [`Pipeline`] in four steps: [`new`](Pipeline::new) with the current
@@ -17,9 +17,10 @@
 //! # Transactions
 //!
 //! The first command may be an `EXEC`, which brings the commands that the session has queued. A
-//! later transaction joins too if it is in the input from `MULTI` to `EXEC`, writes, and has only
-//! commands that could be forwarded alone. Its commands pass through the session's queue
-//! afterwards, when the replies are written, so that the client still gets `QUEUED` for each.
+//! later transaction joins too, on three conditions: all of it from `MULTI` to `EXEC` has arrived,
+//! it writes, and each of its commands could be forwarded alone. Its commands pass through the
+//! session's queue afterwards, when the replies are written, so that the client still gets `QUEUED`
+//! for each.
 
 use std::iter::Peekable;
 use std::ops::Range;
@@ -74,8 +75,9 @@ pub(crate) struct Pipeline {
     stored: Option<Vec<StoredScript>>,
     /// True if no further command may join.
     is_closed: bool,
-    /// True if a command revokes a lease. Only further `TOMBOLO LEASE` commands may join then,
-    /// because the events for the lease's keys must precede those of later writes to these keys.
+    /// True if a command of the pipeline revokes a lease. Only further `TOMBOLO LEASE` commands may
+    /// join then, because the keyspace notifications for the lease's keys must precede those of
+    /// later writes to the same keys.
     has_revocation: bool,
 }
 
@@ -173,8 +175,9 @@ impl Pipeline {
         {
             return false;
         }
-        // `MONITOR` gets the commands of all scripts of a call right after the call's first
-        // command. A later script would appear out of order.
+        // `MONITOR` shows the commands of all scripts in a call right after the call's first
+        // command. So while a monitor is active, a script must be first in its call, or its
+        // commands would appear out of order.
         if matches!(spec.run, spec::Run::Script(_))
             && session.server().clients().monitors().is_active()
         {
@@ -432,8 +435,9 @@ pub(crate) enum CallOutcome {
     Failed(Failure),
 }
 
-/// Returns true if a transaction of this client can be part of a larger pipeline. It cannot if this
-/// node has to do more for it than check each command, for example check watched keys.
+/// Returns true if a transaction of this client may join a pipeline behind other commands. That is
+/// not so if this node has more to do than to check each command, for example if it must check
+/// watched keys.
 fn takes_transactions(session: &Session) -> bool {
     session.watches().tables().next().is_none()
         && session.tracking().is_none()

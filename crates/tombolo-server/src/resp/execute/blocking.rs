@@ -6,8 +6,9 @@
 //! Redis serves blocked clients in order of arrival, and so does Tombolo across nodes. Suppose that
 //! worker 1 on node A and then worker 2 on node B send `BLPOP jobs 0`. Each failed attempt leaves a
 //! *ticket* in the leader's wait queue for `jobs`, which gives the ticket a rank. When a job
-//! arrives, both nodes retry. The leader refuses worker 2, or a plain `LPOP`, with `Behind` while a
-//! ticket of lower rank is waiting, and the refused command backs off ([`WaiterBackoff`]).
+//! arrives, both nodes retry. The leader refuses worker 2, or a plain `LPOP`, with
+//! `Failure::WaitersAhead` while a ticket of lower rank is waiting, and the refused command backs
+//! off ([`WaiterBackoff`]).
 //!
 //! Invariant: a ticket in the leader's queues belongs either to a running attempt or to a
 //! [`TicketGuard`], which renews it and removes it when the client stops waiting. If the node fails
@@ -42,12 +43,13 @@ use crate::timeouts::{
 /// Memory of one key's entry in a wait queue, besides three copies of the key, in bytes.
 const WAIT_QUEUE_ENTRY_BYTES: usize = 768;
 
-/// The pause after a check of the pending entries, as a multiple of the time that the check took.
-/// It bounds the cost of a busy group with very many pending entries.
+/// For [`ClaimTimer`]: the pause after a check of a consumer group's pending entries, as a multiple
+/// of the time that the check took. It bounds the cost of a busy group with very many pending
+/// entries.
 const PAUSE_FACTOR: u32 = 10;
 
-/// The time between two checks by a consumer that is not first, as a multiple of the time of a
-/// check.
+/// For [`ClaimTimer`]: the time between two checks by a consumer that is not first in the queue, as
+/// a multiple of the time that a check takes.
 const STANDBY_FACTOR: u32 = 10_000;
 
 /// A blocking command that waits for an element in some keys.
@@ -60,7 +62,7 @@ pub(crate) struct BlockedCommand {
     /// Tests on this node's copy whether another attempt is worth a round trip to the leader.
     may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     watch: KeyWatch,
-    /// `Some` if the command also claims idle entries.
+    /// `Some` for `XREADGROUP … CLAIM`, which can also succeed when a pending entry becomes idle.
     claim: Option<ClaimTimer>,
     /// The name of the wait queue at each key, such as a consumer group. `None` if the command does
     /// not compete with others, like `XREAD`.
@@ -164,8 +166,8 @@ impl BlockedCommand {
                 if table.is_withdrawn() {
                     return Err(dropped(table));
                 }
-                // Check locally first: the change may be no element at all, or the element may be
-                // gone again.
+                // Check this node's copy before sending a request to the leader. The change may not
+                // have added an element, or another client may have taken the element already.
                 is_here = may_succeed();
                 if is_here {
                     return Ok(());
@@ -184,8 +186,8 @@ impl BlockedCommand {
                 }
                 Ok(Unblock::AsTimeout) | Err(_) => Ok(false),
             },
-            // The timeout has priority, so that a stream of elements which others take cannot
-            // postpone it.
+            // The timeout has priority. Otherwise a steady flow of elements that other clients take
+            // could postpone it for ever.
             () = over => Ok(false),
             arrived = arrived => arrived.map(|()| true),
             () = is_idle => Ok(true),
@@ -250,7 +252,8 @@ impl TicketGuard {
         loop {
             tokio::time::sleep(WaitQueueUpdate::RENEWAL_INTERVAL).await;
             if let Some(ticket) = self.ticket {
-                // If there is no leader, the client keeps waiting. At worst it loses its position.
+                // Ignore the result. If there is no leader, the client keeps waiting, and at worst
+                // loses its position in the queue.
                 let errand = WaitQueueUpdate::Renew { table, ticket, keys: keys(), line: line.to_vec() };
                 // Boxed, because the future is large, and most waits end before a renewal.
                 let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
@@ -258,7 +261,8 @@ impl TicketGuard {
         }
     }
 
-    /// Gives the ticket up without removing it. The command's next attempt ends or keeps it.
+    /// Consumes the guard without removing the ticket at the leader. The command's next attempt
+    /// takes over the ticket.
     fn hand_over(mut self) {
         self.ticket = None;
     }
@@ -268,7 +272,8 @@ impl Drop for TicketGuard {
     fn drop(&mut self) {
         if let Some(WaitTicket { id, .. }) = self.ticket {
             let table = self.table.clone();
-            // If this fails, the leader drops the ticket once it has waited for its client in vain.
+            // If this request fails, the leader drops the ticket by itself, once the ticket expires
+            // or has kept other clients waiting for too long.
             task::spawn(async move { _ = send_ticket_request(&table, &WaitQueueUpdate::Leave(id)).await });
         }
     }
@@ -284,11 +289,12 @@ async fn send_ticket_request(table: &RawTable, errand: &WaitQueueUpdate) -> Resu
 
 /// Wakes a consumer in `XREADGROUP … BLOCK … CLAIM` when a pending entry has become idle.
 ///
-/// An entry becomes idle without any write, so somebody needs a timer. If each of 300 consumers had
-/// one, all 300 would request the same entry from the leader. So the consumers of a group wait in a
-/// second queue on their node, sorted by their minimum idle time. Only the first one checks the
-/// pending entries, and sleeps until the oldest becomes idle or the stream changes. When it leaves
-/// the queue, the next consumer takes over. The leader decides between the nodes.
+/// An entry becomes idle without any write, so only a timer can notice it. If each of 300 consumers
+/// had its own timer, all 300 would request the same entry from the leader. So the consumers of a
+/// group wait in a second queue on their node, sorted by their minimum idle time. Only the first
+/// one checks the pending entries, and sleeps until the oldest becomes idle or the stream changes.
+/// When it leaves the queue, the next consumer takes over. If consumers on several nodes request
+/// the same entry, the leader gives it to one of them.
 ///
 /// Invariant: no consumer of a node can claim an entry earlier than the first one in the queue.
 ///

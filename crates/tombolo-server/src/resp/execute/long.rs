@@ -5,9 +5,10 @@
 //! thread of this node. A write goes to the leader, even if that is this node, so that it waits for
 //! its turn in the sequencer.
 //!
-//! A large delete needs memory for its transaction, which a full node lacks just when it needs the
-//! delete most. `FLUSHDB` and the removal of a range then fall back to several smaller
-//! transactions, and so lose their atomicity. Strict tables never do.
+//! A large delete needs memory for its transaction, which a node at its memory limit lacks,
+//! although that node needs the delete most. `FLUSHDB` and the removal of a range then fall back to
+//! several smaller transactions, and so lose their atomicity. In a strict table, a delete is never
+//! split.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -29,8 +30,8 @@ use crate::resp::session::Session;
 use crate::resp::session::multi::KEY_WATCH_OVERHEAD;
 use crate::strict_tables::may_split_deletes;
 
-/// The size of one portion of a flush: the number of keys in a step of the scan, and the bytes of
-/// keys in one `DEL`.
+/// The size of one chunk, if a flush is split into several transactions: the number of keys in a
+/// step of the scan, and the total bytes of keys in one `DEL`.
 const FLUSH_PORTION: (usize, usize) = (256, 256 << 10);
 
 /// Executes the current command as a long run, and writes its reply.
@@ -136,7 +137,7 @@ async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut R
 }
 
 /// Deletes all keys of `table` in one transaction. If the leader lacks the memory for that, deletes
-/// them in portions, unless the table is strict.
+/// them in several transactions, unless the table is strict.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandResult {
     session.server().notifier().flushes(table);
     if let Some(tracking) = session.tracking_mut() {

@@ -1,6 +1,6 @@
 //! Runs data commands on a table: on this node, or on the leader.
 //!
-//! The command table entry says where a command may run:
+//! A command's entry in the command table says where it may run:
 //! - A read runs on this node, without the table's lock. In a strict table it passes a read barrier
 //!   first.
 //! - A write runs on this node too, if the node may write ([`LocalBatch`]). Otherwise it is
@@ -14,8 +14,8 @@
 //! (`long`).
 //!
 //! Some effects of a command belong to the client's node, such as statistics, `ACL LOG` entries and
-//! the messages of a script. The executor returns them as `SideEffects`, and [`apply_notes`] applies
-//! them.
+//! the messages of a script. The executor returns them as `SideEffects`, and [`apply_notes`]
+//! applies them.
 //!
 //! Blocking commands (`blocking`), and `MOVE` and `COPY … DB` (`transfer`), repeat or combine these
 //! steps.
@@ -83,7 +83,7 @@ impl From<Failure> for TransactionFailure {
 /// What consecutive commands of one connection share: the executor with its header, and the table's
 /// lock, which is kept from the first write on. Each command is still its own transaction.
 ///
-/// Invariant: the commands under one hold of the lock together do no more work than
+/// Invariant: the commands that run without releasing the lock together do no more work than
 /// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
 /// batch than for one command.
 pub(crate) struct LocalBatch<'b> {
@@ -93,8 +93,9 @@ pub(crate) struct LocalBatch<'b> {
 }
 
 impl LocalBatch<'_> {
-    /// Releases the table's lock until the next write. Call this before anything that may wait, or
-    /// that takes a lock which others hold while they use a table.
+    /// Releases the table's lock until the next write. Call this before anything that may wait.
+    /// Also call it before taking a lock that other threads hold while they use a table, which
+    /// could deadlock.
     #[inline]
     pub(crate) fn unlock(&mut self) {
         self.transactions.batch.unlock();
@@ -143,7 +144,8 @@ struct MeteredTransactions<'b> {
 }
 
 impl MeteredTransactions<'_> {
-    // Out of line, so that the instruction cache needs only one copy of this path of every command.
+    // Not inlined. Every command passes through here, and one copy of the code is better for the
+    // instruction cache.
     #[inline(never)]
     fn execute(
         &mut self,
@@ -170,8 +172,8 @@ impl MeteredTransactions<'_> {
                 self.batch.read(|at| command.run(at)).map(|it| LocalOutcome::Committed(None, it))
             }
             Some(order) => self.batch.write(order, |at| {
-                // The runs of a write may share one hold of the lock, so their work adds up. A read
-                // takes no lock.
+                // A write's transaction may run several times without releasing the lock, so the
+                // work of those runs adds up. A read takes no lock, and needs no such sum.
                 command.earlier_work = earlier_work + command.work;
                 command.run(at)
             }),
@@ -199,8 +201,8 @@ impl MeteredTransactions<'_> {
         }
     }
 
-    /// Converts the failure of a transaction into the command's error. Applies the command's notes,
-    /// unless the command will run again.
+    /// Converts the failure of a transaction into the command's error. Applies the command's side
+    /// effects, unless the command will run again.
     #[cold]
     fn fail(
         &mut self,
@@ -271,14 +273,15 @@ struct MeteredCommand<'c, 'e> {
     args: Args<'c>,
     reply: &'c mut Reply,
     reply_start: usize,
-    /// Units of work that were done before the next run, under the same hold of the lock.
+    /// Units of work that were done before the next run, since the table's lock was taken.
     earlier_work: u64,
     /// Units of work of all runs so far.
     work: u64,
 }
 
 impl MeteredCommand<'_, '_> {
-    // Out of line, because reads, direct transactions and staged ones each call it.
+    // Not inlined, because it has three callers: reads, direct transactions and staged
+    // transactions.
     #[inline(never)]
     fn run(&mut self, transaction: &mut Transaction<'_>) -> Result<Executed, TransactionFailure> {
         self.reply.truncate(self.reply_start);
@@ -446,8 +449,8 @@ async fn read_long(
             let is_killed = &|| kill.poll_killed(server.node());
             let result =
                 serve(at, &ExecutorHost { is_killed, ..ExecutorHost::new(server.commands()) }, call.bytes());
-            // Do not repeat a run that has hit a limit or was killed, even if its reads were
-            // invalidated.
+            // A read is normally repeated if a concurrent write has invalidated it. Do not repeat a
+            // run that has hit a limit or was killed: its failure is the final result.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.was_killed() || began.elapsed() >= server.script_time();
             if has_halted || is_late && has_failed(&result) {
@@ -471,7 +474,7 @@ fn has_failed(result: &[u8]) -> bool {
     CallResponse::parse(result).map_or(true, |mut result| result.replies.any(is_error))
 }
 
-/// Parses the encoded result of a call, and applies its notes.
+/// Parses the encoded result of a call, and applies its side effects.
 pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
@@ -494,8 +497,8 @@ fn apply_notes(session: &mut Session, notes: &mut SideEffects) {
 }
 
 /// Returns true if [`apply_notes`] may take a lock, so that the caller must release the table's
-/// lock first. That happens to log a refusal, to show the commands of a script, and to report a job
-/// queue.
+/// lock first. It takes locks to log an ACL refusal, to show the commands of a script to `MONITOR`,
+/// and to report a risky use as a job queue.
 fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
     let commands = session.server().commands();
     let uses = session.server().uses();

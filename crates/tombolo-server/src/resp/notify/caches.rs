@@ -164,9 +164,9 @@ impl TrackedKeys {
         // invalidation, never a missed one.
         let seen = table.last_write(key);
         let mut tracked = lock(&self.0);
-        // Keep the version of an earlier read, whose reply the client may still cache. If the key
-        // has changed since, and the feed has not reported that yet, a newer version would suppress
-        // the invalidation.
+        // If the client has read the key before, keep the version of that read, because the client
+        // may still cache its reply. The key may have changed since, without the change feed having
+        // reported it yet. Storing the newer version would suppress that invalidation.
         if tracked.readers.get(key).is_some_and(|all| all.iter().any(|(it, _)| *it == client)) {
             return;
         }
@@ -182,8 +182,8 @@ impl TrackedKeys {
     }
 
     /// Returns false if a change of `keys` would send the client no invalidation. The caller may
-    /// have the table's lock, so this never waits: it returns true if another thread has locked the
-    /// map.
+    /// hold the table's lock, so this never waits: if another thread has locked the tracked keys,
+    /// it returns true.
     pub(crate) fn may_have_read<'k>(
         &self,
         client: u64,
@@ -196,8 +196,8 @@ impl TrackedKeys {
     }
 
     /// Sends a client the invalidation for a change that happened before the key was tracked,
-    /// unless one was already sent. It is deferred like any other while the client is writing the
-    /// key.
+    /// unless the client has already got an invalidation. While a `NOLOOP` client is writing the
+    /// key, the invalidation is [deferred](TrackedKeys::defer).
     pub(crate) fn invalidate_missed(&self, caches: &TrackingClients, client: u64, key: &[u8]) {
         let mut tracked = lock(&self.0);
         if let Some((_, has_missed)) = tracked.writers(key).iter_mut().find(|(it, _)| *it == client)

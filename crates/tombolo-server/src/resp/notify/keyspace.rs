@@ -4,10 +4,11 @@
 //! `__keyspace@0__:k` and on `__keyevent@0__:set`. Every node sees every change, so each publishes
 //! only to its own subscribers.
 //!
-//! A change that no command has announced, for example one from a sync, shows only as a changed
-//! record. The `names…` functions infer the Redis event from that. For example, an element that
-//! appears at the right end of a list is `rpush`. The inference is a best guess, because several
-//! commands have the same effect.
+//! A Redis command normally *announces* its events: it replicates their names with its writes. A
+//! change without an announcement, for example one from a sync, shows only as a changed record. The
+//! `names…` functions infer the Redis event from that record. For example, an element that appears
+//! at the right end of a list is `rpush`. The inference is a best guess, because several commands
+//! have the same effect.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -56,10 +57,11 @@ impl EventClasses {
         self.has(b'K') || self.has(b'E')
     }
 
-    /// Returns the classes that commands need not announce, as a bit set for [`ClientContext::unwanted`].
+    /// Returns the classes that commands need not announce, as a bit set for
+    /// [`ClientContext::unwanted`].
     pub(crate) fn unwanted(self) -> u64 {
-        // `del` events need `new` too: a `new` reveals that the key was deleted by the expiry of
-        // its last field.
+        // If `del` events (class `g`) are wanted, commands must announce `new` (class `n`) too. A
+        // `new` for a hash reveals that the expiry of its last field had deleted the key.
         let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
         let bit = |(at, class): (usize, &u8)| u64::from(wanted >> at & 1) * ClientContext::bit_of(*class);
@@ -153,8 +155,9 @@ fn names_of_element_change(
         collection_at(table, subject.key).is_some_and(|remaining| remaining.get(name).is_some())
     };
     let aspect = match subject.aspect {
-        // An element may consist of counter shards alone, so removing them can delete it. If the
-        // element remains, it was overwritten, and that write has its own event.
+        // An element that was only ever incremented consists of counter shards alone, so removing
+        // the shards deletes the element. If the element still exists, it was overwritten, and that
+        // write has its own event.
         Aspect::Increments(of, name) if is_gone && !is_left(name) => Aspect::Element(of, name),
         aspect => aspect,
     };
@@ -286,13 +289,14 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [EventName
 pub(super) struct KeyEndTracker {
     /// Keys that were reported as expired, and whose remaining records are not deleted yet.
     expired: HashSet<Arc<[u8]>>,
-    /// Strings that were reported as expired, and of which no record is left. The removal of their
-    /// counter shards may still be among the unread changes.
+    /// String keys that were reported as expired, and of which no record is left. The change feed
+    /// may still have unread removals of their counter shards, which must not give a second event.
     freed: HashSet<Arc<[u8]>>,
     /// The collection from which the latest changes deleted records. It may be empty now.
     shrunk: Option<Arc<[u8]>>,
-    /// Such collections that turned out not to be empty. A write that is still unread may have
-    /// refilled them.
+    /// Collections that were `shrunk`, but were not empty when they were checked. They may have
+    /// become empty in between, and have been refilled by a write that is still unread in the
+    /// change feed.
     refilled: HashSet<Arc<[u8]>>,
     /// Keys that were reported as expired, and that the current transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
@@ -362,8 +366,8 @@ impl KeyEndTracker {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [EventName] {
-        // A sync can bring back a TTL record that this node has freed, if the peer still has the
-        // collection's elements; see rule "Expired collections".
+        // A sync can bring back an expired TTL record that this node has freed, if the peer still
+        // has the collection's elements; see rule "Expired collections". That is not a new event.
         if let WatchEvent::Insert { value, .. } = event
             && table.look(|at| at.is_outlived(key, value))
         {
@@ -394,8 +398,8 @@ impl KeyEndTracker {
         }
     }
 
-    /// Records that the next change is not a write of the current transaction, but the expiry of a
-    /// record that the transaction replaces.
+    /// Records that the next change in the feed is not a write of the current transaction. It is
+    /// the expiry of an old record, which the transaction then replaces.
     pub(super) fn mark_next(&mut self) {
         self.is_marked = true;
     }
@@ -444,8 +448,8 @@ impl KeyEndTracker {
         }
     }
 
-    /// Returns true if the announcement `it` reveals that its key had become empty: it is a `new`
-    /// for a key that had lost elements.
+    /// Returns true if the announcement `it` shows that its key had become empty. That is so if it
+    /// is the event `new`, for a collection that had lost elements before.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
         let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
         (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"

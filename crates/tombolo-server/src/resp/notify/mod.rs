@@ -121,8 +121,9 @@ impl Notifier {
         self.followed().iter().for_each(|followed| followed.readers.evict_excess(&self.caches));
     }
 
-    /// Invalidates all caches when an outage of a strict table begins, because this node then no
-    /// longer learns of the table's changes.
+    /// Invalidates all client-side caches when a followed table becomes unavailable on this node,
+    /// for example a strict table without a leader. This node then no longer learns of the table's
+    /// changes.
     pub(crate) fn invalidate_unserved(&self) {
         for followed in self.followed() {
             let is_unserved = followed.table.outage().is_some();
@@ -193,8 +194,8 @@ impl Notifier {
                 continue;
             };
             let followed = match were_on {
-                // Notifications were already on, so report a new table's existing records too: they
-                // were written after that.
+                // Notifications were already on when this table appeared, so all of its records
+                // were written while subscribers expected events. Report the existing records too.
                 true => self.follow_by(&table, |table| table.watch(Filter::All)),
                 false => self.follow(&table),
             };
@@ -233,7 +234,8 @@ impl Notifier {
         {
             match self.caches.any() {
                 true => followed.catch_up(self),
-                // The table's task reports the rest, and lets the subscribers read in between.
+                // Report only one batch here. The table's task reports the rest, and lets the
+                // subscribers read between its batches.
                 false => _ = followed.report_changes(self),
             }
         }
@@ -252,7 +254,7 @@ pub(crate) struct FollowedTable {
     pub(crate) table: RawTable,
     /// Database number of the table, for notifications.
     database: AtomicU8,
-    /// True if the table had an outage at the last check.
+    /// True if the table was [unavailable](RawTable::outage) on this node at the last check.
     is_unserved: AtomicBool,
     /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
     reported: AtomicU64,
@@ -273,7 +275,8 @@ impl FollowedTable {
         if self.has_reported(version) {
             return;
         }
-        // `report_changes` is ready for a dropped table, which the table's task handles.
+        // `report_changes` returns `Ready` if the table was dropped. Stop then: the table's task
+        // handles a drop.
         let is_done_after_batch =
             || self.report_changes(notifier).is_ready() || self.has_reported(version);
         // The first batch waits for the table's lock, which a large transaction may have.
@@ -378,8 +381,8 @@ impl FollowedTable {
         let key = Arc::from(last.key);
         self.publish_emptied(notifier, endings, Some(&key));
         self.publish_announced(notifier, endings, announced);
-        // Only with notifications on does `endings` forget the key again, so it must not learn it
-        // otherwise.
+        // `endings` is updated only while the table has notifications. Without them, it would never
+        // forget the key again, so do not add the key.
         if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
             endings.deleted(&self.table, &key);
         }
@@ -418,8 +421,8 @@ impl FollowedTable {
             WatchEvent::Hidden { .. } => is_element,
             _ => false,
         };
-        // This only frees a record. The removal was reported earlier, when its counter shards were
-        // reset or its range tombstone was written.
+        // This change only frees a record as garbage. The removal itself was reported earlier, when
+        // its counter shards were reset or its range tombstone was written.
         if is_freed {
             return;
         }
@@ -523,8 +526,8 @@ async fn run(
             return Poll::Ready(());
         }
         lock(&followed.reading).task.clone_from(context.waker());
-        // `report_changes` is ready once the table was dropped, which invalidates everything cached
-        // from it.
+        // `report_changes` returns `Ready` once the table was dropped. Everything that clients have
+        // cached from the table is invalid then.
         followed.report_changes(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
     });
     tokio::select! {

@@ -30,8 +30,8 @@ const NANOS_PER_UNIT: u64 = 16;
 pub(crate) struct CommandMeter {
     /// The time at which the clock was last read.
     since: Instant,
-    /// Counts the work of a short run. It is lent to the running transaction, which saves the
-    /// atomic operations of a clone.
+    /// Counts the work of a short run. It is moved into the running transaction and back, which
+    /// avoids the atomic operations of cloning it.
     work: Option<tombolo_data::Meter>,
     /// The used part of the connection's turn, in nanoseconds.
     busy: u64,
@@ -151,8 +151,8 @@ impl CommandMeter {
         // If several commands share the measurement, it is unknown which one was slow.
         let is_alone = self.runs == [(spec.number, 1)];
         let time = self.read_clock(statistics);
-        // The command's work is already charged. Any further time was spent waiting for the table's
-        // lock or for the processor, and should not shorten the turn.
+        // The command's units of work are already charged to the turn. Any further time was spent
+        // waiting for the table's lock or for the processor, and should not shorten the turn.
         if self.is_metered && spec.is_short() {
             self.busy -= time.as_nanos() as u64;
         }

@@ -74,11 +74,12 @@ use writes::{ScriptOutbox, WriteTracker};
 /// size.
 const IDLE_CONNECTION_BYTES: usize = 4_096;
 
-/// A client whose name contains this text needs exactly one master among all nodes; see
-/// [`Session::role`].
+/// Some client libraries need exactly one master among all nodes. A client requests that by putting
+/// this text into its name; see [`Session::role`].
 const ONE_PRIMARY: &str = "one-primary";
 
-/// Size of a call's result, in bytes, above which its memory is borrowed instead of charged.
+/// Size of a call's result, in bytes, above which the result is briefly exempt from the memory
+/// budget; see [`Session::borrow_for_reply`].
 const LARGE_REPLY_BYTES: usize = 256 << 10;
 
 /// The state of one client connection that outlives a single command.
@@ -191,7 +192,7 @@ impl Session {
             && !needs_read_barrier(&self.selection.table)
     }
 
-    // Access to the parts. A part that is handed out mutably upholds its own invariants.
+    // Accessors. Each part keeps its own invariants, so it is safe to return a mutable reference.
 
     #[inline]
     pub(crate) fn server(&self) -> &Arc<ServerState> {
@@ -505,7 +506,8 @@ impl Session {
         self.pauses.iter().any(|pause| pause.blocks(table.name()))
     }
 
-    /// Returns true if [`Session::report_use`] has had this use in the current second.
+    /// Returns true if [`Session::report_use`] was already called for this use in the current
+    /// second.
     #[inline]
     pub(crate) fn has_reported(&self, risky_use: RiskyUse) -> bool {
         self.selection.reported[risky_use as usize] == self.server.uses().second()
@@ -566,7 +568,8 @@ impl Session {
     pub(crate) fn has_moved(&self) -> bool {
         self.provisional_number().is_some_and(|number| {
             let name = self.server.table_name(number);
-            // A strict placeholder is dropped before its number is reassigned.
+            // A strict placeholder is dropped before its number is reassigned. So if it was dropped
+            // without ever being written, the number counts as moved already.
             let was_released =
                 self.selection.table.is_strict() && self.selection.table.is_withdrawn();
             name != self.selection.table.name()
@@ -599,8 +602,8 @@ impl Session {
                 sleep(TABLE_POLL_INTERVAL).await;
             }
         };
-        // Wait for the new owner. Otherwise the connection would recreate the dropped placeholder
-        // at once.
+        // If the placeholder was dropped, wait until another table has got its number. Otherwise
+        // this connection would recreate the placeholder at once.
         let _ = timeout(HANDOVER_TIMEOUT, given).await;
         let table = self.server.select_number(number).await?;
         if table.name() == old.name() && !old.is_withdrawn() {
@@ -709,7 +712,8 @@ impl Session {
         let users = self.server.users();
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
-        // An early login may have too many permissions, so do not wait for the periodic refresh.
+        // An early login may have permissions that the cluster has revoked, so reload the users now
+        // instead of waiting for the periodic refresh.
         let generation = if early.is_some() { users.refresh() } else { users.generation() };
         if generation == self.login.generation && early.is_none() {
             return true;
@@ -723,7 +727,8 @@ impl Session {
             self.login.is_authenticated =
                 self.server.admits(&user, password.as_deref(), self.client.address);
         }
-        // An early login changes from the id in the ACL file to the id in the cluster.
+        // During an early login the user had its id from the ACL file. The cluster may have given
+        // that user another id.
         self.login.number = user_number(&self.login.name, user.id);
         self.login.user = user;
         self.login.is_unrestricted = self.login.needs_no_checks();
@@ -746,7 +751,8 @@ impl Session {
             || kinds.iter().all(|(kind, is_pattern)| {
                 self.subscriptions.names(*kind).iter().all(|name| user.may_subscribe(name, *is_pattern))
             });
-        // After a refusal, keep the old generation, so that every further call refuses too.
+        // If the connection has lost the permission for a subscription, keep the old generation, so
+        // that every further call returns false too.
         if may_stay_subscribed {
             self.login.generation = generation;
         }
@@ -852,7 +858,8 @@ impl Session {
         object: &[u8],
         user: Option<String>,
     ) {
-        // Update the client's line first, so that the log entry names the current command.
+        // Update the connection's `ClientInfo` first, so that the log entry names the current
+        // command.
         self.touch();
         self.server.settings().refusals.add(log::Refusal {
             reason,
@@ -1095,9 +1102,9 @@ impl Session {
         self.memory.command_bytes = 0;
     }
 
-    /// Exempts a large reply of `bytes` bytes from the memory budget for a limited time. Its write
-    /// has already happened, so disconnecting the client now would lose any elements that it has
-    /// removed.
+    /// Exempts a large reply of `bytes` bytes from the memory budget for a limited time. Such an
+    /// exemption is called a *loan*. The command has already written, so disconnecting the client
+    /// now would lose any elements that the command has popped.
     pub(crate) fn borrow_for_reply(&mut self, bytes: usize) {
         if bytes > LARGE_REPLY_BYTES {
             let term = if self.spec().has(REMOVES) { POP_REPLY_LOAN } else { WRITE_REPLY_LOAN };
@@ -1105,12 +1112,14 @@ impl Session {
         }
     }
 
-    /// Ends that exemption, so that all memory of the connection counts towards the budget again.
+    /// Ends the [loan](Session::borrow_for_reply), so that all memory of the connection counts
+    /// towards the budget again.
     pub(crate) fn end_loan(&mut self) {
         self.memory.end_loan();
     }
 
-    /// Returns the time at which the current loan ends, if there is one.
+    /// Returns the time at which the current [loan](Session::borrow_for_reply) ends, if there is
+    /// one.
     pub(crate) fn loan_due(&self) -> Option<Instant> {
         self.memory.loan_due
     }
@@ -1200,8 +1209,8 @@ impl Login {
     /// Returns the login of a client that has sent no credentials. It acts as the user `default`,
     /// and is authenticated if that user needs no password.
     fn new(server: &ServerState, client: SocketAddr) -> Login {
-        // Check this before reading the users. If they become known in between, `refresh_user`
-        // checks again.
+        // Test `are_known` before reading the users. If the cluster's users arrive in between, the
+        // login counts as early, and `refresh_user` checks it again.
         let early = (!server.users().are_known()).then_some(None);
         let generation = server.users().refresh();
         let user = server.users().default_user();
@@ -1439,7 +1448,8 @@ impl ReadBarrier {
     }
 }
 
-/// The table of a barrier, its count of reloads at the end of the barrier, and the result.
+/// The table of a read barrier, the table's count of [reloads](RawTable::reloads) at the end of the
+/// barrier, and the barrier's result. A later reload of the table invalidates the barrier.
 type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
 #[cfg(test)]

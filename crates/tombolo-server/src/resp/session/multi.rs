@@ -26,7 +26,7 @@ const WATCHED_KEY_OVERHEAD: usize = 384;
 /// Memory of a [`KeyWatch`] beside its keys, in bytes.
 pub(crate) const KEY_WATCH_OVERHEAD: usize = 2_048;
 
-/// The commands that were queued since `MULTI`. The struct also serves as a later part of itself.
+/// The commands that were queued since `MULTI`. Each later part is stored as a nested `MultiQueue`.
 ///
 /// Invariant: `data_commands` has exactly the commands that `order` marks as `First`, in the same
 /// order.
@@ -43,8 +43,9 @@ pub(crate) struct MultiQueue {
     /// The later parts: data commands of other tables, and those behind a command that uses several
     /// tables, such as `MOVE`. Each part is a transaction of its own.
     pub(crate) later: Vec<MultiQueue>,
-    /// Set by a command that uses several tables: further commands may join only the parts in
-    /// `later` from this index on. `None` while they may also join the first part.
+    /// The index in `later` of the first part that further commands may join. A command that uses
+    /// several tables, such as `MOVE`, sets it, so that no later command runs before that command.
+    /// `None` while commands may still join the first part.
     pub(crate) open_from: Option<usize>,
     /// The script texts in the queued commands. They are stored before `EXEC` runs, because a later
     /// `EVALSHA` may name them.

@@ -75,7 +75,8 @@ impl SubscriptionKind {
 /// The subscriptions whose confirmations wait in the reply buffer until other nodes know them.
 ///
 /// Invariant: from `withheld_from` on, the buffer has no message of a confirmed subscription. So
-/// later messages of those subscriptions may overtake that part of the buffer.
+/// new messages of confirmed subscriptions can be sent ahead of that part of the buffer, without
+/// changing the order of any subscription's messages.
 pub(crate) struct PendingConfirmations {
     /// The unconfirmed topics, and the unconfirmed patterns.
     names: [BTreeSet<Vec<u8>>; 2],
@@ -268,7 +269,7 @@ impl Subscriptions {
         }
     }
 
-    /// Resolves when a message has come, and writes it.
+    /// Resolves when a message has arrived, and writes the message to `reply`.
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
@@ -280,7 +281,7 @@ impl Subscriptions {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the messages that have come, until the reply has more than `limit` bytes.
+    /// Writes the messages that have arrived, until `reply` has more than `limit` bytes.
     pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while reply.len() <= limit

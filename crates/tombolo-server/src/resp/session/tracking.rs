@@ -133,7 +133,7 @@ impl Tracking {
     pub(crate) fn uses(&mut self, spec: &Spec, args: Args<'_>) {
         self.command.keys.extend(spec.keys_of(args).map(Box::from));
         self.command.flushes |= spec.has(FLUSHES);
-        // Only the end of a script shows which keys it has read.
+        // The keys that a script reads are known only when it ends; see `Tracking::has_read`.
         if spec.has(READ) && !matches!(spec.run, spec::Run::Script(_)) {
             self.reads(spec.keys_of(args));
         }

@@ -30,7 +30,8 @@ const INITIAL_PENDING_CAPACITY: usize = 16;
 
 /// The writes of one connection.
 ///
-/// Invariant: `ended <= pending.len()`, and the entry in `latest` of each pending write is awaited.
+/// Invariant: `ended <= pending.len()`, and for each write in `pending`, `is_awaited` is true in
+/// its entry of `latest`.
 #[derive(Default)]
 pub(crate) struct WriteTracker {
     /// The latest write to each table. `WAIT` uses these entries, so they outlive the pending
