@@ -44,8 +44,8 @@ impl<T: PartialEq> Allowed<T> {
     /// Adds a pattern, unless it is already present.
     fn add(&mut self, pattern: T) {
         match self {
-            // Only database rules reach this arm: naming the first database revokes access to all
-            // others.
+            // Only `db=` rules reach this arm. A selector starts with all databases, and the first
+            // such rule limits it to the named database.
             Allowed::All => *self = Allowed::Only(vec![pattern]),
             Allowed::Only(patterns) if patterns.contains(&pattern) => {}
             Allowed::Only(patterns) => patterns.push(pattern),
@@ -295,7 +295,8 @@ impl Selector {
     pub fn describe(&self) -> Vec<u8> {
         let channels = match self.channels.all() {
             true => self.describe_channels(),
-            // A Redis setting can grant new users all channels. `resetchannels` revokes that grant.
+            // Redis can be configured to grant new users all channels. Begin with `resetchannels`,
+            // so that the text means the same there.
             false => [&b"resetchannels"[..], &self.describe_channels()[..]].join(&b' '),
         };
         let commands = self.describe_commands().into_bytes();
@@ -702,7 +703,8 @@ mod tests {
     }
 
     proptest! {
-        /// The model is that of Redis: each rule switches commands on or off.
+        /// Compares the rules with Redis's model, in which each rule turns one switch for each
+        /// command on or off.
         #[test]
         fn rules_do_what_one_switch_for_each_command_does(
             rules in proptest::collection::vec(rule(), 0..12)

@@ -175,8 +175,8 @@ fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     // Check the arguments first, so that wrong ones are an error even if the key is missing.
     find_bit(&[], wanted, args, drop)?;
     let meter = txn.meter().cloned();
-    // The search usually ends early, so charge the meter afterwards, for the bits that it has
-    // passed.
+    // The search usually ends early, so charge the meter afterwards, and only for the bits that
+    // were searched.
     let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
     reply.integer(txn.string_part(
         args.at(1),

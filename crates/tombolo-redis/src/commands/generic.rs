@@ -411,7 +411,7 @@ fn restore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     let options = RestoreOptions::parse(args)?;
     let key = args.at(1);
     let dump = args.at(3);
-    // Check the key before decoding the payload, which may take long.
+    // Check whether the key exists before decoding the payload, because decoding may take long.
     if !options.replace && !options.append && txn.exists(key) {
         return Err(Failure::other("BUSYKEY Target key name already exists."));
     }
@@ -498,8 +498,8 @@ fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Comm
         StreamItem::Head { last, max_deleted, added } => {
             stream.set_last_id(last, Some(added), Some(max_deleted))?;
         }
-        // If the group exists already, an earlier piece of an `APPEND` has created it. The decoder
-        // rejects a dump that repeats a group.
+        // The group may exist already, if an earlier `RESTORE … APPEND` has created it. That is no
+        // error: the decoder itself rejects a dump that repeats a group.
         StreamItem::Group { name, last_delivered, read } => {
             stream.create_group(name, last_delivered, read)?;
         }

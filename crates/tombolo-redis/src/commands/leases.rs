@@ -26,7 +26,8 @@ use crate::{
 /// The shortest and the longest term of a lease, in milliseconds.
 const TERM_RANGE_MILLIS: [i64; 2] = [100, 365 * 86_400_000];
 
-/// The commands that can write with a lease, or remove what a lease has written.
+/// The commands that `TOMBOLO WITH` accepts: those that can write under a lease, or remove what was
+/// written under a lease.
 const LEASABLE_COMMANDS: &str = "set setex psetex setnx getset mset msetnx append incr incrby \
     decr decrby sadd srem del unlink";
 

@@ -272,10 +272,12 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-/// Splits a large `LTRIM` into one that removes a chunk, and one that does the rest.
+/// Splits a large `LTRIM` into two commands: the first removes one chunk, and the second removes
+/// the rest.
 ///
-/// In the second command, each index still counts from the same end as in the original. So a trim
-/// at one end keeps the elements that are pushed at the other end between two chunks.
+/// In the second command, each index still counts from the same end of the list as in the original
+/// command. So if the trim removes elements at one end, elements that are pushed at the other end
+/// between two chunks are kept.
 fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;

@@ -217,7 +217,6 @@ impl ZaddOptions {
     /// Returns the member's new score, or `None` if the options forbid the write.
     fn decide(self, before: Option<f64>, score: f64) -> Result<Option<f64>, Failure> {
         let Some(before) = before else { return Ok((!self.only_present).then_some(score)) };
-        // From here on the member exists.
         if self.only_new {
             return Ok(None);
         }

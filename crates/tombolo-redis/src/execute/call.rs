@@ -171,9 +171,9 @@ impl CallExecution<'_> {
         let result = transaction.attempt(|txn| {
             let executed = run(self, txn);
             // A step must not write if it has read a key with an unresolved conflict. If this
-            // transaction may call the conflict function, check that now, so that only this step
-            // fails. A leader that executes a forwarded call never calls the function, and leaves
-            // the entire call to the client's node.
+            // transaction may call the conflict function, check for such a read now, so that only
+            // this step fails. A leader never calls the conflict function for a forwarded call. It
+            // leaves the entire call to the client's node instead.
             match txn.may_call_function().then(|| txn.check_decided()) {
                 Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
@@ -196,7 +196,8 @@ impl CallExecution<'_> {
         let limit = self.executor.header.max_reply;
         let start = self.reply.len();
         each_command(commands, |args| {
-            // The first reply has passed its own limit, which allows a single value of any size.
+            // The first reply is exempt: it has already been checked against the limit for a single
+            // command, which allows one value of any size.
             let is_first = self.reply.len() == start;
             self.command(txn, args)?;
             let fits = is_first || self.reply.len() - start <= limit;
@@ -386,7 +387,8 @@ impl ChunkedRemoval {
     /// Removes one chunk. Returns the command for the remaining elements, followed by an encoded
     /// [`CallResponse`].
     pub fn serve(txn: &mut Transaction<'_>, table: &CommandTable, command: &[u8]) -> Vec<u8> {
-        // The chunk runs as an `EXEC`, because a removal inside `EXEC` is never divided again.
+        // Run the chunk as an `EXEC`. A removal inside `EXEC` is never split again, and may use
+        // memory beyond the limit.
         let mut call = Call::new(&CallHeader::default().for_exec());
         let mut rest = Vec::new();
         let Ok(()) = each_command::<std::convert::Infallible>(command, |args| {

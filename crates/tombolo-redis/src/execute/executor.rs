@@ -51,8 +51,8 @@ const MAX_PREFETCHED_KEYS: usize = 256;
 /// Units of work that the meter is charged for each argument.
 const WORK_PER_ARG: u64 = 8;
 
-/// Each argument raises the allowance of a long run by one item. Each command raises it by this
-/// many more.
+/// The allowance of a long run grows with the number of *items* that it works on, such as keys and
+/// elements. Each argument counts as one item, and each command as this many more.
 const BASE_ITEMS_PER_COMMAND: usize = 4;
 
 /// Returns the error of a command whose meter has halted.
@@ -70,8 +70,8 @@ fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
     transaction.prefetch(spec.keys_of(args).take(MAX_PREFETCHED_KEYS));
 }
 
-/// A wait queue that could be served now, because its key has an element for it. Has the name of
-/// the queue, and true if there are more elements than waiting clients.
+/// A wait queue whose key has an element for it, so that its first client could be served now. The
+/// tuple has the name of the queue, and true if there are more elements than waiting clients.
 type ServableQueue = (Vec<u8>, bool);
 
 /// Executes the commands of one client, either those of a local batch or those of a
@@ -95,8 +95,8 @@ pub struct Executor<'e> {
     /// The wait ticket from the header. Only the first write may use it, and takes it from here.
     ticket: Option<WaitTicket>,
     /// For each key with blocked clients, the queues that could be served when the current `EXEC`
-    /// or script first used the key. Elements that it pushes later do not count, so it may pop
-    /// those itself.
+    /// or script first used the key. Elements that the `EXEC` or script pushes later do not count,
+    /// so it may pop those elements itself.
     servable: BTreeMap<Vec<u8>, Vec<ServableQueue>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
@@ -235,16 +235,16 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.side_effects.messages.len();
-        // A removal may borrow memory beyond the limit, from the meter's overseer. Only a long run
-        // has an overseer, so test for that first.
+        // A command that removes data may use memory beyond the node's limit, which the meter's
+        // supervisor grants. Only a long run has a supervisor, so test for that first.
         let borrows = transaction.meter().and_then(Meter::supervisor).is_some()
             && self.begin_removal(transaction, spec, args);
         let result = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::supervisor) {
-            // The reply of a single command may stay in borrowed memory until it is sent. Inside
-            // `EXEC` or a script, the reply counts against the client's own memory. A script counts
-            // it twice, because the buffer that it frees later may have twice the size of the
-            // reply.
+            // Tell the supervisor how much of the extra memory stays in use. The reply of a single
+            // command may stay beyond the limit until it is sent, so it counts as 0. Inside `EXEC`
+            // or a script, the reply counts against the client's own memory. A script counts it
+            // twice, because the script's reply buffer may have twice the size of the reply.
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
             overseer.end_removal(copies * (reply.len() - start));
         }
@@ -294,8 +294,9 @@ impl<'e> Executor<'e> {
         }
     }
 
-    /// Lets a command that only removes data borrow memory beyond the limit, and returns true.
-    /// Returns false for other commands, and for a removal that can run in chunks instead.
+    /// If the command only removes data, lets it use memory beyond the node's limit, and returns
+    /// true. Returns false for other commands, and for a removal that can be split into chunks
+    /// instead.
     #[cold]
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
         let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
@@ -316,9 +317,9 @@ impl<'e> Executor<'e> {
                 || self.host.wait_queues.is_some_and(WaitQueues::has_any))
     }
 
-    /// Runs a write if it is the write's turn, and completes its keyspace notifications. If the
-    /// command has a wait ticket, puts the ticket into the wait queues when the command finds no
-    /// element, and removes it otherwise.
+    /// Runs a write unless blocked clients must go first, and completes its keyspace notifications.
+    /// If the command has a wait ticket, puts the ticket into the wait queues when the command
+    /// finds no element, and removes it otherwise.
     #[inline(never)]
     fn call_with_client_context(
         &mut self,
@@ -365,7 +366,7 @@ impl<'e> Executor<'e> {
     /// Returns true if the write may run now, and false if it should join the wait queue with its
     /// ticket. Returns [`Failure::WaitersAhead`] if it should be retried shortly without joining.
     ///
-    /// A new command does not join a queue that has more elements than waiting clients. Under
+    /// A new command does not join a queue whose key has more elements than waiting clients. Under
     /// steady load such a queue would never drain, and would serve only one client at a time,
     /// however many elements the key has.
     fn has_turn(

@@ -114,9 +114,9 @@ impl ScriptSource<'_> {
     /// byte.
     ///
     /// A reference keeps a call small, however long its script is. Compiled scripts are cached by
-    /// their reference, so the bytes after the first must identify one text for ever, and contain
-    /// its hash. If the [`ExecutorHost`](crate::ExecutorHost) lacks the text, the command fails
-    /// with `NeedsLongRun`, and the long run must bring the full text.
+    /// their reference. So the bytes after the first must contain the text's hash, and must never
+    /// identify another text. If the [`ExecutorHost`](crate::ExecutorHost) lacks the text, the
+    /// command fails with `NeedsLongRun`, and the long run must bring the full text.
     pub const REFERENCE: u8 = 0;
 
     /// Returns true if this is the source of the function (if `is_library`) or the script called

@@ -508,7 +508,8 @@ fn read_some(
         misuse(lua, format!("Start offset {offset} greater than input length {length}."))
     })?;
     let mut values = MultiValue::new();
-    // MessagePack is denser than other inputs: a single byte can be a table.
+    // Pass twice the length, because MessagePack can expand more than other inputs: a single byte
+    // can become a Lua table.
     with_memory_for(lua, 2 * rest.len(), || {
         while !rest.is_empty() && values.len() < limit {
             values.push_back(read_msgpack(lua, &mut rest, 0)?);

@@ -190,7 +190,7 @@ impl RunState {
         reply.truncate(0);
         reply.protocol = self.protocol.get();
         // Invalid arguments give an error reply instead of a Lua error, because `redis.pcall` must
-        // return it.
+        // return that reply to the script.
         match gather(values, &mut command)? {
             Ok(()) => EXECUTE.with(|execute| execute(kind, command.args(), &mut reply)),
             Err(refusal) => reply.error(refusal),
@@ -350,9 +350,10 @@ impl Engine {
                 false => self.run.call((body, keys, arguments)),
                 true => {
                     let name = lua.create_string(script.args.at(1))?;
-                    // Keep a library's variables between calls only if it came by reference. A
-                    // reference has the library's version, whereas a text does not tell whether the
-                    // library was loaded again.
+                    // Keep a library's variables between calls only if the call names the library
+                    // by a reference. A reference contains the library's version. The text alone
+                    // does not tell whether the library was loaded again since, which must reset
+                    // its variables.
                     let stays = script.text.text_of.is_some();
                     self.run_function.call((body, name, keys, arguments, stays))
                 }

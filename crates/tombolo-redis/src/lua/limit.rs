@@ -43,16 +43,16 @@ const MAX_STACK_BYTES: usize = 1 << 20;
 /// for the script's largest input is added.
 const MEMORY_GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 
-/// A script gains its time limit once more for each so many *items*. An item is a distinct key that
-/// the script has found, or a record that it has written.
+/// A script's time limit grows by its base value for every so many *items*. An item is a distinct
+/// key that the script has found, or a record that it has written.
 const ITEMS_PER_TIME_LIMIT: usize = 40_000;
 
 /// Number of items beyond which a script gains no more time. The limit is then 7.5 times its base
 /// value.
 const MAX_COUNTED_ITEMS: usize = ITEMS_PER_TIME_LIMIT * 13 / 2;
 
-/// Number of commands after which a script's keys begin to be counted. Most scripts end sooner, and
-/// so save that work.
+/// The keys of a script count as items only after this many commands. Most scripts end sooner, and
+/// so avoid the cost of counting.
 const UNCOUNTED_COMMANDS: usize = 1_000;
 
 /// Units of work, as a [`Meter`] counts them, after which the limits are checked.
@@ -73,7 +73,7 @@ pub(super) enum StopReason {
     Stack,
     /// A conflict function has used up its budget of work.
     Spent,
-    /// A conflict function has used up its CPU time, although it had work left.
+    /// A conflict function has used up its CPU time before its budget of work.
     Overdue,
     /// Lua has run out of memory, and another attempt can get more.
     Outgrown,
@@ -103,9 +103,11 @@ pub struct Limits<'a> {
     next_clock_check: Cell<Option<Instant>>,
     /// The thread's CPU time at its first reading, from which the used time counts.
     first_reading: Cell<Option<Duration>>,
-    /// True once the time of an undone attempt has been given back, which happens at most once.
+    /// True once the used time has been reset for a repeated attempt, which happens at most once;
+    /// see [`Limits::with_growing_memory`].
     has_refunded: Cell<bool>,
-    /// True once the call has got [`SHORT_SCRIPT_COMPILE_TIME`], which happens at most once.
+    /// True once the deadline has been extended to [`SHORT_SCRIPT_COMPILE_TIME`], which happens at
+    /// most once for each call.
     has_compiled: Cell<bool>,
     progress: RefCell<Progress>,
     /// The index in [`MEMORY_GRANTS`] for the current attempt.
@@ -211,7 +213,8 @@ impl<'a> Limits<'a> {
                 return result;
             }
             // If the script has already used over an eighth of its time, repeating it twice could
-            // make it time out. So go straight to the largest grant, and give the time back once.
+            // make it time out. So go straight to the largest memory grant. The first time, also
+            // reset the used time to zero.
             let is_late = self.first_reading.get().is_some()
                 && self.time.is_some_and(|limit| self.used_time() > limit / 8);
             if is_late && !self.has_refunded.replace(true) {
@@ -323,7 +326,8 @@ fn stack_top() -> usize {
     std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }
 
-/// Returns the bytes that Lua may take for the running script, whose largest input has `input`.
+/// Returns the bytes that Lua may allocate for the running script, whose largest input has `input`
+/// bytes.
 pub(super) fn grant(input: usize) -> mlua::Result<usize> {
     RUNNING.with(|limits| limits.grant(input))
 }

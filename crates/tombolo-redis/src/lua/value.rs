@@ -252,7 +252,7 @@ mod tests {
         for growth in (2..=2 * MAX_GROWTH + 8).step_by(6) {
             let lua = Lua::new();
             lua.gc_stop();
-            // The constant is for the library that `convert` creates.
+            // The 8,192 bytes are for the Lua library that `convert` creates.
             let memory_limit = lua.used_memory() + growth * input.len() + 8_192;
             lua.set_memory_limit(memory_limit).unwrap();
             let converted = Limits::new(None, None, &|| false).apply(|| convert(&lua, input));
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_densest_inputs_stay_within_the_memory_limit() {
-        // One item more than a power of two leaves half of a table's room unused.
+        // With one item more than a power of two, half of a Lua table's capacity is unused.
         let items = 4_097;
         let reply = format!("*{items}\r\n{}", "+\r\n".repeat(items));
         check_limit_holds(reply.as_bytes(), from_reply);

@@ -27,7 +27,8 @@ impl Span {
 }
 
 /// Returns true if `arg` is `keyword`, in any case.
-// The comparison of the standard library is made for long texts, and takes several times as long.
+// Not `eq_ignore_ascii_case` on the slices, which is optimised for long texts, and takes several
+// times as long for short ones.
 #[inline(always)]
 pub(crate) fn is_keyword(arg: &[u8], keyword: &str) -> bool {
     let keyword = keyword.as_bytes();

@@ -92,7 +92,7 @@ pub enum ProtocolError {
 
 /// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the
 /// length and the position after the line.
-// A function call would cost about as much as the work, and this runs for every argument.
+// Inlined, because this runs for every argument, and a call would cost about as much as the work.
 #[inline(always)]
 pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
@@ -110,9 +110,10 @@ pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, 
     Some((length, at + end))
 }
 
-/// Parses the usual command at `start`: an array that has arrived entirely, with short arguments.
-/// Appends their positions to `spans`, and returns the position after the command. This takes a
-/// third of the time of the general path, which gets everything that is declined here.
+/// The fast path for the command at `start`, if it is a RESP array that has arrived entirely and
+/// has only short arguments. Appends the positions of the arguments to `spans`, and returns the
+/// position after the command. Returns `None` for all other input, which the general path then
+/// parses in about three times as long.
 #[inline]
 pub(super) fn complete_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
     let (count, mut at) = short_length(input, start, b'*').filter(|(count, _)| *count > 0)?;

@@ -71,9 +71,9 @@ impl RequestBatch {
                 end: end as u32,
                 is_inline,
             });
-            // End the batch after a command without arguments. It is often `EXEC`, which takes the
-            // following commands to the leader with it, so they would be parsed and prefetched in
-            // vain.
+            // End the batch after a command that consists only of its name. That is often `EXEC`,
+            // which is forwarded to the leader together with the following commands. Parsing and
+            // prefetching those commands here would be wasted.
             if end_span == first_span + 1 {
                 return;
             }
@@ -248,7 +248,8 @@ impl UpcomingKeys {
 }
 
 /// The first argument of the command at `at`, and the position after the command. `None` unless the
-/// buffer holds the whole command, with at least one argument and no long one.
+/// buffer contains the entire command, with at least one argument after the name, and no argument
+/// of 10,000 bytes or more.
 fn scan_command(input: &[u8], at: usize) -> Option<(Span, usize)> {
     let (arg_count, mut at) = short_length(input, at, b'*')?;
     let mut key = None;

@@ -349,7 +349,8 @@ impl Reply {
     /// Inserts the output of `write` at offset `start`. Used for arrays whose length is known only
     /// at the end.
     pub fn put_before(&mut self, start: usize, write: impl FnOnce(&mut Reply)) {
-        // The limit does not apply: the single value that may cross it still needs its header.
+        // Write without the size limit. The elements may have crossed the limit with a single large
+        // value, which is allowed, and they still need their header.
         let end = self.bytes.len();
         let mut unlimited = Reply { bytes: take(&mut self.bytes), ..Reply::new(self.protocol) };
         write(&mut unlimited);

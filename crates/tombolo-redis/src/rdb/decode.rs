@@ -372,9 +372,10 @@ fn read_consumers<E: From<ReadError>>(
         read_claims(group, &name, &mut unclaimed, input, visit)
     })?;
     if form >= form::STREAM_WITH_RELEASED {
-        // Entries that XNACK has released have no consumer. XPENDING shows an empty name for them.
-        // An encoder assigns a pending entry to the latest consumer, so this item is needed even if
-        // the group has a real consumer with an empty name. RESTORE ignores the item.
+        // Entries that XNACK has released have no consumer, and XPENDING shows an empty name for
+        // them. Our encoder assigns each pending entry to the consumer item before it. So emit a
+        // consumer with an empty name here, even if the group also has a real consumer of that
+        // name. RESTORE ignores this item.
         if !unclaimed.is_empty() {
             visit(Item::Stream(StreamItem::Consumer { group, name: b"", seen: 0, active: None }))?;
         }

@@ -474,7 +474,7 @@ impl Listpack {
         let size = 7 + self.bytes.len() + rest.bytes.len();
         write_length(out, size as u64);
         out.extend((size as u32).to_le_bytes());
-        // The highest count means that readers have to count themselves.
+        // A count of `u16::MAX` tells readers that they must count the elements themselves.
         out.extend(u16::try_from(self.count + rest.count).unwrap_or(u16::MAX).to_le_bytes());
         out.extend_from_slice(&self.bytes);
         out.extend_from_slice(&rest.bytes);

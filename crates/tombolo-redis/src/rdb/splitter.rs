@@ -25,8 +25,9 @@ use super::encode::{StreamCounts, StreamEncoder, write_length, write_string};
 use super::format::{form, version};
 use super::item::{Item, StreamItem};
 
-/// Maximum number of items in a piece. Restoring so many locks the table for a few milliseconds,
-/// and needs less than the 8 MiB that even a full node leaves to its clients.
+/// Maximum number of items in a piece. Restoring such a piece locks the table for a few
+/// milliseconds. It needs less than 8 MiB, which even a node at its memory limit leaves to its
+/// clients.
 const MAX_PIECE_ITEMS: usize = 8_192;
 
 /// Maximum size of a piece, in bytes. An item that is larger gets a piece of its own.
@@ -63,7 +64,7 @@ pub struct Piece {
     pub earlier_elements: Option<usize>,
 }
 
-/// Turns the items of one collection after the other into pieces.
+/// Turns the items of a collection into pieces. One splitter can be reused for many collections.
 #[derive(Default)]
 pub struct Splitter {
     /// Length of the collection's key, in bytes.

@@ -147,7 +147,7 @@ fn ziplists_of_older_versions_are_read() {
     let pairs = vec![field("2", "-128", None), field("70000", "abc", None)];
     let Ok(Content::Hash(fields)) = decode(&with_footer(&body)) else { panic!("no hash") };
     assert_eq!(fields[..2], pairs);
-    // The name of a member, where its score has to be.
+    // Make the list a sorted set, which then has text where a score must be.
     body[0] = 12;
     assert_eq!(decode(&with_footer(&body)), Err("ERR Bad data format".into()));
 }
@@ -169,7 +169,7 @@ fn damage_is_refused() {
 
 #[test]
 fn the_strings_of_a_short_dump_unpack_to_a_limited_size() {
-    // A zero, and references to it that each stand for 264 more.
+    // An LZF string: one zero byte, and back-references that each expand to 264 more zeros.
     let zeros = |references: usize| {
         let packed = [&[0, 0][..], &[0xe0, 0xff, 0].repeat(references)].concat();
         let length = |bytes: usize| [&[0x80][..], &(bytes as u32).to_be_bytes()].concat();
@@ -187,7 +187,7 @@ fn the_strings_of_a_short_dump_unpack_to_a_limited_size() {
 
 #[test]
 fn any_bytes_with_a_right_checksum_are_read_or_refused() {
-    // A generator of its own, so that a failure repeats.
+    // Use a fixed generator, so that a failure can be reproduced.
     let mut state = 1_u64;
     let mut next = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -309,7 +309,8 @@ fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-/// Splits a large `XTRIM` into one that removes a chunk, and one that does the rest.
+/// Splits a large `XTRIM` into two commands: the first removes one chunk, and the second removes
+/// the rest.
 ///
 /// The first command is exact. At least one more chunk is left for the second, so an approximate
 /// trim (`~`) stops where it would have stopped without the split. A trim with `DELREF` or `ACKED`
