@@ -27,14 +27,15 @@ use crate::voters;
 pub(crate) struct ClusterId {
     /// A random number from the bootstrap. A recovery keeps it.
     pub(crate) id: u64,
-    /// Number of recoveries from a lost majority. For the same `id`, a higher number supersedes a
-    /// lower one.
+    /// Number of recoveries from a lost majority. Of two cluster ids with the same `id`, the one
+    /// with more recoveries supersedes the other.
     pub(crate) recoveries: u32,
     /// The voters at the bootstrap or at the latest recovery, with their node names.
     pub(crate) initial_voters: BTreeMap<MemberId, String>,
 }
 
-/// A node's relation to the Raft group, which it sends to its peers in each hello.
+/// A node's relation to the Raft group. The node sends it to its peers in each *hello*, the status
+/// message of the module `network`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeState {
     pub(crate) member_id: MemberId,
@@ -42,14 +43,16 @@ pub(crate) struct NodeState {
     pub(crate) cluster_id: Option<ClusterId>,
     /// True if the node has a working data directory.
     pub(crate) can_vote: bool,
-    /// True if the node has files that it cannot use, and so may have belonged to any group.
+    /// True if the node has Raft files that it cannot use. It may then belong to an existing group
+    /// without knowing which.
     pub(crate) has_fault: bool,
-    /// True if the node has log entries of its group. That proves that the group has started,
-    /// because a majority was bound to it.
+    /// True if the node has log entries of its group. Entries prove that the group has started,
+    /// because the first entry is written only once a majority is bound to the group.
     pub(crate) has_entries: bool,
     /// True while a request on the node is waiting for a group to be bootstrapped.
     pub(crate) wants_group: bool,
-    /// While the node has no group: the node that it wants to bootstrap one; see [`bootstrapper`].
+    /// While the node has no group: the member id of the node that, in this node's view, should
+    /// bootstrap the group. See [`bootstrapper`].
     pub(crate) bootstrapper: Option<MemberId>,
 }
 
@@ -121,8 +124,9 @@ pub(crate) fn is_agreed(cluster_id: &ClusterId, present: &LinkedNodes, expected:
 
 /// Returns the cluster id of a peer that this node must adopt, if there is one.
 ///
-/// A node without a group adopts any. A node with a group adopts a later recovery of it. A node
-/// without log entries also gives way to another group that has entries.
+/// A node without a group adopts any cluster id. A node with a group adopts the cluster id of a
+/// later recovery of that group. A node without log entries also leaves its group for another group
+/// that has entries.
 pub(crate) fn cluster_to_adopt<'p>(
     me: &NodeState,
     present: &'p LinkedNodes,

@@ -43,9 +43,9 @@ impl Directory {
     pub(crate) fn identity(&self) -> io::Result<Option<(MemberId, ClusterId)>> {
         let bytes = match disk::read(&self.path.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                // A log without `identity` normally means that the file was lost. But `create`
-                // leaves the marker `identity.tmp`, so that a crash between `create` and `bind` is
-                // not taken for a loss.
+                // A log without the file `identity` normally means that the file was lost. But a
+                // crash between `create` and `bind` leaves the same state. So `create` writes the
+                // marker `identity.tmp`, which tells the two cases apart.
                 let is_lost = exists(&self.path)
                     && !exists(&self.path.join("identity.tmp"))
                     && disk().list(&self.path)?.iter().any(|path| exists(&path.join("log")));
@@ -63,8 +63,8 @@ impl Directory {
     /// Binds this node to a group by saving its identity. The files of `member_id` must be
     /// complete.
     ///
-    /// The files of the previous member id stay, for an operator who misses writes after a
-    /// recovery. Older ones are removed.
+    /// The files of the previous member id are kept, so that an operator can still look for writes
+    /// that a recovery has lost. The files of older member ids are removed.
     pub(crate) fn bind(&self, member_id: MemberId, cluster_id: &ClusterId) -> io::Result<()> {
         let previous = self.identity()?.map(|(member_id, _)| self.of(member_id));
         let mut bytes = postcard::to_extend(&(member_id, cluster_id), IDENTITY.to_vec())
@@ -135,8 +135,9 @@ pub(crate) const IDENTITY: &[u8] = b"tombolo identity 2\n";
 pub(crate) const LOG: &[u8] = b"tombolo log 2\n";
 pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 2\n";
 
-/// Returns why the node must refuse to start with `file`, if it must: the file is intact but does
-/// not begin with the version line `known`, or the process may not read it.
+/// Returns the reason why the node must refuse to start with `file`, or `None` if it may start. It
+/// must refuse if the file is intact but does not begin with the version line `known`, or if the
+/// process may not read the file.
 pub(crate) fn startup_obstacle(file: &Path, known: &[u8]) -> Option<String> {
     match is_of_another_version(file, known) {
         Ok(true) => Some(format!(

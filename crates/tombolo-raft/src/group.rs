@@ -46,8 +46,9 @@ pub struct Deposed;
 pub struct Leader {
     /// Name of the node.
     pub name: String,
-    /// `Some` if this node is the leader. The value changes with each term and with each new link.
-    /// Messages may have been lost before such a change.
+    /// `Some` if this node is the leader. The value changes with each Raft term, and whenever this
+    /// node gets a new link. A change tells the host that its earlier messages to other nodes may
+    /// have been lost.
     pub tenure: Option<[u64; 2]>,
 }
 
@@ -64,7 +65,7 @@ pub struct Group {
     pub(crate) leader: watch::Sender<Option<Leader>>,
     /// The last time at which this node had a leader, and had caught up with the leader's log.
     pub(crate) followed: Mutex<Option<Instant>>,
-    /// True once this node wants a successor, because it is about to stop.
+    /// True once this node is about to stop, and wants a learner to take over its vote.
     pub(crate) is_leaving: AtomicBool,
     /// Set by [`Group::compact`], and cleared when the manager begins the snapshot.
     pub(crate) wants_snapshot: AtomicBool,
@@ -75,7 +76,8 @@ pub struct Group {
     pub(crate) status: watch::Sender<Option<StrictStatus>>,
     /// Why no group can be bootstrapped although enough nodes are linked; see [`Group::refusal`].
     pub(crate) refusal: Mutex<Option<String>>,
-    /// True once this node or a peer has a use for a group. Until then, the manager does not tick.
+    /// True once this node or a peer has called [`Group::need`], or has found the files of a group.
+    /// Until then, the manager does not tick.
     pub(crate) is_needed: AtomicBool,
     /// True if [`Group::want`] was called since the manager's last tick.
     pub(crate) is_wanted: AtomicBool,
@@ -87,7 +89,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Creates the part of the node `name`. `has_zone` selects longer election timeouts, because
+    /// Creates the `Group` of the node `name`. `has_zone` selects longer election timeouts, because
     /// nodes with zones may be far apart.
     pub fn new(name: String, has_zone: bool, host: Arc<dyn Host>) -> Group {
         Group {
@@ -253,8 +255,9 @@ impl Group {
         seats
     }
 
-    /// Returns true if the group can do without the members `seats`: enough other nodes are
-    /// available now to form a majority of the remaining voters.
+    /// Returns true if the group would keep a majority without the members whose ids are in
+    /// `seats`: enough other nodes are linked and able to vote to form a majority of the remaining
+    /// voters.
     pub fn can_spare(&self, seats: &BTreeSet<u64>) -> bool {
         let Some(replica) = self.replica() else { return false };
         let members = replica.metrics().membership_config;
@@ -273,8 +276,9 @@ impl Group {
         eligible.map(|hello| hello.node_state.member_id).collect()
     }
 
-    /// Makes the leader take the vote from an absent node, even if no learner can replace it. The
-    /// dismissal lasts until that node returns, or this process ends.
+    /// Makes the leader demote the node `name`, which is down, from voter to learner, even if no
+    /// learner can replace it. This *dismissal* lasts until that node returns, or until this
+    /// process ends.
     pub fn dismiss(&self, name: &str) {
         self.dismissed.lock().insert(name.to_owned(), Instant::now());
         self.wakeup.notify_one();

@@ -23,8 +23,8 @@ pub struct Surroundings {
     pub ended: BTreeSet<String>,
     /// The zone of each node that has one, including this node.
     pub zones: BTreeMap<String, String>,
-    /// The member ids of removed nodes, which must never vote again. See
-    /// [`Group::seats_of`](crate::Group::seats_of).
+    /// The *retired* member ids: those of nodes that an operator has removed, which must never vote
+    /// again. See [`Group::seats_of`](crate::Group::seats_of).
     pub retired: BTreeSet<u64>,
 }
 
@@ -34,8 +34,8 @@ pub enum Stage {
     /// The state is about to be replaced by the one in this node's files, which may be older.
     #[default]
     Loading,
-    /// The state has the snapshot and the entries that this node's files, if any, know to be
-    /// committed.
+    /// The state has been loaded from this node's files, if it has any. It contains the snapshot,
+    /// and the log entries that are known to be committed.
     Loaded,
     /// The state has caught up with a leader at some time since it was loaded.
     Current,

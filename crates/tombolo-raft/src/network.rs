@@ -385,9 +385,9 @@ impl WireVoteRequest {
     /// Converts the request for a voter whose current vote is `own`.
     ///
     /// `openraft` wants to know which leader is handing over, but the protocol does not say. So
-    /// this assumes the voter's current leader. A delayed request can then depose a later leader.
-    /// That costs an election, but cannot make a read stale, because no read relies on the leader
-    /// lease.
+    /// this assumes the voter's current leader. A delayed request may then name the wrong leader,
+    /// and depose it. That costs an election, but cannot make a read stale, because no read relies
+    /// on the leader lease.
     pub(crate) fn to(self, own: Vote) -> VoteRequest<TypeConfig> {
         let leadership_transfer_from = self.is_transfer.then_some(own);
         VoteRequest { vote: self.vote, last_log_id: self.last_entry, leadership_transfer_from }
@@ -461,7 +461,7 @@ impl WireAppendResult {
 /// Maximum number of unacknowledged appends to one follower.
 const MAX_IN_FLIGHT_APPENDS: usize = 64;
 
-/// Size of the commands in unacknowledged appends from which no further append is sent, in bytes.
+/// No further append is sent once the commands in unacknowledged appends reach this size, in bytes.
 const MAX_IN_FLIGHT_BYTES: usize = 256 << 10;
 
 /// An append that was sent, and has no response yet.
@@ -514,8 +514,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
 
     /// Returns true if another append may be sent now.
     ///
-    /// Only followers with a zone get pipelined appends. Others are assumed to be near. Their
-    /// responses come quickly, and the entries that gather meanwhile then share one message.
+    /// Only followers with a zone get pipelined appends. A follower without a zone is assumed to be
+    /// near, so its response comes quickly. Waiting for that response lets all entries that arrive
+    /// meanwhile share the next message.
     fn may_send(&self) -> bool {
         let bytes: usize = self.sent.iter().map(|it| it.bytes).sum();
         let is_small = self.sent.len() < MAX_IN_FLIGHT_APPENDS && bytes < MAX_IN_FLIGHT_BYTES;

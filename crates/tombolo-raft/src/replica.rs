@@ -103,7 +103,7 @@ impl Replica {
     }
 
     /// Returns false while the monotonic clock is behind an earlier reading, as on a faulty virtual
-    /// machine. `openraft` would then take an old acknowledgement for a new one.
+    /// machine. `openraft` could then mistake an old acknowledgement for a recent one.
     pub(crate) fn is_clock_monotonic(&self) -> bool {
         let acked = self.raft.metrics().borrow_watched().last_quorum_acked;
         let mut latest = self.latest.lock();

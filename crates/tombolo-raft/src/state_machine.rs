@@ -39,8 +39,8 @@ const LARGE_COMMAND_LEN: usize = 256 << 10;
 /// Approximate number of bytes that a log entry takes besides its command.
 const ENTRY_OVERHEAD: u64 = 512;
 
-/// Growth of the log, in bytes, below which a busy group takes no snapshot, however small its state
-/// is.
+/// A busy group takes no snapshot until its log has grown by this many bytes, however small its
+/// state is.
 const MIN_GROWTH: u64 = 16 << 20;
 
 /// Replaces [`MIN_GROWTH`] when a snapshot is cheap: in an idle group, and on a node without a
@@ -97,9 +97,10 @@ impl StateMachine {
     /// Returns true if a snapshot should be taken, so that the log can be purged.
     ///
     /// Usually that is when the log has grown by the size of the last snapshot. But each entry of
-    /// the log takes memory, which a client expects back when it deletes its data. For example,
-    /// after `FLUSHALL` of 1 GB the log could otherwise stay at 1 GB for ever, with an index of 300
-    /// MB. So a snapshot is also due if the state is much smaller than the log.
+    /// the log takes memory in the log's index, and a client that deletes its data expects that
+    /// memory to be freed. For example, after `FLUSHALL` of 1 GB the log could otherwise stay at 1
+    /// GB for ever, with an index of 300 MB. So a snapshot is also due if the state is much smaller
+    /// than the log.
     ///
     /// A node without a directory keeps its entire log in memory, and its snapshots are empty. So
     /// it takes them often.

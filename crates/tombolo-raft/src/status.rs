@@ -51,7 +51,8 @@ pub(crate) fn without_leader(
     )
 }
 
-/// Why a node has no leader if it is new or has lost its files, and has not reached a leader since.
+/// The reason why a node has no leader, if the node is new or has lost its files, and has not
+/// reached a leader since.
 const NOT_ADDED: &str = "this node has no copy of the strict tables yet, and reaches no leader to \
                          get one from; try again, and if this lasts, see the status of a voter";
 
@@ -120,7 +121,9 @@ mod tests {
     use super::*;
     use crate::bootstrap::BootstrapError;
 
-    /// Returns the reason of n1, which reaches neither of the voters n2 and n3 with their files.
+    /// Returns the reason that n1 gives for having no leader, while the voters n2 and n3 are not
+    /// up. `linked` has the nodes that are linked under another member id, each with true if it has
+    /// a disk fault.
     fn reason(linked: &[(&str, bool)]) -> String {
         let voters = ["n1", "n2", "n3"].map(|name| StrictNode {
             name: name.to_owned(),

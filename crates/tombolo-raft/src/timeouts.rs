@@ -45,8 +45,8 @@ pub(crate) const FAST_TICK: Duration = Duration::from_millis(5);
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age from which a leader's hello no longer proves that the leader works.
 pub(crate) const HELLO_MAX_AGE: Duration = Duration::from_millis(500);
-/// Time for which a node keeps requesting a bootstrap without a further `Group::want`. It counts
-/// from the node's latest hello to all peers.
+/// Time for which a node keeps requesting a bootstrap without a further call of `Group::want`. The
+/// time runs from the latest hello that the node has sent to all peers.
 pub(crate) const BOOTSTRAP_REQUEST_TTL: Duration = Duration::from_secs(1);
 /// Time for which a node may lack a leader's entries, and still count as following that leader.
 pub(crate) const CATCH_UP_GRACE: Duration = Duration::from_secs(2);
@@ -60,7 +60,8 @@ pub(crate) const PRESENCE_STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Time after which an absent learner is removed from the group.
 pub(crate) const LEARNER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Delay of a log frame that nobody waits for, such as one that only saves the committed id.
+/// Delay before the log writes a frame that no callback waits for, such as a frame that only saves
+/// the committed id.
 pub(crate) const IDLE_FRAME_DELAY: Duration = Duration::from_millis(100);
 /// Time without a new entry after which the log empties its cache, and may be compacted early.
 pub(crate) const LOG_IDLE_AFTER: Duration = Duration::from_secs(1);

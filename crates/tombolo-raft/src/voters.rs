@@ -13,7 +13,7 @@
 //! - The number of voters is 1, 2, 3, 5 or 7, and as high as the fit members allow.
 //! - Voters are spread over sites and zones. If fewer voters survive the loss of a zone where more
 //!   would not, the group has fewer.
-//! - Absence alone never lowers the number of voters.
+//! - The number of voters never falls merely because a node is down.
 //!
 //! Invariant: after any change, a majority of the voters is fit.
 
@@ -85,8 +85,8 @@ pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> 
         let has_vacancy = size != voters.len() || !is_sound;
         choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Stable })
     };
-    // Try smaller sets too, because fewer voters may survive the loss of a zone. But never go below
-    // the current number while a node is absent.
+    // Try smaller sets of voters too, because a smaller set may survive the loss of a zone where a
+    // larger set would not. But never go below the current number of voters while a node is down.
     let min_size = if is_healthy { 3 } else { voters.len().max(3) };
     let mut choices = (min_size..=largest).rev().step_by(2).map(of_size);
     let is_spread = |member_ids: &BTreeSet<MemberId>| {
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(failure_tolerance(&[], &[1].into()), None);
     }
 
-    /// Makes the changes until there is none, and returns the zones of the voters.
+    /// Applies `wanted` until the voters no longer change, and returns the zones of the voters.
     fn settled(mut members: Members) -> Vec<Option<String>> {
         for _ in 0..3 {
             let voters = wanted(&members, true);

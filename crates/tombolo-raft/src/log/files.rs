@@ -41,8 +41,8 @@ const MAX_SEGMENT: u64 = 4 << 20;
 /// The content of the file `log`, which lists the segments.
 #[derive(Serialize, Deserialize)]
 struct Head {
-    /// A random seed for the checksums of frame headers. Clients do not know it, so a stored value
-    /// cannot pose as a header.
+    /// A random seed for the checksums of frame headers. Clients do not know the seed, so they
+    /// cannot store a value that would be mistaken for a valid header.
     salt: u64,
     /// Oldest first, and never empty on disk.
     segments: Vec<Segment>,
@@ -89,7 +89,7 @@ impl Files {
         let last = name(head.last().number);
         let mut file = dir.on(&last, |path| dir.disk.open_to_write(path))?;
         // A process that was killed may have left its last writes in the page cache. Flush them, so
-        // that a power cut cannot take back what was just read.
+        // that a later power cut cannot lose entries that this node has just read.
         dir.on(&last, |_| file.sync().and_then(|()| dir.sync()))?;
         let files = Files { dir, head, file };
         files.remove_unlisted()?;
@@ -119,8 +119,8 @@ impl Files {
             let file = &mut *self.file;
             let flushed = write_at(file, segment.used, &frame).and_then(|()| file.sync());
             if flushed.is_err() {
-                // The page cache may keep a frame that the disk lacks. Erase its header, so that
-                // the next `open` does not take it for durable.
+                // The write has failed, but the page cache may still have the frame. Erase its
+                // header, so that the next `open` does not mistake the frame for a durable one.
                 let _ = write_at(file, segment.used, &[0; HEADER]);
             }
             flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;

@@ -35,7 +35,7 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 /// Maximum weight of the entries that one limited read returns, unless a single entry has more. See
 /// [`contents`] for the term *weight*.
 const MAX_READ_WEIGHT: u64 = 1 << 20;
-/// Weight of the entries in memory from which an append first waits for a flush.
+/// If the entries in memory reach this weight, an append first waits for a flush.
 const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
@@ -268,9 +268,9 @@ struct WriterState {
     contents: Contents,
     /// The callbacks of the changes that the next batch will contain.
     waiting: Vec<IOFlushed<TypeConfig>>,
-    /// True if a frame should be written even if nobody waits for one. It saves the committed id.
-    /// It also proves that the previous frame was complete, so damage to that frame is not mistaken
-    /// for a write that a crash has interrupted.
+    /// True if a frame should be written even if no callback waits for it. Such a frame saves the
+    /// committed id. It also proves that the previous frame was complete, so damage to the previous
+    /// frame is not mistaken for a write that a crash has interrupted.
     is_frame_due: bool,
     /// The reason why every operation fails: the first error, or that the log is closed.
     ended: Option<io::Error>,

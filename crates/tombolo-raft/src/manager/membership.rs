@@ -8,8 +8,8 @@
 //! 3. Change the voters to those that [`voters::wanted`] chooses.
 //! 4. Remove a learner that is gone.
 //!
-//! A node that stops cleanly calls [`Group::hand_over`] first. For example, voter n1 announces in
-//! its hello that it is leaving, and the leader gives its vote to the learner n4. If n1 is the
+//! A node that shuts down cleanly calls [`Group::hand_over`] first. For example, voter n1 announces
+//! in its hello that it is leaving, and the leader gives its vote to the learner n4. If n1 is the
 //! leader, it then requests that another voter takes over, so clients need not wait for an election
 //! timeout.
 
@@ -151,8 +151,9 @@ impl Manager {
             (*member_id, known.unwrap_or((is_here, Instant::now())))
         };
         self.presence = members.nodes().map(|(member_id, _)| now(member_id)).collect();
-        // A dismissal ends when its node returns. But the link with a node that has just left lasts
-        // a moment longer, so a recent dismissal stays.
+        // A dismissal ends when the dismissed node is linked again. But the link with a node that
+        // has just left lasts a moment longer, so a recent dismissal stays even if the node is
+        // linked.
         let is_absent_member = |name: &String, since: &mut Instant| {
             (!self.present.contains_key(name) || since.elapsed() < PRESENCE_STABLE_AFTER)
                 && members.nodes().any(|(_, known)| known == name)

@@ -61,7 +61,7 @@ struct Manager {
     node_state: NodeState,
     fault: Option<Fault>,
     /// A member id whose files could not be created. It has never voted, so it is safe to use
-    /// again, and the cluster id may name it as an initial voter.
+    /// again. Reusing it matters because the cluster id may name it as an initial voter.
     unused_member_id: Option<MemberId>,
     /// When this node last returned to its files after a fault, and how long it had waited before
     /// that.
@@ -393,8 +393,8 @@ impl Manager {
             "a node is bound before its seat takes a step"
         );
         assert!(self.group.replica().is_none(), "a node has one seat at a time");
-        // Once a member id has run on disk, it may have voted, and must never be used with new
-        // files.
+        // From now on this member id has files, and may vote. So it must never be reused with new,
+        // empty files.
         self.unused_member_id.take_if(|_| self.directory.is_some());
         self.set_stage(Stage::Loading);
         let replica =
@@ -456,7 +456,8 @@ impl Manager {
                 sleep(REBUILD_DELAY).await;
             }
         }
-        // The files may have entries, so this node must not give way to another group.
+        // The unusable files may have log entries, so this node must not leave its group for
+        // another; see `bootstrap::cluster_to_adopt`.
         self.node_state.has_entries = self.node_state.cluster_id.is_some();
         self.node_state.member_id = random();
         self.node_state.can_vote = false;
@@ -588,9 +589,9 @@ impl Manager {
             && voters.contains(&self.node_state.member_id)
             && voters.iter().any(is_lost)
             && self.may_recover(Some(metrics)).is_ok()
-            // The other voter may have changed the group to three voters or to one, with a single
-            // entry that this node lacks. So no learner may be ahead of this node, and this node
-            // must not be retired.
+            // The lost voter may have changed the membership to three voters or to one, with a
+            // single entry that this node lacks. Rule that out: no learner may have a longer log
+            // than this node, and this node must not be retired.
             && membership.non_write_voter_ids().all(is_not_ahead)
             && !replica.may_be_retired(&*self.group.network.host).await?)
     }
@@ -662,8 +663,9 @@ impl Manager {
             return Some(KnownLeader {
                 leader: Leader { name: self.group.name.clone(), tenure },
                 members: self.members(metrics).into_iter().map(listed).collect(),
-                // A new leader knows what is committed only once it has applied an entry of its own
-                // term. Until then, its entire log may be committed.
+                // A new leader knows which entries are committed only once it has applied an entry
+                // of its own term. Until then, any entry of its log may be committed, so report the
+                // last one.
                 applied: match metrics.last_applied {
                     Some(id) if id.leader_id.term == metrics.current_term => id.index,
                     _ => metrics.last_log_index.unwrap_or(0),
@@ -684,10 +686,12 @@ impl Manager {
         })
     }
 
-    /// Records whether this node keeps up with a leader that has applied the entry `theirs`.
+    /// Records whether this node keeps up with the leader, which has applied the entries up to the
+    /// index `theirs`.
     ///
-    /// Under load, a follower never has the leader's latest entry. So it keeps up if it reaches an
-    /// index that the leader had at an earlier tick, which then moves on.
+    /// Under load, a follower never has the leader's latest entry. So `catch_up_index` stores the
+    /// leader's index from an earlier tick. Whenever this node reaches that index, it counts as
+    /// keeping up, and `catch_up_index` advances to `theirs`.
     fn follow(&mut self, metrics: &Metrics, theirs: u64) {
         let catch_up_index =
             self.catch_up_index.map_or(theirs, |catch_up_index| catch_up_index.min(theirs));
@@ -705,8 +709,9 @@ impl Manager {
         }
     }
 
-    /// Stops this node's requests while its disk hangs, provided that the other voters are a
-    /// majority. If this node is the leader, they then elect another.
+    /// Stops this node from sending Raft requests while its disk hangs, provided that the other
+    /// voters are a majority. If this node is the leader, its heartbeats stop, so the others elect
+    /// a new leader.
     fn mute(&self, metrics: &Metrics, hangs: bool) {
         let is_replaceable = || failure_tolerance(metrics, &self.group.eligible_peers()).is_some();
         self.group.network.is_muted.store(hangs && is_replaceable(), Relaxed);
@@ -757,7 +762,8 @@ impl Manager {
         failure_tolerance(metrics, &eligible).map(|failure_tolerance| failure_tolerance as u32)
     }
 
-    /// Assembles the status. Also updates `Group::refusal`, the lasting reason against a bootstrap.
+    /// Assembles the status. Also updates `Group::refusal`, which says why no group can be
+    /// bootstrapped although enough nodes are linked.
     fn status(
         &self,
         running: Option<(&Replica, &Metrics)>,
@@ -816,8 +822,8 @@ impl Manager {
     /// Sends the hello to all peers if it has changed, and otherwise only over new links.
     fn send_hello(&mut self, hello: Hello) {
         let (before, links, at) = &self.last_hello;
-        // A leader's indexes and lags change all the time, so they do not count as a change. They
-        // go out once for each `TICK`.
+        // A leader's indexes and lags change all the time, so they do not count as a change of the
+        // hello. Instead, a leader sends its hello once in each `TICK`.
         let lasting = |hello: &Hello| Hello {
             leads: hello.leads.as_ref().map(|_| Vec::new()),
             condition: NodeCondition { applied: 0, ..hello.condition.clone() },
