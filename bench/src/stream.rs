@@ -4,8 +4,8 @@
 use crate::load::{key, value};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    OpArrival, Change, EntryRef, ConfigHistory, Incarnation, TableLimits, Message, Millis, OpRef, Table,
-    TableConfig, TableId,
+    Change, ConfigHistory, EntryRef, Incarnation, Message, Millis, OpArrival, OpRef, Table,
+    TableConfig, TableId, TableLimits,
 };
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 use tombolo_wire::{Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD};
@@ -57,7 +57,8 @@ impl TableCopy {
         let dot = written.dot;
         let stamp = written.timestamp;
         let mark = written.meta;
-        let entry = EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(&value) };
+        let entry =
+            EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(&value) };
         let op = OpRef { key: &key, entry, replaces: written.replaces, after: &[], request: None };
         self.encoder.add(&op);
         out.extend_from_slice(&self.encoder.finish()[PACKET_HEAD..]);

@@ -29,7 +29,7 @@ use crate::transaction::{ReadWriteSet, Transaction};
 use serde::{Deserialize, Serialize};
 use std::iter::successors;
 use std::sync::Arc;
-use tombolo_core::{Incarnation, LeaseId, Millis, Refused, MAX_REMEMBERED_PAYLOAD};
+use tombolo_core::{Incarnation, LeaseId, MAX_REMEMBERED_PAYLOAD, Millis, Refused};
 
 /// Name of the procedure that executes operations.
 const OPERATIONS_PROCEDURE: &str = "tombolo.operations";

@@ -26,7 +26,9 @@ use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::time::SystemTime;
-use tombolo_core::{ChunkPage, Entry, EntryRef, Incarnation, WriteMeta, Millis, Store, VisibleOwners};
+use tombolo_core::{
+    ChunkPage, Entry, EntryRef, Incarnation, Millis, Store, VisibleOwners, WriteMeta,
+};
 
 /// The most elements for which Redis lists a hash in insertion order, and a set of integers in
 /// ascending order.

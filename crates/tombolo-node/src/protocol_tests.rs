@@ -208,7 +208,9 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
         links_version: 1_000,
         ..member(id)
     }));
-    insider.send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(told))).await;
+    insider
+        .send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(told)))
+        .await;
     // A lane keeps its order. So if a node refuses this frame, it has applied the members before
     // it.
     insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
@@ -433,7 +435,8 @@ fn all_records_of_a_key_share_an_op_whatever_their_role() {
         for (seq, key) in (1..).zip(&keys) {
             let dot = Dot { origin: Incarnation(1), seq };
             let mark = WriteMeta::default();
-            let entry = EntryRef { dot, timestamp: Timestamp(seq), meta: mark, expires: None, value: None };
+            let entry =
+                EntryRef { dot, timestamp: Timestamp(seq), meta: mark, expires: None, value: None };
             encoder.add(&OpRef { key, entry, replaces: &[], after: &[], request: None });
         }
         let packet = encoder.finish();

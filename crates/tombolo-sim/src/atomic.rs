@@ -15,7 +15,7 @@ use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    NewRequest, AtomicMessage, Dot, Event, Incarnation, Kind, Message, Reply, Request, RequestId,
+    AtomicMessage, Dot, Event, Incarnation, Kind, Message, NewRequest, Reply, Request, RequestId,
     ServeResult, TableId,
 };
 use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
@@ -183,7 +183,12 @@ impl World {
                 }
             }
             let UnansweredRequest { table, asker, id, dot, told, lost, attempt } = one;
-            let done = tombolo_core::ExecutedReply { dot: Some(dot), payload: told, is_payload_lost: lost, ..Default::default() };
+            let done = tombolo_core::ExecutedReply {
+                dot: Some(dot),
+                payload: told,
+                is_payload_lost: lost,
+                ..Default::default()
+            };
             self.reply(process, table, asker, (id, attempt), Reply::Executed(done));
         }
     }
@@ -195,7 +200,13 @@ impl World {
             self.found.get_or_insert(violation);
         }
         let Some(asked) = self.requests.get_mut(&id) else { return };
-        if let Reply::Executed(tombolo_core::ExecutedReply { dot: Some(dot), payload: told, is_payload_lost: lost, .. }) = &reply {
+        if let Reply::Executed(tombolo_core::ExecutedReply {
+            dot: Some(dot),
+            payload: told,
+            is_payload_lost: lost,
+            ..
+        }) = &reply
+        {
             let carried = asked.carried.iter().any(|(known, _)| known == dot);
             let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
             // The reply must name a write that really executed this request, and carry the payload

@@ -14,7 +14,7 @@ use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::cell::RefCell;
-use tombolo_core::{ExecutedReply, Entry, Millis, Refused, Reply, Request, ServeResult, TableId};
+use tombolo_core::{Entry, ExecutedReply, Millis, Refused, Reply, Request, ServeResult, TableId};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Transaction};
 
@@ -94,15 +94,18 @@ impl World {
         let by = (Cause::Client, Some(request.id.origin));
         let (served, packets) = self.with_writer(process, table, by, execute)?;
         let ending = match &served {
-            Some(ServeResult::Executed { dot, payload: Some(answer), .. }) if !packets.is_empty() => {
+            Some(ServeResult::Executed { dot, payload: Some(answer), .. })
+                if !packets.is_empty() =>
+            {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
                 let asked = self.requests.get_mut(&request.id).expect("a client has asked");
                 asked.answers.insert(*dot, answer.clone());
                 AttemptResult::Executed { answer, has_written: true }
             }
-            Some(ServeResult::Reply(Reply::Executed(ExecutedReply { payload: Some(answer), .. }))) => {
-                AttemptResult::Executed { answer, has_written: false }
-            }
+            Some(ServeResult::Reply(Reply::Executed(ExecutedReply {
+                payload: Some(answer),
+                ..
+            }))) => AttemptResult::Executed { answer, has_written: false },
             Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => AttemptResult::Changed,
             Some(ServeResult::Reply(Reply::Refused(Refused::Memory))) => AttemptResult::Full,
             _ => AttemptResult::Nothing,

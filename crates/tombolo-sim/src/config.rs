@@ -10,8 +10,8 @@
 use crate::policies::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
-    BootstrapRule, Consistency, Evict, Kind, TableLimits, LivenessTimeouts, Merge, NodeId, OwnerDown,
-    Policy, Settings, TableConfig, Versioned,
+    BootstrapRule, Consistency, Evict, Kind, LivenessTimeouts, Merge, NodeId, OwnerDown, Policy,
+    Settings, TableConfig, TableLimits, Versioned,
 };
 
 /// The sync interval in milliseconds, which is one second in production. See rule "Syncs" and

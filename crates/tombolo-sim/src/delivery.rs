@@ -18,7 +18,8 @@ use crate::tables::PlannedWrite;
 use crate::world::World;
 use std::rc::Rc;
 use tombolo_core::{
-    ResponseProgress, OpArrival, Dot, Event, Incarnation, LinkSample, Message, OpRef, TableId, TableHost,
+    Dot, Event, Incarnation, LinkSample, Message, OpArrival, OpRef, ResponseProgress, TableHost,
+    TableId,
 };
 use tombolo_wire::{Frame, OpsBuffer, OpsEncoder, decode_frame, decode_ops, frames, split_packet};
 

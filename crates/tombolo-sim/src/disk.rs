@@ -4,7 +4,9 @@
 use crate::backups::Backup;
 use crate::blackout::Blackout;
 use std::collections::BTreeMap;
-use tombolo_core::{Dots, Dropped, Entry, ConfigHistory, NodeInfo, TableConfig, TableId, VersionVector};
+use tombolo_core::{
+    ConfigHistory, Dots, Dropped, Entry, NodeInfo, TableConfig, TableId, VersionVector,
+};
 
 /// A snapshot of one table, as its file holds it.
 #[derive(Clone, Debug)]

@@ -18,8 +18,8 @@ use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, SyncPurpose,
-    SyncBody, TableConfig, TableId,
+    DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, SyncBody,
+    SyncPurpose, TableConfig, TableId,
 };
 
 impl World {
@@ -163,7 +163,9 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Adopt { .. } => self.adopt(process, &effect),
-                Effect::ResolveConflicts { table, rank } => self.judge(process, table, rank == Some(0)),
+                Effect::ResolveConflicts { table, rank } => {
+                    self.judge(process, table, rank == Some(0))
+                }
                 Effect::Override { table, exclusive } => {
                     self.override_writes(process, table, &exclusive)
                 }
@@ -237,8 +239,9 @@ impl World {
         self.procs[process].opened.insert(table);
         // A new zonal table gets its initial sync only from its own site (rule "Sites").
         let feeds = |peer: usize| !(opens_in_site && self.are_far(process, peer));
-        let alone = self.procs[process]
-            .look(table, |t| !t.attached_peers().any(|(peer, _)| feeds(self.by_incarnation[&peer])));
+        let alone = self.procs[process].look(table, |t| {
+            !t.attached_peers().any(|(peer, _)| feeds(self.by_incarnation[&peer]))
+        });
         let opening = check_open(&self.procs[process], table, feeds);
         let truth = self.procs[process].truth.entry(table).or_default();
         truth.opened_alone = alone.expect("the table exists");
@@ -295,7 +298,9 @@ impl World {
             Notice::Differs { .. } => self.counts.differing += 1,
             Notice::Clock { wrong: true, .. } => self.cover(Situation::WrongClock),
             Notice::MergeBlocked { .. } => self.cover(Situation::MergeBlocked),
-            Notice::NotEnoughMemory { table, peer, .. } => self.held_for_memory(process, table, peer),
+            Notice::NotEnoughMemory { table, peer, .. } => {
+                self.held_for_memory(process, table, peer)
+            }
             Notice::Overruled(_) => self.cover(Situation::ConfigOverruled),
             Notice::Dropped { .. } => self.cover(Situation::DropLearned),
             Notice::MergeUnblocked { .. } => self.cover(Situation::MergeUnblocked),

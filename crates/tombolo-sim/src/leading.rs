@@ -70,7 +70,8 @@ impl World {
     /// Tests if a process has an ordered table open, and replicates it with all its peers.
     fn takes_part(&self, process: usize, table: TableId) -> bool {
         let me = &self.procs[process];
-        let is_apart = |peer: &usize| me.node.is_merge_blocked_with(table, self.procs[*peer].incarnation);
+        let is_apart =
+            |peer: &usize| me.node.is_merge_blocked_with(table, self.procs[*peer].incarnation);
         let declared = me.node.tables().declared(table);
         declared.is_some_and(|declared| declared.is_leased())
             && me.writable.contains(&table)

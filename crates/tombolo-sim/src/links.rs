@@ -7,7 +7,7 @@
 use crate::coverage::Situation;
 use crate::fault::Fault;
 use crate::world::World;
-use tombolo_core::{Event, DialResult};
+use tombolo_core::{DialResult, Event};
 
 impl World {
     /// Completes one of the pending dials, with or without a link.

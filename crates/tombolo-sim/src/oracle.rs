@@ -8,8 +8,8 @@
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Dot, ConfigHistory, Incarnation, Kind, WriteMeta, Millis, OriginalWrite, OwnerDown, Rank, Recency, Timestamp,
-    TableConfig, TableId, VersionVector,
+    ConfigHistory, Dot, Incarnation, Kind, Millis, OriginalWrite, OwnerDown, Rank, Recency,
+    TableConfig, TableId, Timestamp, VersionVector, WriteMeta,
 };
 use tombolo_data::{Aspect, Subject};
 
@@ -80,7 +80,10 @@ impl Op {
     /// Returns the rank, which orders the versions of a key (rule "Last writer wins").
     pub fn rank(&self) -> Rank {
         let own = OriginalWrite { timestamp: self.stamp, origin: self.dot.origin };
-        Rank(self.mark.config_version, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
+        Rank(
+            self.mark.config_version,
+            Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot),
+        )
     }
 }
 
@@ -224,7 +227,9 @@ impl WriteLog {
     /// Returns the dot of the write that created the value of `op`. For a TTL update, that is the
     /// original write.
     fn value_of(&self, op: &Op) -> Dot {
-        let Some(OriginalWrite { timestamp: stamp, origin }) = op.mark.original else { return op.dot };
+        let Some(OriginalWrite { timestamp: stamp, origin }) = op.mark.original else {
+            return op.dot;
+        };
         let mut all = self.newest_first(&op.key);
         all.find(|it| it.stamp == stamp && it.dot.origin == origin).map_or(op.dot, |it| it.dot)
     }

@@ -6,7 +6,9 @@ use crate::requests::{ReceivedRequest, UnansweredRequest};
 use crate::summary::Summary;
 use crate::tables::{SimTable, SimTables};
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Incarnation, DialResult, Millis, Node, NodeId, Store, TableId, VersionVector};
+use tombolo_core::{
+    DialResult, Dot, Incarnation, Millis, Node, NodeId, Store, TableId, VersionVector,
+};
 
 /// Contents of a table when it was paused.
 #[derive(Clone, Debug)]

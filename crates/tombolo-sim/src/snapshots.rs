@@ -45,7 +45,9 @@ impl World {
         // one.
         let open = self.disks.open.get(&key).is_some_and(|open| open.process == process);
         let declared = self.procs[process].node.declared(id);
-        let Some(Message::Declare { name, config: declaration, history: epochs }) = declared else { return };
+        let Some(Message::Declare { name, config: declaration, history: epochs }) = declared else {
+            return;
+        };
         if !open {
             if self.procs[process].look(id, |t| t.is_consistent()) != Some(true) {
                 return;

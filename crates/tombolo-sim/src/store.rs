@@ -11,9 +11,10 @@ use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use tombolo_core::{
-    BTreeStore, WalkCursor, Dot, Entry, EntryRef, Incarnation, Millis, OriginalWrite, Store, VersionVector,
+    BTreeStore, Dot, Entry, EntryRef, Incarnation, Millis, OriginalWrite, Store, VersionVector,
+    WalkCursor,
 };
-use tombolo_core::{BatchKind, KeyCursor, RecordKey, Replacement, EntryVisitor, VisibleOwners};
+use tombolo_core::{BatchKind, EntryVisitor, KeyCursor, RecordKey, Replacement, VisibleOwners};
 use tombolo_core::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
 use tombolo_data::{Arrivals, Collection, KeyView, OpenKeys, Subject};
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
@@ -273,7 +274,11 @@ impl Store for SimStore {
         self.shipped.commit();
     }
 
-    fn walk(&self, from: &WalkCursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
         if self.walks_shipped {
             self.shipped.walk(from, see)
         } else {

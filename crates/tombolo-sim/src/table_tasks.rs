@@ -14,8 +14,8 @@ use crate::process::PausedState;
 use crate::tables::SimTable;
 use crate::world::World;
 use tombolo_core::{
-    AdminError, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, ResolvableKey, Resolution, TableConfig,
-    TableId,
+    AdminError, Effect, ExclusiveWrite, Kind, OwnerDown, Policy, Resolution, ResolvableKey,
+    TableConfig, TableId,
 };
 
 /// Largest number of keys that are resolved at a time.

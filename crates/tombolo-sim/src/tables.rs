@@ -14,10 +14,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
-    Dot, ConfigHistory, Evict, Incarnation, LeaseId, TableLimits, WriteMeta, MemoryUse, Millis, NewTable, OpRef,
-    OwnerDown, Timestamp, Table, TableConfig, TableId, TableHost, VersionVector,
+    ConfigHistory, Dot, Evict, Incarnation, LeaseId, MemoryUse, Millis, NewTable, OpRef, OwnerDown,
+    Table, TableConfig, TableHost, TableId, TableLimits, Timestamp, VersionVector, WriteMeta,
 };
-use tombolo_data::{Keyspace, Outbox, MemoryPressure, TableRules, Writer};
+use tombolo_data::{Keyspace, MemoryPressure, Outbox, TableRules, Writer};
 use tombolo_store::Reader;
 
 /// A table of the production core.

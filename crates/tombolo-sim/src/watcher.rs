@@ -2,7 +2,7 @@
 //! change feed.
 
 use std::collections::BTreeMap;
-use tombolo_core::{WalkCursor, Incarnation, TableId};
+use tombolo_core::{Incarnation, TableId, WalkCursor};
 
 /// Selection of keys that a watcher follows.
 #[derive(Clone, PartialEq, Eq, Debug)]

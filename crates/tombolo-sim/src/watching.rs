@@ -11,7 +11,7 @@ use crate::watcher::{KeyFilter, Watcher};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
-use tombolo_core::{ChangeKind, WalkCursor, Kind, TableId};
+use tombolo_core::{ChangeKind, Kind, TableId, WalkCursor};
 
 /// Number of watchers in a schedule.
 const WATCHERS: usize = 5;

@@ -224,7 +224,8 @@ impl World {
         if self.config.leases {
             self.leases.note(&op);
         }
-        let is_marker = self.config.database && Subject::of(&op.key).aspect == Aspect::RangeTombstone;
+        let is_marker =
+            self.config.database && Subject::of(&op.key).aspect == Aspect::RangeTombstone;
         let log = self.oracle.logs.entry(done.table).or_default();
         log.add(op);
         if is_marker {

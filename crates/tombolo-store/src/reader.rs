@@ -31,10 +31,12 @@ use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{ChunkPage, WalkCursor, Entry, EntryRef, Millis, VisibleOwners};
+use tombolo_core::{ChunkPage, Entry, EntryRef, Millis, VisibleOwners, WalkCursor};
 use tombolo_data as data;
 use tombolo_data::encoding::PartKey;
-use tombolo_data::{DueCollection, BagFormat, SAMPLE_SLOTS, SampledKey, TransactionError, UsageLevel};
+use tombolo_data::{
+    BagFormat, DueCollection, SAMPLE_SLOTS, SampledKey, TransactionError, UsageLevel,
+};
 
 /// Number of keys of a range read whose records are prefetched together.
 const PREFETCH_KEYS: usize = 8;
@@ -440,7 +442,11 @@ impl Reader {
     /// Applies `change` to the LFU counters of the key with this `hash`, whose lowest bits are
     /// ignored. The key's string and its collection each have a counter. Returns the higher of the
     /// old counters, or `None` if the key does not exist.
-    pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(UsageLevel) -> UsageLevel) -> Option<UsageLevel> {
+    pub(crate) fn change_usage(
+        &self,
+        hash: u64,
+        change: impl Fn(UsageLevel) -> UsageLevel,
+    ) -> Option<UsageLevel> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
         let pin = records.map.pin();

@@ -17,8 +17,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use tombolo_core::{EntryRef, WriteMeta, Millis, VisibleOwners};
-use tombolo_data::{Aspect, MergedSiblings, BagFormat, CollectionRecord, Subject};
+use tombolo_core::{EntryRef, Millis, VisibleOwners, WriteMeta};
+use tombolo_data::{Aspect, BagFormat, CollectionRecord, MergedSiblings, Subject};
 
 /// The read side of a conflict policy: turns the siblings of a string into the one value that
 /// readers see. The records of collections merge by their own rules, and never reach the view.
@@ -250,7 +250,9 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         versions: &[CollectionRecord<'_>],
         visit: impl FnOnce(EntryRef<'_>),
     ) {
-        self.with_visible_of(key, versions.iter().map(CollectionRecord::entry), |seen| _ = seen.map(visit));
+        self.with_visible_of(key, versions.iter().map(CollectionRecord::entry), |seen| {
+            _ = seen.map(visit)
+        });
     }
 
     /// Calls `visit` with the version that readers see among the `siblings` of `key`, or with

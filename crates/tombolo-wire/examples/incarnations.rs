@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 use tombolo_core::{
-    SyncGoal, ResponseStep, BTreeStore, Change, Dot, EntryRef, ConfigHistory, FinishStep, Incarnation, TableLimits, WriteMeta,
-    Message, Millis, NodeId, OpRef, Timestamp, SweepScope, SyncBody, Table, TableConfig, TableId,
+    BTreeStore, Change, ConfigHistory, Dot, EntryRef, FinishStep, Incarnation, Message, Millis,
+    NodeId, OpRef, ResponseStep, SweepScope, SyncBody, SyncGoal, Table, TableConfig, TableId,
+    TableLimits, Timestamp, WriteMeta,
 };
 use tombolo_wire::encode_message;
 
@@ -21,7 +22,8 @@ fn incarnation(number: u64) -> Incarnation {
 fn table(me: Incarnation) -> Table<BTreeStore> {
     let store = BTreeStore::default();
     let declaration = TableConfig::last_writer_wins();
-    let mut table = Table::new(me, store, TableLimits::default(), &declaration, ConfigHistory::default());
+    let mut table =
+        Table::new(me, store, TableLimits::default(), &declaration, ConfigHistory::default());
     table.set_wall(NOW);
     table
 }
@@ -36,7 +38,8 @@ fn outlive(table: &mut Table<BTreeStore>, count: u64) {
         let dot = Dot { origin, seq: 1 };
         let stamp = Timestamp((NOW.0 << 16) + number);
         let mark = WriteMeta::default();
-        let entry = EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(b"value") };
+        let entry =
+            EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(b"value") };
         table.apply_op(
             origin,
             &OpRef { key: b"key", entry, replaces: &replaces, after: &[], request: None },

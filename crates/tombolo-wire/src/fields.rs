@@ -14,8 +14,8 @@ use roaring::RoaringBitmap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, WriteMeta, NodeInfo, Millis, NodeId,
-    OriginalWrite, Timestamp, TableId, VersionVector,
+    Dot, DotSet, Entry, EntryRef, Incarnation, LATEST_START, Millis, NodeId, NodeInfo,
+    OriginalWrite, TableId, Timestamp, VersionVector, WriteMeta,
 };
 
 /// Maximum length in bytes of a node name, cluster name or address. These strings appear in logs
@@ -118,7 +118,10 @@ pub(crate) fn read_original(
     reader: &mut FieldReader<'_>,
     field: &'static str,
 ) -> DecodeResult<OriginalWrite> {
-    Ok(OriginalWrite { timestamp: Timestamp(reader.u64(field)?), origin: Incarnation(reader.u64(field)?) })
+    Ok(OriginalWrite {
+        timestamp: Timestamp(reader.u64(field)?),
+        origin: Incarnation(reader.u64(field)?),
+    })
 }
 
 pub(crate) fn write_dot(out: &mut Vec<u8>, dot: Dot) {
@@ -307,7 +310,12 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
         0 => None,
         _ => Some(Arc::from(reader.bytes("entry's value")?)),
     };
-    let mark = WriteMeta { config_version: epoch, is_resolution: flags & RESOLUTION != 0, owner, original };
+    let mark = WriteMeta {
+        config_version: epoch,
+        is_resolution: flags & RESOLUTION != 0,
+        owner,
+        original,
+    };
     Ok(Entry { dot, timestamp: stamp, meta: mark, expires, value })
 }
 
@@ -385,7 +393,7 @@ pub(crate) fn write_node_id(out: &mut Vec<u8>, node: &NodeId) {
 #[cfg(test)]
 mod tests {
     use super::{FieldReader, read_node, write_node};
-    use tombolo_core::{NodeInfo, NodeId};
+    use tombolo_core::{NodeId, NodeInfo};
 
     #[test]
     fn a_node_that_was_never_forgotten_has_one_encoding() {

@@ -20,8 +20,8 @@ use crate::read::{DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::sync::Arc;
 use tombolo_core::{
-    AtomicMessage, ExecutedReply, Following, Incarnation, NodeId, Refused, ExecutedRequest, Reply, Request,
-    RequestId, RequestRef, Route, LeaderPriority, MAX_REMEMBERED_PAYLOAD,
+    AtomicMessage, ExecutedReply, ExecutedRequest, Following, Incarnation, LeaderPriority,
+    MAX_REMEMBERED_PAYLOAD, NodeId, Refused, Reply, Request, RequestId, RequestRef, Route,
 };
 
 // Tags of the variants of `AtomicMessage`.
@@ -160,12 +160,28 @@ fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
     let patience = reader.u32("patience")?;
-    Ok(Request { id, floor, attempt, is_lookup_only: is_recall, after, call, copies, ack_timeout: patience })
+    Ok(Request {
+        id,
+        floor,
+        attempt,
+        is_lookup_only: is_recall,
+        after,
+        call,
+        copies,
+        ack_timeout: patience,
+    })
 }
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
-        Reply::Executed(ExecutedReply { dot, read, payload: told, is_payload_lost: lost, by, missing }) => {
+        Reply::Executed(ExecutedReply {
+            dot,
+            read,
+            payload: told,
+            is_payload_lost: lost,
+            by,
+            missing,
+        }) => {
             out.push(DONE);
             write_option(out, *dot, write_dot);
             write_option(out, *read, write_dot);
@@ -209,7 +225,10 @@ pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[ExecutedRequest]) 
     write::list(out, requests, |out, known| {
         write_dot(out, known.dot);
         let ExecutedRequest { id, floor, is_payload_lost: lost, .. } = *known;
-        write_executed_request(out, &RequestRef { id, floor, payload: known.payload.as_deref(), is_payload_lost: lost });
+        write_executed_request(
+            out,
+            &RequestRef { id, floor, payload: known.payload.as_deref(), is_payload_lost: lost },
+        );
         write::flag(out, known.old);
     });
 }
@@ -217,7 +236,8 @@ pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[ExecutedRequest]) 
 pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<ExecutedRequest>> {
     reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
         let dot = read_dot(reader, "dot")?;
-        let RequestRef { id, floor, payload: told, is_payload_lost: lost } = read_executed_request(reader)?;
+        let RequestRef { id, floor, payload: told, is_payload_lost: lost } =
+            read_executed_request(reader)?;
         let told = told.map(Arc::from);
         let old = reader.flag("old")?;
         Ok(ExecutedRequest { id, floor, dot, payload: told, is_payload_lost: lost, old })

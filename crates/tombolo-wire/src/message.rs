@@ -231,9 +231,11 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
 /// Appends a frame with a message of the replication core.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
-        Message::Declare { name, config: declaration, history: epochs } => framed(out, DECLARE, |out| {
-            write_declare(out, ConfigLayout::Message, name, declaration, epochs);
-        }),
+        Message::Declare { name, config: declaration, history: epochs } => {
+            framed(out, DECLARE, |out| {
+                write_declare(out, ConfigLayout::Message, name, declaration, epochs);
+            })
+        }
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {
                 write::string(out, name);
@@ -259,12 +261,14 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold } => framed(out, MERGE_BLOCKED, |out| {
-            write::u64(out, table.0);
-            write::u32(out, *members);
-            write::string(out, lowest);
-            write::flag(out, *must_hold);
-        }),
+        Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold } => {
+            framed(out, MERGE_BLOCKED, |out| {
+                write::u64(out, table.0);
+                write::u32(out, *members);
+                write::string(out, lowest);
+                write::flag(out, *must_hold);
+            })
+        }
         Message::Atomic { table, body } => framed(out, ATOMIC, |out| {
             write::u64(out, table.0);
             write_atomic(out, body);
@@ -272,7 +276,9 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
         Message::Membership(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
-        Message::ClockRequest { sent_at: asked } => framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0)),
+        Message::ClockRequest { sent_at: asked } => {
+            framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0))
+        }
         Message::ClockReply { sent_at: asked, wall } => framed(out, CLOCK, |out| {
             write::u64(out, asked.0);
             write::u64(out, wall.0);

@@ -23,9 +23,9 @@ use crate::leader::{read_remembered, write_remembered};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::{
-    SyncRequest, SyncBegin, Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenNode, Incarnation,
-    LeaseId, LeaseNotes, LiveSet, MAX_SMALL_KEY_ENTRIES, Millis, SyncPurpose, OriginDigest, Timestamp, SyncBody,
-    SyncEnd,
+    Chunk, ChunkKey, ChunkPage, DIGEST_PARTS, Dot, Dots, ForgottenNode, Incarnation, LeaseId,
+    LeaseNotes, LiveSet, MAX_SMALL_KEY_ENTRIES, Millis, OriginDigest, SyncBegin, SyncBody, SyncEnd,
+    SyncPurpose, SyncRequest, Timestamp,
 };
 
 // Tags of the variants of `SyncBody`.
@@ -177,7 +177,9 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
-        FULL => Ok(SyncBody::OutOfMemory { missing: reader.name_frame("sync full").u64("missing")? }),
+        FULL => {
+            Ok(SyncBody::OutOfMemory { missing: reader.name_frame("sync full").u64("missing")? })
+        }
         DONE => read_end(reader.name_frame("sync done")).map(SyncBody::End),
         DONE_WITH_LEASES => {
             let end = read_end(reader.name_frame("sync done"))?;

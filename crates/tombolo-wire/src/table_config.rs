@@ -11,8 +11,8 @@ use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Consistency, Encoding, ConfigHistory, Evict, Kind, Merge, OwnerDown, PastConfig, Policy,
-    TableConfig, is_full_name,
+    Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
+    Policy, TableConfig, is_full_name,
 };
 
 const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];

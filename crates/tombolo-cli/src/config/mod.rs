@@ -91,7 +91,7 @@ impl Config {
     fn check_tables(&self, sources: &Sources) -> Result<(), Misuse> {
         let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("tables")));
         let specs = self.table_specs().map_err(wrong)?;
-        match specs.iter().find(|spec| spec.declaration().is_strict()) {
+        match specs.iter().find(|spec| spec.config().is_strict()) {
             Some(spec) if !self.may_serve_strict() => Err(wrong(format!(
                 "table {}: strict tables keep every write on disk. Add --data-dir DIR",
                 spec.name()
@@ -213,7 +213,7 @@ impl Config {
         if let Some(other) = earlier.iter().find(|other| other.number() == Some(number)) {
             return Err(format!("{} has the index {number} too. Choose another", other.name()));
         }
-        if self.strict_databases.contains(&number) && !spec.declaration().is_strict() {
+        if self.strict_databases.contains(&number) && !spec.config().is_strict() {
             return Err(format!(
                 "its index {number} is listed in strict-databases. Add consistency=strict, or \
                  choose another index"

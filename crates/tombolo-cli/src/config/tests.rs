@@ -319,11 +319,11 @@ fn tables_are_the_same_in_a_file_a_variable_and_flags() {
     assert_eq!(specs(config(Flags::default(), &[("TOMBOLO_TABLES", &variable)], None)), of_file);
     assert_eq!(specs(config([("tables", codes), ("tables", rooms)].into(), &[], None)), of_file);
     let [codes, rooms] = &of_file[..] else { panic!("{of_file:?}") };
-    assert_eq!(codes.declaration().ttl, Some(Duration::from_secs(300)));
-    assert_eq!(codes.declaration().max_memory, Some(100_000_000));
+    assert_eq!(codes.config().ttl, Some(Duration::from_secs(300)));
+    assert_eq!(codes.config().max_memory, Some(100_000_000));
     assert_eq!((rooms.name(), rooms.number()), ("rooms", Some(4)));
     let text = "kind=bag policy=last_version(/v,per=/id) owner_down=hide";
-    assert_eq!(rooms.declaration().to_string(), text);
+    assert_eq!(rooms.config().to_string(), text);
 }
 
 #[test]
@@ -398,6 +398,6 @@ fn former_names_work_as_flags_variables_and_keys_but_are_not_in_the_help() {
 fn former_values_of_table_options_are_read_and_printed_with_their_new_names() {
     let flags = Flags::from([("tables", "a merge=hold; b policy=yield_island")]);
     let specs = config(flags, &[], None).unwrap().table_specs().unwrap();
-    assert!(specs[0].declaration().to_string().contains("merge=manual"));
-    assert!(specs[1].declaration().to_string().contains("policy=larger_side_wins"));
+    assert!(specs[0].config().to_string().contains("merge=manual"));
+    assert!(specs[1].config().to_string().contains("policy=larger_side_wins"));
 }

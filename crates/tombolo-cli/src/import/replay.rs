@@ -180,7 +180,8 @@ impl<'a> Replay<'a> {
     /// Returns the keys of a command that can be replayed. For any other command, marks the keys as
     /// stale, and returns `None`.
     fn keys_to_replay(&mut self, database: u64, name: &str, args: Args<'_>) -> Option<Vec<Key>> {
-        let spec = self.commands.resolve(args).ok().flatten().filter(|it| it.takes(args.len()));
+        let spec =
+            self.commands.resolve(args).ok().flatten().filter(|it| it.accepts_arity(args.len()));
         let Some(spec) = spec else {
             match self.source.keys_of(args) {
                 Ok(names) => {

@@ -274,7 +274,7 @@ fn spawn_servers(
             refusals: Arc::clone(&resp.refusals),
         },
         tls: resp.tls.clone(),
-        drills: config.fault_injection,
+        fault_injection: config.fault_injection,
         max_connections: resources.connections.http,
         activity: Arc::clone(&resp.activity),
     };

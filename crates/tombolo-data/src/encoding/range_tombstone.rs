@@ -73,7 +73,8 @@ impl TombstoneRange {
         // would cover values that were written after the delete.
         let updates_covered_value = version.meta.original.is_some_and(|original| {
             let latest = self.of(original.origin).stamp;
-            original.timestamp <= latest && !latest.millis().is_far_after(version.timestamp.millis())
+            original.timestamp <= latest
+                && !latest.millis().is_far_after(version.timestamp.millis())
         });
         // Uncommitted writes of a staged transaction have the sequence number 0, and are never
         // covered.

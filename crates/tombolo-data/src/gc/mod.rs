@@ -49,7 +49,7 @@ use cluster_progress::{Absence, Checkpoint, ClusterProgress, Contacts, LeaseCont
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
-use tombolo_core::{Dot, Entry, Incarnation, TableLimits, Millis, Store, Table, VersionVector};
+use tombolo_core::{Dot, Entry, Incarnation, Millis, Store, Table, TableLimits, VersionVector};
 
 /// The most expired keys that one round visits. Each round also scans this many collections.
 const KEYS_PER_ROUND: usize = 4_096;
@@ -395,8 +395,9 @@ impl<'k> ClusterView<'k> {
     fn creation_time(&self, key: &[u8]) -> Option<Millis> {
         let mut creation_times = Vec::new();
         let record = PartKey::ttl(key).to_bytes();
-        self.store
-            .entries(&record, &mut |entry| creation_times.push(entry.original().timestamp.millis()));
+        self.store.entries(&record, &mut |entry| {
+            creation_times.push(entry.original().timestamp.millis())
+        });
         creation_times.into_iter().min()
     }
 

@@ -31,7 +31,7 @@ use std::collections::BTreeSet;
 use std::iter::successors;
 use std::ops::Range;
 use tombolo_core::{
-    Change, Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, PrebuiltPages, Timestamp,
+    Change, Dot, EntryRef, Incarnation, Millis, OriginalWrite, PrebuiltPages, Timestamp, WriteMeta,
 };
 
 /// Memory in bytes that a change takes beside its key and value.

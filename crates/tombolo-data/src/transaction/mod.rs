@@ -57,7 +57,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fmt, mem};
 use tombolo_core::{
-    Change, Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, WriteMeta, Millis, Timestamp,
+    Change, Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Millis, Timestamp, WriteMeta,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -18,7 +18,7 @@ use crate::encoding::{
 use crate::records::{Collection, OpenKeys};
 use tombolo_core::{
     Change, Dot, EntryRef, Incarnation, Millis, NeedsStaging, OpRef, OriginalWrite, PrebuiltPages,
-    RecordKey, Timestamp, Store, Table,
+    RecordKey, Store, Table, Timestamp,
 };
 
 /// Number of keys for which [`WriteBuffers`] keeps its memory after a transaction.

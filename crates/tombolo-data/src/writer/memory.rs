@@ -24,7 +24,7 @@ use crate::subject::{StreamPart, Subject};
 use crate::timeouts::round_interval;
 use crate::transaction::{Announcement, ReadWriteSet};
 use std::mem;
-use tombolo_core::{Budget, Change, Evict, TableLimits, Millis};
+use tombolo_core::{Budget, Change, Evict, Millis, TableLimits};
 
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;

@@ -56,8 +56,9 @@ use std::collections::BTreeSet;
 use std::ptr;
 use std::sync::Arc;
 use tombolo_core::{
-    BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef,
-    Request, RequestRef, ResolvableKey, Resolution, Timestamp, MAX_REMEMBERED_PAYLOAD, Table, TableId, LocalWrite,
+    BatchKind, Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, LeaseId, LocalWrite,
+    MAX_REMEMBERED_PAYLOAD, Millis, OpRef, Request, RequestRef, Resolution, ResolvableKey, Table,
+    TableId, Timestamp,
 };
 
 /// Everything that a write to one table needs. The caller takes the table's lock, reads the clock
@@ -828,7 +829,8 @@ impl<'o> OpSender<'o> {
         // a retry. A large reply would cost the peers too much memory, so the op only marks it as
         // lost.
         let request = request.map(|(request, reply)| {
-            let payload = Some(&reply[..]).filter(|payload| payload.len() <= MAX_REMEMBERED_PAYLOAD);
+            let payload =
+                Some(&reply[..]).filter(|payload| payload.len() <= MAX_REMEMBERED_PAYLOAD);
             RequestRef {
                 id: request.id,
                 floor: request.floor,

@@ -18,12 +18,17 @@ use crate::encoding::PartKey;
 use crate::records::OpenKeys;
 use crate::transaction::{ReadWriteSet, Transaction};
 use std::sync::Arc;
-use tombolo_core::{ExecutedReply, Dot, Refused, Reply, Request, ServeResult};
+use tombolo_core::{Dot, ExecutedReply, Refused, Reply, Request, ServeResult};
 
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
     /// short, must read the table only through its transaction, and may be called twice.
-    pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> ServeResult {
+    pub fn serve(
+        &mut self,
+        request: &Request,
+        call: &Call<'_>,
+        run: &Procedure<'_>,
+    ) -> ServeResult {
         if let Some(served) = self.early_result(request, call) {
             return served;
         }

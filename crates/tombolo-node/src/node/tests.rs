@@ -49,7 +49,8 @@ async fn catching_up(dir: &std::path::Path, declaration: TableConfig) -> (Node, 
     // The source stays linked and never sends the first write, so the table cannot catch up.
     let dot = Dot { origin: source.engine().me().incarnation(), seq: 2 };
     let mark = WriteMeta::default();
-    let entry = EntryRef { dot, timestamp: Timestamp(1), meta: mark, expires: None, value: Some(b"part") };
+    let entry =
+        EntryRef { dot, timestamp: Timestamp(1), meta: mark, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
         table.with(|machine| machine.apply_op(dot.origin, &op));

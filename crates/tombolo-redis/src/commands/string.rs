@@ -736,7 +736,8 @@ fn add_float(
     if !numbers[0].is_finite() {
         return Err(Failure::other("ERR BYFLOAT increment cannot be Infinity"));
     }
-    let before = txn.string(key, |text| LongDouble::parse(text.map_or(b"0", StringValue::bytes)))?;
+    let before =
+        txn.string(key, |text| LongDouble::parse(text.map_or(b"0", StringValue::bytes)))?;
     let before = before.ok_or(Failure::NotFloat)?;
     if !before.is_finite() {
         return Err(Failure::other("ERR value cannot be Infinity"));

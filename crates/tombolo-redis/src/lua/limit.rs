@@ -234,7 +234,8 @@ impl<'a> Limits<'a> {
     /// Returns the bytes that Lua may allocate in this attempt, including memory for an input of
     /// `input` bytes.
     fn grant(&self, input: usize) -> mlua::Result<usize> {
-        let free_memory = self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::free_memory);
+        let free_memory =
+            self.meter.as_ref().filter(|_| self.run.get() > 0).map(Meter::free_memory);
         // Take at most half of the free memory. A script that took all of it would be the first to
         // be ended when another client needs memory.
         let own = MEMORY_GRANTS[self.run.get()]

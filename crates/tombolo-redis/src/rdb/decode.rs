@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use tombolo_data::{Message, Producers, DedupLimits, StreamId};
+use tombolo_data::{DedupLimits, Message, Producers, StreamId};
 
 use super::format::{form, version};
 use super::input::{Element, Input, Packed, Packing, ReadError};

@@ -357,7 +357,10 @@ impl StreamEncoder {
     }
 }
 
-fn write_producers(out: &mut Vec<u8>, Producers { dedup_limits: remembering, messages, counts }: Producers<'_>) {
+fn write_producers(
+    out: &mut Vec<u8>,
+    Producers { dedup_limits: remembering, messages, counts }: Producers<'_>,
+) {
     write_length(out, remembering.seconds);
     write_length(out, remembering.messages);
     let producers = || messages.chunk_by(|(one, _), (other, _)| one.producer == other.producer);

@@ -39,7 +39,7 @@ pub use input::ReadError;
 pub use item::{Item, StreamItem, Type};
 pub use reader::{Entry, Key, Reader, Unsupported};
 pub use splitter::{APPENDED_BEFORE, Piece, Splitter};
-pub use tombolo_data::{Message, Producers, DedupLimits, StreamId};
+pub use tombolo_data::{DedupLimits, Message, Producers, StreamId};
 pub use writer::{LEFT_OUT, WARNING, Writer};
 
 #[cfg(test)]

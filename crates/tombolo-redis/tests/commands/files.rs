@@ -175,7 +175,11 @@ fn the_producers_of_a_stream_are_read_and_written() {
     assert_eq!(without, read(&file("REDIS0011", &[&as_key(21, &stream())])).unwrap());
     let messages = &[(rdb::Message { producer: b"p", name: b"i" }, id(5, 9))];
     let remembering = rdb::DedupLimits { seconds: 1, messages: 2 };
-    let producers = StreamItem::Producers(rdb::Producers { dedup_limits: remembering, messages, counts: [3, 4] });
+    let producers = StreamItem::Producers(rdb::Producers {
+        dedup_limits: remembering,
+        messages,
+        counts: [3, 4],
+    });
     let own = as_key(26, &[stream(), vec![Item::Stream(producers)]].concat());
     assert_eq!(own, [&key[..], b"\x01\x02\x01\x01p\x01\x01i\x05\x09\x03\x04"].concat());
     assert_ne!(read(&file("REDIS0013", &[&own])).unwrap(), without);

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use tombolo_core::Millis;
-use tombolo_data::saved::{self, Comparison, KeyState, Piece, CollectionSaver};
+use tombolo_data::saved::{self, CollectionSaver, Comparison, KeyState, Piece};
 use tombolo_data::time::{millis_at, moment};
 use tombolo_data::{AtomicOp, Edit, Expiry};
 
@@ -196,7 +196,9 @@ fn a_backup_is_restored_with_its_times_whatever_the_offsets_are() {
         let mut target = filled(to, &[]);
         for key in ["string", "counter", "hash", "stream"].map(str::as_bytes) {
             let mut bytes = Vec::new();
-            source.transact(|at| at.value(key, |value| CollectionSaver::begin(key, value, &mut bytes)));
+            source.transact(|at| {
+                at.value(key, |value| CollectionSaver::begin(key, value, &mut bytes))
+            });
             target.transact(|at| saved::restore(at, &bytes)).unwrap();
             let (piece, _) = Piece::decode(&bytes).unwrap();
             let mut comparison = target.transact(|at| {

@@ -15,7 +15,8 @@ fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
         let mut before = 0;
         for line in lines.into_iter().map(plain) {
             let spec = spec_of(line);
-            database.pressure = if spec.has(REMOVES) { MemoryPressure::Over } else { MemoryPressure::None };
+            database.pressure =
+                if spec.has(REMOVES) { MemoryPressure::Over } else { MemoryPressure::None };
             let writes = database.writes;
             database.run(line);
             let after = database.content().values().map(|[dump, _]| dump.chars().count()).sum();

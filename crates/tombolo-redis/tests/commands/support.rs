@@ -2,10 +2,14 @@
 
 use std::{collections::BTreeMap, convert::Infallible, sync::LazyLock};
 
-use tombolo_core::{Consistency, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Table, TableConfig};
+use tombolo_core::{
+    ConfigHistory, Consistency, Incarnation, Millis, OpRef, Table, TableConfig, TableLimits,
+};
 use tombolo_core::{Kind, OwnerDown, Store, SweepScope};
 use tombolo_data::time::ClockOffset;
-use tombolo_data::{Keyspace, Meter, Order, Outbox, MemoryPressure, TableRules, Transaction, Writer};
+use tombolo_data::{
+    Keyspace, MemoryPressure, Meter, Order, Outbox, TableRules, Transaction, Writer,
+};
 use tombolo_redis::{
     Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
     SideEffects,
@@ -98,7 +102,8 @@ impl Database {
         };
         let (store, reader) = TableMemory::open(order, 0);
         reader.set_tracks_usage(true);
-        let mut table = Table::new(ME, store, TableLimits::default(), config, ConfigHistory::default());
+        let mut table =
+            Table::new(ME, store, TableLimits::default(), config, ConfigHistory::default());
         table.set_owners((config.owner_down == OwnerDown::Hide).then(|| [ME].into()));
         Database {
             table,
@@ -137,7 +142,8 @@ impl Database {
 
     /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.
     pub fn set_clock_offset(&mut self, millis: i64) {
-        self.keyspace.set_rules(TableRules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
+        self.keyspace
+            .set_rules(TableRules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
     }
 
     fn writer<'w>(&'w mut self, outbox: &'w mut NoPeers) -> Writer<'w, 'w, ConcurrentStore> {

@@ -1,7 +1,7 @@
 //! The JSON format of the HTTP interface's responses.
 //!
-//! Most responses are the node's own status types, such as [`tombolo_node::Status`]. The types here are
-//! those that only HTTP has. The command line uses them too, to parse the responses.
+//! Most responses are the node's own status types, such as [`tombolo_node::Status`]. The types here
+//! are those that only HTTP has. The command line uses them too, to parse the responses.
 
 pub use crate::admin::ConflictsView;
 pub use crate::leases::{LeaseView, LeasesView};

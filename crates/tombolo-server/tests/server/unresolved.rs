@@ -48,7 +48,7 @@ fn only_commands_that_ignore_the_value_replace_unresolved_siblings() {
             let mut words = split_inline(line.as_bytes()).unwrap();
             let command: Command = words.iter().map(Vec::as_slice).collect();
             let spec = table.resolve(command.args()).unwrap().unwrap();
-            if !spec.has(WRITE) || !spec.has_keys() || matches!(spec.run, Run::Pop(_)) {
+            if !spec.has(WRITE) || !spec.has_keys() || matches!(spec.run, Run::Blocking(_)) {
                 continue;
             }
             spec.key_positions(command.args()).for_each(|at| words[at] = key.to_string().into());

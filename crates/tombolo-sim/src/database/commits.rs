@@ -310,8 +310,7 @@ impl World {
     /// Records the TTL records that the writes `dots` have reclaimed to free memory.
     fn note_reclaimed_ttl_records(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
-        let ends_lifetime =
-            |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Ttl;
+        let ends_lifetime = |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Ttl;
         let reclaims: Vec<Dot> =
             dots.iter().copied().filter(|it| ends_lifetime(self.op(*it))).collect();
         for key in self.keys_written(&reclaims) {

@@ -22,7 +22,8 @@ impl World {
     /// The merge rules still hold for a compacted counter, unless a compacted shard could still
     /// grow (`docs/reference/data-types.md`). In that case the checks of the key end.
     pub(super) fn note_compactions(&mut self, process: usize, dots: &[Dot]) {
-        let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_compaction(value));
+        let is_fold =
+            |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_compaction(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));
         let deletes = ops().filter(|op| op.value.is_none());
         let mut sources = deletes.filter(|op| op.replaces.iter().any(|it| is_fold(self.op(*it))));
@@ -31,8 +32,7 @@ impl World {
             return;
         };
         let key = self.clients.workload.key_in(&target.key);
-        let awaits_all =
-            self.procs[process].node.nodes().awaited().len() + 1 == self.config.nodes;
+        let awaits_all = self.procs[process].node.nodes().awaited().len() + 1 == self.config.nodes;
         if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
             self.clients.history.give_up(&key);
         }
@@ -87,7 +87,8 @@ impl World {
             let mut all = true;
             world.procs[process].look(world.database(), |t| {
                 t.store().each(&mut |record, entry| {
-                    all &= entry.value.is_some_and(|value| Subject::of(record).is_compaction(value));
+                    all &=
+                        entry.value.is_some_and(|value| Subject::of(record).is_compaction(value));
                 });
             });
             all

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use tombolo_data::Transaction;
 use tombolo_redis::protocol::Command as Parsed;
 use tombolo_redis::spec::Route;
-use tombolo_redis::{CallResponse, Call, CommandTable, CommandOutcome, CallHeader, ExecutorHost};
+use tombolo_redis::{Call, CallHeader, CallResponse, CommandOutcome, CommandTable, ExecutorHost};
 
 static COMMANDS: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
 
@@ -29,7 +29,8 @@ pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Ve
 
 /// Splits the output of [`serve`] into one reply for each command, and parses each.
 pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
-    let CallResponse { replies, .. } = CallResponse::parse(answer).expect("no call fails as a whole");
+    let CallResponse { replies, .. } =
+        CallResponse::parse(answer).expect("no call fails as a whole");
     let reply = |ended: CommandOutcome<'_>| match ended {
         CommandOutcome::Replied(bytes) => parse(bytes),
         CommandOutcome::WouldBlock => unreachable!("no command blocks"),

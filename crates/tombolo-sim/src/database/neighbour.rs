@@ -4,7 +4,9 @@
 use crate::store::SimStore;
 use crate::tables::SimWriter;
 use tombolo_core::{ConfigHistory, Evict, OpRef, Table, TableConfig, TableId};
-use tombolo_data::{Keyspace, NeighbourTables, Outbox, Records, Refusal, TableRules, Victim, Writer};
+use tombolo_data::{
+    Keyspace, NeighbourTables, Outbox, Records, Refusal, TableRules, Victim, Writer,
+};
 
 /// The database, as the other table sees it.
 struct Database<'a>(Evict, &'a dyn Records);
@@ -30,7 +32,8 @@ pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
     let declaration = TableConfig::last_writer_wins();
     let (store, reader) = SimStore::open(true);
     let limits = database.table.limits().to_owned();
-    let mut table = Table::new(database.table.me(), store, limits, &declaration, ConfigHistory::default());
+    let mut table =
+        Table::new(database.table.me(), store, limits, &declaration, ConfigHistory::default());
     let mut keyspace = Keyspace::new(TableRules::of(&declaration));
     let mut other = Writer {
         table: &mut table,

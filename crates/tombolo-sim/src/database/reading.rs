@@ -10,7 +10,7 @@ use crate::model::{Applied, Command, Content, Item, Member, Observer, Reply, Typ
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
-use tombolo_data::{TableRules, TransactionContext, Transaction};
+use tombolo_data::{TableRules, Transaction, TransactionContext};
 
 impl World {
     /// Returns the table of the database.
@@ -22,7 +22,8 @@ impl World {
     pub(crate) fn read(&self, process: usize, time: u64, commands: &[Command]) -> Vec<Reply> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let reader = reader.expect("the process has the database");
-        let start = TransactionContext::read_only(TableRules::of(&self.config.tables[0]), Millis(time), 0);
+        let start =
+            TransactionContext::read_only(TableRules::of(&self.config.tables[0]), Millis(time), 0);
         replies(&serve(&mut Transaction::new(&reader, start), &call(commands, false)))
     }
 

@@ -16,7 +16,9 @@ use crate::world::World;
 use std::convert::Infallible;
 use tombolo_core::{Dot, Evict, TableHost as _};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Aspect, Call, MemoryPressure, ReadSet, Refusal, Subject, Transaction, WatchedKeys};
+use tombolo_data::{
+    Aspect, Call, MemoryPressure, ReadSet, Refusal, Subject, Transaction, WatchedKeys,
+};
 
 /// Number of steps after which garbage collection counts as an endless loop.
 const MAX_GC_STEPS: usize = 10_000;
@@ -256,8 +258,9 @@ impl World {
         }
         for step in 0..steps {
             assert!(step < MAX_GC_STEPS, "the upkeep never ends");
-            let done = self
-                .with_writer(process, table, (Cause::GarbageCollection, None), |it| it.collect_garbage());
+            let done = self.with_writer(process, table, (Cause::GarbageCollection, None), |it| {
+                it.collect_garbage()
+            });
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.cover(Situation::GarbageCollected));
             packets.iter().for_each(|dots| self.note_compactions(process, dots));

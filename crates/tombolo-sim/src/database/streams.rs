@@ -20,7 +20,7 @@ use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};
-use tombolo_data::{TableRules, TransactionContext, StreamPart, Subject, Transaction};
+use tombolo_data::{StreamPart, Subject, TableRules, Transaction, TransactionContext};
 
 /// The streams of a node before it commits.
 pub(crate) struct StreamsBefore {
@@ -54,7 +54,11 @@ impl World {
         for key in streams.keys.keys() {
             let reader = self.procs[process].node.tables().reader(self.database());
             let reader = reader.expect("the process has the database");
-            let start = TransactionContext::read_only(TableRules::of(&self.config.tables[0]), Millis(time), 0);
+            let start = TransactionContext::read_only(
+                TableRules::of(&self.config.tables[0]),
+                Millis(time),
+                0,
+            );
             let stream = Transaction::new(&reader, start).stream(key.as_bytes()).expect("a stream");
             let groups = streams.orphans.entry(key.clone()).or_default();
             for (name, it) in stream.orphans() {

@@ -17,7 +17,7 @@ use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Millis};
-use tombolo_data::encoding::{TtlRecord, CounterShard};
+use tombolo_data::encoding::{CounterShard, TtlRecord};
 use tombolo_data::{Aspect, Records, Subject};
 
 impl World {

@@ -90,7 +90,8 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
 fn integrity(view: &View<'_>) -> Checked {
     for (at, (key, entry)) in view.entries.iter().enumerate() {
         let written = view.log.find(entry.dot).filter(|op| {
-            let made = (op.stamp, op.mark, op.expires) == (entry.timestamp, entry.meta, entry.expires);
+            let made =
+                (op.stamp, op.mark, op.expires) == (entry.timestamp, entry.meta, entry.expires);
             let same = made && op.key == *key;
             // An expired value becomes a tombstone and keeps its dot (rule "Expiry and clocks").
             let expired = entry.value.is_none() && op.expires.is_some();

@@ -83,7 +83,9 @@ pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item 
     let newer = log.newest_first(&op.key).take_while(|other| other.rank() > op.rank());
     // A newer version that had not seen `op` replaces it only if the policy was last-writer-wins in
     // some config version between the two.
-    replacers.chain(newer.filter(|other| log.may_beat(op.mark.config_version, other.mark.config_version)))
+    replacers.chain(
+        newer.filter(|other| log.may_beat(op.mark.config_version, other.mark.config_version)),
+    )
 }
 
 pub(super) fn is_removed_with_owner(world: &World, view: &View<'_>, op: &Op) -> bool {

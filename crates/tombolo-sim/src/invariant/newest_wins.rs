@@ -24,7 +24,9 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
             if op.dot == entry.dot || op.rank() < entry.as_ref().rank() {
                 break;
             }
-            if !view.has(op.dot) || !view.log.must_beat(entry.meta.config_version, op.mark.config_version) {
+            if !view.has(op.dot)
+                || !view.log.must_beat(entry.meta.config_version, op.mark.config_version)
+            {
                 continue;
             }
             // The newer value may have been removed with its owner before it met the stored one. It

@@ -108,7 +108,9 @@ fn large_keys(world: &World, log: &WriteLog, live: &BTreeSet<Dot>) -> Vec<Box<[u
 /// part: it lacks one of their values, still has a value that they have replaced, or has not seen
 /// that value.
 fn incomplete_transactions(view: &View<'_>) -> BTreeSet<Dot> {
-    if view.process.look(view.table, |t| t.is_consistent()) == Some(true) && view.log.lost.is_empty() {
+    if view.process.look(view.table, |t| t.is_consistent()) == Some(true)
+        && view.log.lost.is_empty()
+    {
         return BTreeSet::new();
     }
     let is_known = |dot: &Dot| view.process.look(view.table, |t| t.origins().refuses(*dot));

@@ -62,7 +62,8 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let me = &mut world.procs[process];
     let waits: Option<Vec<_>> = me.look(table, |t| {
-        let responses = t.attached_peers().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
+        let responses =
+            t.attached_peers().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
         let ops = t.waiting_ops().map(|(peer, dot)| (peer, Some(dot)));
         ops.chain(responses.map(|peer| (peer, None))).collect()
     });

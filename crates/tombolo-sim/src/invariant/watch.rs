@@ -28,7 +28,9 @@ pub fn shown_by(world: &World, process: usize, table: TableId, key: &[u8]) -> Op
 pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked {
     let Some(process) = world.current[watcher.slot] else { return Ok(()) };
     let tables = world.procs[process].node.tables();
-    let Some(turning) = tables.look(watcher.table, |t| t.has_visibility_changes()) else { return Ok(()) };
+    let Some(turning) = tables.look(watcher.table, |t| t.has_visibility_changes()) else {
+        return Ok(());
+    };
     if turning && !at_end {
         return Ok(());
     }

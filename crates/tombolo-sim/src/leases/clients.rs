@@ -11,7 +11,7 @@ use crate::world::World;
 use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, LeaseId, TableId};
 use tombolo_data::time::moment;
-use tombolo_data::{Order, MemoryPressure, Transaction, TransactionError};
+use tombolo_data::{MemoryPressure, Order, Transaction, TransactionError};
 
 /// The user that all clients log in as.
 const USER: u64 = 0;
@@ -92,7 +92,8 @@ impl World {
             }
             27 => _ = self.lease_clients.clients.remove(number),
             28..30 if self.config.short_of_memory => {
-                let pressure = if self.rng.chance(50) { MemoryPressure::High } else { MemoryPressure::None };
+                let pressure =
+                    if self.rng.chance(50) { MemoryPressure::High } else { MemoryPressure::None };
                 self.procs[process].node.tables().pressure.set(pressure);
             }
             // Short steps of the garbage collection let syncs meet a lease that is half freed.
@@ -197,14 +198,14 @@ impl World {
     pub(crate) fn free_ended_leases(&mut self, process: usize, steps: usize) {
         let table = self.lease_table();
         let me = &self.procs[process];
-        if !me.writable.contains(&table) || me.look(table, |t| t.needs_lease_gc()) != Some(true)
-        {
+        if !me.writable.contains(&table) || me.look(table, |t| t.needs_lease_gc()) != Some(true) {
             return;
         }
         for step in 0..steps {
             assert!(step < 10_000, "the garbage collection of leases never ends");
-            let done = self
-                .with_writer(process, table, (Cause::GarbageCollection, None), |it| it.collect_garbage());
+            let done = self.with_writer(process, table, (Cause::GarbageCollection, None), |it| {
+                it.collect_garbage()
+            });
             if !done.is_some_and(|(upkeep, _)| upkeep.has_more) {
                 return;
             }

@@ -50,7 +50,8 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         return Ok(());
     }
     if ["low-memory", "over-limit"].contains(&words[0]) {
-        let pressure = if words[0] == "low-memory" { MemoryPressure::High } else { MemoryPressure::Over };
+        let pressure =
+            if words[0] == "low-memory" { MemoryPressure::High } else { MemoryPressure::Over };
         world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }

@@ -110,7 +110,7 @@ use crate::rng::Rng;
 use crate::tables::PlannedWrite;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{SyncStage, Event, TableConfig, TableId};
+use tombolo_core::{Event, SyncStage, TableConfig, TableId};
 use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::{
-    Change, Dot, EntryRef, ConfigHistory, Incarnation, TableLimits, WriteMeta, Millis, OpRef, Timestamp, Table,
-    TableConfig,
+    Change, ConfigHistory, Dot, EntryRef, Incarnation, Millis, OpRef, Table, TableConfig,
+    TableLimits, Timestamp, WriteMeta,
 };
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 

@@ -38,8 +38,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::{iter, mem};
 use tombolo_core::{EntryRef, Incarnation, Millis, Store, VisibleOwners};
-use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, TtlRecord, OriginTally, composite};
-use tombolo_data::{BagSnapshot, Collection, Member, BagFormat, CollectionRecord, ShownObject};
+use tombolo_data::encoding::{
+    Bytes, CollectionType, OriginTally, RunExtents, TtlRecord, composite,
+};
+use tombolo_data::{BagFormat, BagSnapshot, Collection, CollectionRecord, Member, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of records that are indexed before the lock of the index is released again.
@@ -777,7 +779,11 @@ impl Collection for BagObjects {
         false
     }
 
-    fn shards<'c>(&'c self, _: &[u8], _: &mut dyn FnMut(&CollectionRecord<'c>)) -> Option<Bytes<'c>> {
+    fn shards<'c>(
+        &'c self,
+        _: &[u8],
+        _: &mut dyn FnMut(&CollectionRecord<'c>),
+    ) -> Option<Bytes<'c>> {
         None
     }
 

@@ -27,8 +27,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data as data;
-use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, TtlRecord, PartKey, RecordRole, OriginTally};
-use tombolo_data::{Member, CollectionRecord, SampledKey, UsageLevel};
+use tombolo_data::encoding::{
+    Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
+};
+use tombolo_data::{CollectionRecord, Member, SampledKey, UsageLevel};
 
 /// Bytes that a collection takes in addition to its record: a slot of the map, and the allocator's
 /// header.
@@ -513,7 +515,11 @@ impl data::Collection for Collection {
         self.is_hash_expired || may_have && self.elements().is_some_and(Elements::may_have_shards)
     }
 
-    fn shards<'c>(&'c self, name: &[u8], visit: &mut dyn FnMut(&CollectionRecord<'c>)) -> Option<Bytes<'c>> {
+    fn shards<'c>(
+        &'c self,
+        name: &[u8],
+        visit: &mut dyn FnMut(&CollectionRecord<'c>),
+    ) -> Option<Bytes<'c>> {
         self.elements()?.shards(name, visit)
     }
 

@@ -18,8 +18,10 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::slice;
 use tombolo_core::{Dot, EntryRef, Millis, OriginalWrite, fingerprint_of};
-use tombolo_data::encoding::{Bytes, CollectionType, RunExtents, CounterShard, CounterTotal, stream_index_key};
-use tombolo_data::{Member, CollectionRecord};
+use tombolo_data::encoding::{
+    Bytes, CollectionType, CounterShard, CounterTotal, RunExtents, stream_index_key,
+};
+use tombolo_data::{CollectionRecord, Member};
 
 /// The elements of one type under one key.
 #[derive(Clone, Copy)]
@@ -133,7 +135,8 @@ impl<'a> Elements<'a> {
     pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
-            let is_filed = |it: &Member<'_>| stream_index_key(it.name(), it.value()) == Some(number);
+            let is_filed =
+                |it: &Member<'_>| stream_index_key(it.name(), it.value()) == Some(number);
             let found: Vec<_> = between.filter(is_filed).collect();
             return (found.len(), Box::new(found.into_iter()));
         };
@@ -275,7 +278,11 @@ impl<'a> Elements<'a> {
     /// Passes the counter shards of the element `name` to `visit`, the oldest first, and returns
     /// the value to which they add. For a counter, passes all its shards and returns `None`.
     #[inline]
-    pub(super) fn shards(self, name: &[u8], visit: &mut dyn FnMut(&CollectionRecord<'a>)) -> Option<Bytes<'a>> {
+    pub(super) fn shards(
+        self,
+        name: &[u8],
+        visit: &mut dyn FnMut(&CollectionRecord<'a>),
+    ) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
             return self.with_shards(name, |records| {
                 records.shards().for_each(visit);
@@ -406,7 +413,10 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         let mut total = None;
         for shard in self.shards() {
             position = position.min(CounterShard::position(shard.key().name));
-            total = Some(total.unwrap_or(CounterTotal::default()) + CounterShard::total_in(shard.entry().value));
+            total = Some(
+                total.unwrap_or(CounterTotal::default())
+                    + CounterShard::total_in(shard.entry().value),
+            );
         }
         // If no shard counts, return the value as it was written. Adding zero would turn `007` into
         // `7`.

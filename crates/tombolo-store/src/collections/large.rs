@@ -45,7 +45,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::{iter, slice};
 use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::encoding::{
-    Bytes, CollectionType, RunExtents, TtlRecord, PartKey, TombstoneRange, RecordRole, CounterShard, OriginTally, TallySavepoint,
+    Bytes, CollectionType, CounterShard, OriginTally, PartKey, RecordRole, RunExtents,
+    TallySavepoint, TombstoneRange, TtlRecord,
 };
 
 /// Estimated bytes of a large collection, not counting its segments and its key.
@@ -393,8 +394,10 @@ impl LargeCollection {
         // and expiry.
         let counting = values.clone().filter(|shard| is_element(part.role, shard.value));
         let newest = counting.max_by_key(|version| version.recency()).unwrap_or(newest);
-        *merged =
-            values.filter_map(|version| CounterShard::parse(version.value?)).reduce(CounterShard::merge)?.to_bytes();
+        *merged = values
+            .filter_map(|version| CounterShard::parse(version.value?))
+            .reduce(CounterShard::merge)?
+            .to_bytes();
         Some(EntryRef { value: Some(merged), ..*newest })
     }
 
@@ -446,7 +449,11 @@ impl LargeCollection {
                 self.segments.iter().all(|segment| segment.kind != PageKind::RangeTombstones)
             });
         } else if range_deletes.tombstones.insert(tombstone.to_bytes().into()) {
-            self.apply_range_tombstone(tombstone.key, &TombstoneRange::parse(tombstone.name), range_deletes);
+            self.apply_range_tombstone(
+                tombstone.key,
+                &TombstoneRange::parse(tombstone.name),
+                range_deletes,
+            );
         }
     }
 
@@ -455,7 +462,12 @@ impl LargeCollection {
     ///
     /// This takes constant time if the range covers every element. If some elements were written
     /// concurrently with the delete, it takes a pass over all elements to restore those.
-    fn apply_range_tombstone(&mut self, key: &[u8], new: &TombstoneRange, range_deletes: &mut RangeDeletes) {
+    fn apply_range_tombstone(
+        &mut self,
+        key: &[u8],
+        new: &TombstoneRange,
+        range_deletes: &mut RangeDeletes,
+    ) {
         let tombstone_range = self.tombstone_range.get_or_insert_default();
         if tombstone_range.includes(new) {
             return;

@@ -235,7 +235,12 @@ impl Collections {
 
     /// Returns up to `limit` collections whose deadline is `now` or earlier, in the order of their
     /// deadlines. If `after` is given, returns only the collections that follow `after`.
-    pub(crate) fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection> {
+    pub(crate) fn due(
+        &self,
+        after: Option<&DueCollection>,
+        now: Millis,
+        limit: usize,
+    ) -> Vec<DueCollection> {
         self.deadlines.read().due(after, now, limit)
     }
 

@@ -38,7 +38,7 @@ use std::iter;
 use std::ops::Range;
 use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::UsageLevel;
-use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey, RecordRole};
+use tombolo_data::encoding::{CollectionType, PartKey, RecordRole, TtlRecord};
 
 /// Size limit of the elements' page, in bytes.
 const MAX_PAGE_BYTES: usize = 2_048;

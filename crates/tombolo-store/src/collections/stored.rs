@@ -26,7 +26,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageChoice, Replacement};
 use tombolo_data::CollectionRecord;
-use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
+use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
 
 /// Estimated bytes that a large collection takes beyond a small one with the same rows.
 const LARGE_EXTRA_BYTES: i64 = 1_100;

@@ -29,7 +29,7 @@ use super::tree::leaf_limit;
 use crate::page::{Anchor, Page, PageBuilder, PageKind, RecordAddress, RecordChange};
 use std::slice;
 use tombolo_core::{
-    ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords, Timestamp, StoredPage,
+    ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords, StoredPage, Timestamp,
 };
 use tombolo_data::NewRows;
 use tombolo_data::encoding::PartKey;
@@ -211,8 +211,13 @@ pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
         let address = RecordAddress::of(PartKey::element(of, key, name));
         debug_assert_eq!(address.sort_key.order, of.page_order(name), "the members are in order");
         let dot = Dot { origin, seq: number };
-        let version =
-            EntryRef { dot, timestamp: Timestamp(number), meta: mark, expires: None, value: Some(value) };
+        let version = EntryRef {
+            dot,
+            timestamp: Timestamp(number),
+            meta: mark,
+            expires: None,
+            value: Some(value),
+        };
         let change = RecordChange::new(&address, slice::from_ref(&version));
         if !open.as_mut().is_some_and(|page| page.try_push(&change, limit)) {
             pages.extend(open.replace(PageBuilder::beginning_with(&change, limit)).map(finish));

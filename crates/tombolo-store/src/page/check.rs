@@ -23,7 +23,7 @@ use super::{Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageK
 use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{TtlRecord, PartKey, CounterShard, try_take_number};
+use tombolo_data::encoding::{CounterShard, PartKey, TtlRecord, try_take_number};
 
 impl<'a> Page<'a> {
     /// Validates the structure of the page `bytes`. Returns its number of rows, or `None` if it is

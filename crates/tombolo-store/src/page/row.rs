@@ -41,12 +41,12 @@
 //! have the expected form is stored verbatim.
 
 use super::{Anchor, MAY_EXPIRE, MAY_HAVE_INCREMENTS, PageBases, PageKind, SortKey};
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
 use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
 use tombolo_data::encoding::{
-    Bytes, TtlRecord, PartKey, RecordRole, STREAM_ENTRY, SHARD_ID_BYTES, CounterShard, as_integer, at_distance, distance,
-    take_number,
+    Bytes, CounterShard, PartKey, RecordRole, SHARD_ID_BYTES, STREAM_ENTRY, TtlRecord, as_integer,
+    at_distance, distance, take_number,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -476,7 +476,16 @@ impl<'a> RowRef<'a> {
         let mut rest = self.rest;
         let (seq, stamp) = take_version(self.bases, &mut rest);
         let dot = Dot { origin: self.bases.anchor.origin, seq };
-        (EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: None }, rest)
+        (
+            EntryRef {
+                dot,
+                timestamp: stamp,
+                meta: WriteMeta::default(),
+                expires: None,
+                value: None,
+            },
+            rest,
+        )
     }
 
     #[inline(always)]
@@ -590,7 +599,10 @@ fn marked_version<'a>(
         _ => take_version(bases, &mut rest),
     };
     let mark = WriteMeta { config_version: epoch, is_resolution: has(RESOLUTION), owner, original };
-    (EntryRef { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: None }, rest)
+    (
+        EntryRef { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: None },
+        rest,
+    )
 }
 
 /// Identifies one record of a collection, in the form in which pages are searched.
@@ -959,8 +971,10 @@ pub(super) fn is_usual(
     change: &RecordChange<'_>,
     version: &EntryRef<'_>,
 ) -> bool {
-    matches!(version.meta, WriteMeta { config_version: 0, is_resolution: false, original: None, .. })
-        && version.expires.is_none()
+    matches!(
+        version.meta,
+        WriteMeta { config_version: 0, is_resolution: false, original: None, .. }
+    ) && version.expires.is_none()
         && version.dot.origin == origin
         && !change.is_derived
 }

@@ -1,8 +1,8 @@
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Dot, Entry, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
-use tombolo_data::encoding::{TtlRecord, PartKey, RecordRole, CounterShard, CounterTotal};
+use tombolo_core::{Dot, Entry, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
+use tombolo_data::encoding::{CounterShard, CounterTotal, PartKey, RecordRole, TtlRecord};
 
 /// Numbers that are close together, far apart, and at the ends of the range.
 fn number() -> impl Strategy<Value = u64> {
@@ -27,7 +27,8 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
     let shard =
         (any::<i128>(), 0..128_u32, number(), number()).prop_map(|(whole, bits, part, version)| {
-            let total = CounterTotal { exact: i128::into(whole >> bits), float: f64::from_bits(part) };
+            let total =
+                CounterTotal { exact: i128::into(whole >> bits), float: f64::from_bits(part) };
             let shard = CounterShard::default().increased(total, version.max(1), bits as u16);
             [shard, shard.reset(), shard.frozen(2)][bits as usize % 3].to_bytes().to_vec()
         });
@@ -49,7 +50,8 @@ fn entry() -> impl Strategy<Value = Entry> {
             config_version: if has[0] { c as u8 } else { 0 },
             is_resolution: has[1],
             owner: has[2].then_some(Incarnation(d)),
-            original: has[3].then_some(OriginalWrite { timestamp: Timestamp(e), origin: Incarnation(f) }),
+            original: has[3]
+                .then_some(OriginalWrite { timestamp: Timestamp(e), origin: Incarnation(f) }),
         },
         expires: has[4].then_some(Millis(g)),
         value: value.map(Into::into),
@@ -164,8 +166,13 @@ fn size_of_run(role: RecordRole, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> 
         let (name, value) = record(seq);
         let dot = Dot { origin: Incarnation(u64::MAX / 3), seq };
         let stamp = Timestamp((1 << 56) + seq % 100);
-        let version =
-            Entry { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(value.into()) };
+        let version = Entry {
+            dot,
+            timestamp: stamp,
+            meta: WriteMeta::default(),
+            expires: None,
+            value: Some(value.into()),
+        };
         change(&mut page, PartKey { role, key: b"", name: &name }, &[version], usize::MAX);
     }
     page.value().len()
@@ -190,7 +197,13 @@ fn stored_versions_positions_integers_and_shards_take_few_bytes() {
 fn version(seq: u64, value: &[u8]) -> Entry {
     let dot = Dot { origin: Incarnation(7), seq };
     let stamp = Timestamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
-    Entry { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(value.into()) }
+    Entry {
+        dot,
+        timestamp: stamp,
+        meta: WriteMeta::default(),
+        expires: None,
+        value: Some(value.into()),
+    }
 }
 
 #[test]

@@ -57,7 +57,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering, fence};
 use std::{iter, mem, slice};
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OriginalWrite, Timestamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
 use tombolo_data::UsageLevel;
 
 /// Flag: the version was written to resolve a conflict.
@@ -739,11 +739,17 @@ mod tests {
 
     fn entry(value: Option<&[u8]>, expires: Option<u64>, owner: Option<u64>) -> EntryRef<'_> {
         let owner = owner.map(Incarnation);
-        let original = value.map(|_| OriginalWrite { timestamp: Timestamp(3 << 61), origin: Incarnation(5) });
+        let original =
+            value.map(|_| OriginalWrite { timestamp: Timestamp(3 << 61), origin: Incarnation(5) });
         EntryRef {
             dot: Dot { origin: Incarnation(u64::MAX - 1), seq: 1 << 60 },
             timestamp: Timestamp(1 << 63),
-            meta: WriteMeta { config_version: 200, is_resolution: expires.is_some(), owner, original },
+            meta: WriteMeta {
+                config_version: 200,
+                is_resolution: expires.is_some(),
+                owner,
+                original,
+            },
             expires: expires.map(Millis),
             value,
         }

@@ -39,11 +39,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{
-    BatchKind, ChunkPage, WalkCursor, Dot, EntryRef, Incarnation, KeyCursor, MalformedPage, Message,
-    Millis, OriginalWrite, PageChoice, PageRecords, RecordKey, Replacement, EntryVisitor, Store, StoredPage,
-    SyncBody, VersionVector, VisibleOwners,
+    BatchKind, ChunkPage, Dot, EntryRef, EntryVisitor, Incarnation, KeyCursor, MalformedPage,
+    Message, Millis, OriginalWrite, PageChoice, PageRecords, RecordKey, Replacement, Store,
+    StoredPage, SyncBody, VersionVector, VisibleOwners, WalkCursor,
 };
-use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey, TombstoneRange, RecordRole, CounterShard};
+use tombolo_data::encoding::{
+    CollectionType, CounterShard, PartKey, RecordRole, TombstoneRange, TtlRecord,
+};
 use tombolo_data::{Announcement, Arrivals, Collection as _, Subject};
 
 /// Number of shards of a table's hash map. Each shard grows separately, which bounds the pause of
@@ -483,8 +485,9 @@ impl Store for ConcurrentStore {
     }
 
     fn tombstone_range(&self, tombstone: &[u8]) -> VersionVector {
-        let range =
-            PartKey::parse(tombstone).map(|part| TombstoneRange::parse(part.name)).unwrap_or_default();
+        let range = PartKey::parse(tombstone)
+            .map(|part| TombstoneRange::parse(part.name))
+            .unwrap_or_default();
         range.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
@@ -596,7 +599,11 @@ impl Store for ConcurrentStore {
         self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn walk(&self, from: &WalkCursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
         self.walk_step(from, None, visit)
     }
 

@@ -4,15 +4,21 @@ use crate::common::Replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp, Store};
-use tombolo_data::{BagSnapshot, BagFormat, Records as _};
+use tombolo_core::{BatchKind, Dot, EntryRef, Incarnation, Millis, Store, Timestamp, WriteMeta};
+use tombolo_data::{BagFormat, BagSnapshot, Records as _};
 use tombolo_store::{KeyOrder, Reader, SiblingView, TableMemory, ViewResult};
 
 const NOW: Millis = Millis(1_000);
 
 fn version(origin: u64, seq: u64, value: &[u8]) -> EntryRef<'_> {
     let dot = Dot { origin: Incarnation(origin), seq };
-    EntryRef { dot, timestamp: Timestamp(seq), meta: WriteMeta::default(), expires: None, value: Some(value) }
+    EntryRef {
+        dot,
+        timestamp: Timestamp(seq),
+        meta: WriteMeta::default(),
+        expires: None,
+        value: Some(value),
+    }
 }
 
 fn record(number: u64) -> Vec<u8> {

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Writer, beside, read};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::{BatchKind, Store, VisibleOwners};
-use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
+use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
 use tombolo_data::{OpenKeys, Records};
 use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 

@@ -3,9 +3,9 @@
 use crate::common::{NOW, Replace, Writer, beside};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    BatchKind, WalkCursor, Dot, EntryRef, Incarnation, WriteMeta, Replacement, Timestamp, Store,
+    BatchKind, Dot, EntryRef, Incarnation, Replacement, Store, Timestamp, WalkCursor, WriteMeta,
 };
-use tombolo_data::encoding::{CollectionType, TtlRecord, PartKey};
+use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
 use tombolo_data::{Collection, Records};
 use tombolo_store::{KeyOrder, Reader, visited_records};
 
@@ -166,7 +166,13 @@ fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
     writer.put(&lifetime, &expiring.updated(NOW, None).to_bytes());
     let dot = Dot { origin: Incarnation(2), seq: 1 };
     let stamp = Timestamp(NOW.0 << 16);
-    let new = EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value: Some(b"") };
+    let new = EntryRef {
+        dot,
+        timestamp: stamp,
+        meta: WriteMeta::default(),
+        expires: None,
+        value: Some(b""),
+    };
     writer.store.replace(&field(b"key", b"new"), &[], Some(new));
     assert_eq!(reader.collections().get(b"key", NOW).unwrap().count(), 1);
     assert!(visited_records() - before < 10);

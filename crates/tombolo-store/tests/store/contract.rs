@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{
-    BTreeStore, BatchKind, WalkCursor, Dot, Entry, EntryRef, Incarnation, KeyCursor, WriteMeta, Millis,
-    RecordKey, Timestamp, Store,
+    BTreeStore, BatchKind, Dot, Entry, EntryRef, Incarnation, KeyCursor, Millis, RecordKey, Store,
+    Timestamp, WalkCursor, WriteMeta,
 };
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, KeyOrder, SHARDS, TableMemory};
@@ -43,7 +43,11 @@ impl Store for OrderedStore {
         self.0.commit();
     }
 
-    fn walk(&self, from: &WalkCursor, visit: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<WalkCursor> {
+    fn walk(
+        &self,
+        from: &WalkCursor,
+        visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<WalkCursor> {
         self.0.walk(from, visit)
     }
 }

@@ -3,9 +3,11 @@
 use crate::common::{NOW, Replace, beside};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use tombolo_core::{Consistency, Entry, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Store};
+use tombolo_core::{
+    ConfigHistory, Consistency, Entry, Incarnation, Millis, OpRef, Store, TableLimits,
+};
 use tombolo_core::{Dot, EntryRef, Table, TableConfig};
-use tombolo_data::{Collection, Keyspace, Order, Outbox, MemoryPressure, Records, TableRules};
+use tombolo_data::{Collection, Keyspace, MemoryPressure, Order, Outbox, Records, TableRules};
 use tombolo_data::{End, Transaction, TransactionError, Writer};
 use tombolo_store::{ConcurrentStore, Reader};
 
@@ -49,8 +51,13 @@ impl Database {
     fn new() -> Database {
         let config = TableConfig::database(Consistency::Eventual);
         let (store, reader) = tombolo_store::TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
-        let table =
-            Table::new(Incarnation(1), store, TableLimits::default(), &config, ConfigHistory::default());
+        let table = Table::new(
+            Incarnation(1),
+            store,
+            TableLimits::default(),
+            &config,
+            ConfigHistory::default(),
+        );
         Database { table, keyspace: Keyspace::new(TableRules::of(&config)), reader, now: NOW }
     }
 

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Writer, read};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use tombolo_core::{BatchKind, WalkCursor, Store};
+use tombolo_core::{BatchKind, Store, WalkCursor};
 use tombolo_data::Records;
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_data::time::ClockOffset;

@@ -4,11 +4,12 @@
 use crate::writes::NoPeers;
 use std::ops::Range;
 use tombolo_core::{
-    Consistency, ConfigHistory, Evict, Incarnation, TableLimits, Millis, Table, TableConfig, TableId,
+    ConfigHistory, Consistency, Evict, Incarnation, Millis, Table, TableConfig, TableId,
+    TableLimits,
 };
 use tombolo_data::{
-    End, Keyspace, NeighbourTables, Order, MemoryPressure, Refusal, TableRules, TransactionContext, Transaction,
-    TransactionError, Writer,
+    End, Keyspace, MemoryPressure, NeighbourTables, Order, Refusal, TableRules, Transaction,
+    TransactionContext, TransactionError, Writer,
 };
 use tombolo_store::{ConcurrentStore, Reader, TableMemory};
 
@@ -43,7 +44,8 @@ impl Cache {
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         reader.set_tracks_usage(evict.goes_by_use());
         let limits = TableLimits::default();
-        let table = Table::new(Incarnation(1), store, limits, &declaration, ConfigHistory::default());
+        let table =
+            Table::new(Incarnation(1), store, limits, &declaration, ConfigHistory::default());
         let keyspace = Keyspace::new(TableRules::of(&declaration));
         Cache { table, reader, keyspace, now: Millis(1_800_000_000_000) }
     }
@@ -87,7 +89,8 @@ impl Cache {
     /// Writes a string while the node's memory is full, and evicts what it displaces.
     fn put_beside(&mut self, other: &mut Cache, key: &[u8]) -> Result<(), Refusal> {
         let string = [(key, Some(VALUE))].into_iter();
-        let put = self.with(MemoryPressure::Full, other, |writer| writer.put(string, None).unwrap());
+        let put =
+            self.with(MemoryPressure::Full, other, |writer| writer.put(string, None).unwrap());
         let victims: Vec<_> = self.keyspace.take_displaced().into_iter().map(|it| it.1).collect();
         other.with(MemoryPressure::Full, &(), |writer| writer.evict_victims(&victims));
         put.map(drop)
@@ -119,7 +122,8 @@ impl Cache {
     /// Puts a string as a command does. Returns true if the transaction has stayed direct.
     fn transact(&mut self, key: &[u8]) -> Result<bool, Refusal> {
         let put = |at: &mut Transaction<'_>| at.put(key, VALUE, None).map(|()| at.is_direct());
-        let done = self.with(MemoryPressure::None, &(), |writer| writer.transact(Order::Table, put));
+        let done =
+            self.with(MemoryPressure::None, &(), |writer| writer.transact(Order::Table, put));
         done.unwrap().map(|(is_direct, _)| is_direct)
     }
 }

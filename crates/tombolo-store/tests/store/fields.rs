@@ -75,7 +75,8 @@ fn fields_that_arrive_expired_are_not_announced_one_by_one() {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
     database.table.publish_expiries(DEADLINE, Announcement::RECORD);
-    let records = [b"a", b"b"].map(|it| PartKey::element(CollectionType::Hash, b"k", it).to_bytes());
+    let records =
+        [b"a", b"b"].map(|it| PartKey::element(CollectionType::Hash, b"k", it).to_bytes());
     let late = Change::Put { value: b"", expires: Some(DEADLINE), owner: None };
     database.table.write_batch(DEADLINE, records.iter().map(|it| (&it[..], late)), |_, _, _| ());
     database.table.publish_expiries(DEADLINE, Announcement::RECORD);

@@ -5,10 +5,11 @@
 use crate::writes::Database;
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, WalkCursor, Incarnation, Millis, Refused, RequestId, SweepScope, SyncBody, TableConfig,
+    Consistency, Incarnation, Millis, Refused, RequestId, SweepScope, SyncBody, TableConfig,
+    WalkCursor,
 };
 use tombolo_data::time::moment;
-use tombolo_data::{Call, End, LogEntry, TransactionContext, Transaction, TransactionError, Value};
+use tombolo_data::{Call, End, LogEntry, Transaction, TransactionContext, TransactionError, Value};
 use tombolo_store::SnapshotStream;
 
 const START: Millis = Millis(1_800_000_000_000);

@@ -3,13 +3,20 @@
 use crate::common::{NOW, Replace};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tombolo_core::{SyncGoal, ResponseStep, ChunkPage, Consistency, WalkCursor, Dot, Entry, ConfigHistory, FinishStep};
-use tombolo_core::{Change, Incarnation, KeyCursor, TableLimits, WriteMeta, Millis, OriginalWrite, PageChoice};
+use tombolo_core::{
+    Change, Incarnation, KeyCursor, Millis, OriginalWrite, PageChoice, TableLimits, WriteMeta,
+};
 use tombolo_core::{Chunk, MalformedPage, Message, TableId};
-use tombolo_core::{PageRecords, ReplayStep, Timestamp, Store, StoredPage, SyncBody, Table, TableConfig};
+use tombolo_core::{
+    ChunkPage, ConfigHistory, Consistency, Dot, Entry, FinishStep, ResponseStep, SyncGoal,
+    WalkCursor,
+};
+use tombolo_core::{
+    PageRecords, ReplayStep, Store, StoredPage, SyncBody, Table, TableConfig, Timestamp,
+};
 use tombolo_data::Collection;
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{TtlRecord, PartKey, STREAM_ENTRY, CounterShard, CounterTotal};
+use tombolo_data::encoding::{CounterShard, CounterTotal, PartKey, STREAM_ENTRY, TtlRecord};
 use tombolo_store::{
     ConcurrentStore, KeyOrder, Reader, SnapshotStream, TableMemory, visited_records,
 };
@@ -24,8 +31,12 @@ type Entries = BTreeMap<Vec<u8>, Entry>;
 fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8>, Vec<u8>) {
     let numbers = |numbers: &[u64]| numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
     let text = vec![b'v'; usize::from(random % 40)];
-    let shard =
-        || CounterShard::default().increased(CounterTotal::from(i64::from(random)), 1, 3).to_bytes().to_vec();
+    let shard = || {
+        CounterShard::default()
+            .increased(CounterTotal::from(i64::from(random)), 1, 3)
+            .to_bytes()
+            .to_vec()
+    };
     let digits = number.to_string().into_bytes();
     let (name, value): (Vec<u8>, Vec<u8>) = match of {
         Hash | SortedSet if random.is_multiple_of(7) => {
@@ -50,7 +61,8 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
         let stamp = Timestamp((500 + u64::from(random % 3)) << 16 | seq);
         let mark = WriteMeta {
             owner: sometimes(11).then_some(Incarnation(3)),
-            original: sometimes(13).then_some(OriginalWrite { timestamp: stamp, origin: Incarnation(4) }),
+            original: sometimes(13)
+                .then_some(OriginalWrite { timestamp: stamp, origin: Incarnation(4) }),
             config_version: sometimes(17).into(),
             is_resolution: sometimes(19),
         };
@@ -58,7 +70,13 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
         let (record, value) = element(of, number, origin.0, random);
         (
             record,
-            Entry { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: Some(value.into()) },
+            Entry {
+                dot: Dot { origin, seq },
+                timestamp: stamp,
+                meta: mark,
+                expires,
+                value: Some(value.into()),
+            },
         )
     });
     entries.collect()
@@ -68,7 +86,13 @@ fn ttl_record(deadline: u64) -> (Vec<u8>, Entry) {
     let lifetime = TtlRecord::default().updated(Millis(600), Some(Millis(deadline)));
     let dot = Dot { origin: Incarnation(5), seq: 1 };
     let value = Some(lifetime.to_bytes()[..].into());
-    let entry = Entry { dot, timestamp: Timestamp(600 << 16), meta: WriteMeta::default(), expires: None, value };
+    let entry = Entry {
+        dot,
+        timestamp: Timestamp(600 << 16),
+        meta: WriteMeta::default(),
+        expires: None,
+        value,
+    };
     (PartKey::ttl(KEY).to_bytes(), entry)
 }
 
@@ -279,7 +303,11 @@ fn full_table() -> Table<ConcurrentStore> {
     }
     for number in 0..5_000_u32 {
         let key = (number / 5).to_be_bytes();
-        table.write(NOW, &PartKey::element(Hash, &key, &[number as u8]).to_bytes(), put(b"\0value"));
+        table.write(
+            NOW,
+            &PartKey::element(Hash, &key, &[number as u8]).to_bytes(),
+            put(b"\0value"),
+        );
     }
     table
 }
@@ -291,7 +319,9 @@ fn sync(
     mut change: impl FnMut(&mut SyncBody),
 ) -> FinishStep {
     let peer = responder.me();
-    let (session, SyncBody::Request(ask)) = requester.request_sync(peer, SyncGoal::Merge, Vec::new(), NOW) else {
+    let (session, SyncBody::Request(ask)) =
+        requester.request_sync(peer, SyncGoal::Merge, Vec::new(), NOW)
+    else {
         unreachable!("a sync begins with a request")
     };
     let mut next = Some(responder.begin_response(requester.me(), session, ask));

@@ -2,11 +2,13 @@
 //! whose changes are replayed.
 
 use crate::writes::Database;
-use tombolo_core::{BatchKind, Consistency, Entry, ConfigHistory, Incarnation, TableLimits, WriteMeta, Millis};
+use tombolo_core::{
+    BatchKind, ConfigHistory, Consistency, Entry, Incarnation, Millis, TableLimits, WriteMeta,
+};
 use tombolo_core::{OpRef, PrebuiltPages, Store, Table, TableConfig};
 use tombolo_data::encoding::PartKey;
 use tombolo_data::time::moment;
-use tombolo_data::{CollectionType, ReadWriteSet, NewRows, Order, Outbox, Records as _, StreamId};
+use tombolo_data::{CollectionType, NewRows, Order, Outbox, ReadWriteSet, Records as _, StreamId};
 use tombolo_data::{Transaction, TransactionError, Writer};
 use tombolo_store::TableMemory;
 
@@ -153,13 +155,23 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
 
 /// Offers the table pages with the elements `numbers` of a list, which were built for `mark`.
 /// Returns the number of records that it has adopted.
-fn offer(database: &mut Database, numbers: std::ops::Range<u32>, mark: WriteMeta, owner: u64) -> usize {
+fn offer(
+    database: &mut Database,
+    numbers: std::ops::Range<u32>,
+    mark: WriteMeta,
+    owner: u64,
+) -> usize {
     let names: Vec<_> = numbers.map(u32::to_be_bytes).collect();
     let records: Vec<_> =
         names.iter().map(|it| PartKey::element(List, KEY, it).to_bytes()).collect();
     let members = &mut names.iter().map(|name| (&name[..], &b"value"[..]));
-    let pages =
-        database.reader.build_pages(NewRows { key: KEY, of: List, origin: ME, mark, elements: members });
+    let pages = database.reader.build_pages(NewRows {
+        key: KEY,
+        of: List,
+        origin: ME,
+        mark,
+        elements: members,
+    });
     let built = PrebuiltPages { origin: ME, meta: mark, pages };
     let records = records.iter().map(|record| (&record[..], &b"value"[..]));
     let mut ops = 0;

@@ -3,7 +3,7 @@
 use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, Timestamp, WriteMeta};
 use tombolo_store::{KeyOrder, OwnedRecord, Reader, TableMemory};
 
 /// Scans the whole table. Returns how often each key was passed.

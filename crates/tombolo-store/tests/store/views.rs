@@ -6,9 +6,10 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tombolo_core::{
-    Consistency, Dot, EntryRef, Incarnation, WriteMeta, Millis, Timestamp, Store, TableConfig, VisibleOwners,
+    Consistency, Dot, EntryRef, Incarnation, Millis, Store, TableConfig, Timestamp, VisibleOwners,
+    WriteMeta,
 };
-use tombolo_data::{TableRules, TransactionContext, Transaction};
+use tombolo_data::{TableRules, Transaction, TransactionContext};
 use tombolo_store::{
     ConcurrentStore, KeyOrder, NewestSibling, Reader, SiblingView, TableMemory, ViewResult,
 };
@@ -248,14 +249,20 @@ fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
         let dot = Dot { origin: Incarnation(number), seq: 1 };
         let bytes = number.to_be_bytes();
         let value = Some(&bytes[..]);
-        let entry =
-            EntryRef { dot, timestamp: Timestamp(number), meta: WriteMeta::default(), expires: None, value };
+        let entry = EntryRef {
+            dot,
+            timestamp: Timestamp(number),
+            meta: WriteMeta::default(),
+            expires: None,
+            value,
+        };
         store.replace(b"key", &[], Some(entry));
     };
     add(3);
     add(2);
     let rules = TableRules::of(&TableConfig::database(Consistency::Eventual));
-    let mut transaction = Transaction::optimistic(&reader, TransactionContext::read_only(rules, NOW, 0));
+    let mut transaction =
+        Transaction::optimistic(&reader, TransactionContext::read_only(rules, NOW, 0));
     assert_eq!(transaction.get(b"key"), Ok(Some(vec![2])));
     let read_write_set = transaction.finish();
     assert!(read_write_set.is_valid(&reader));

@@ -2,12 +2,13 @@
 
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, ConfigHistory, Incarnation, TableLimits, Millis, OpRef, Resolution, Table, TableConfig,
+    ConfigHistory, Consistency, Incarnation, Millis, OpRef, Resolution, Table, TableConfig,
+    TableLimits,
 };
 use tombolo_data::time::moment;
 use tombolo_data::{
-    Call, ReadWriteSet, Keyspace, NewId, Order, Outbox, MemoryPressure, TableRules, StreamId, Transaction,
-    TransactionError, Writer,
+    Call, Keyspace, MemoryPressure, NewId, Order, Outbox, ReadWriteSet, StreamId, TableRules,
+    Transaction, TransactionError, Writer,
 };
 use tombolo_store::{ConcurrentStore, Reader, TableMemory};
 
@@ -35,8 +36,14 @@ impl Database {
     pub fn new(declaration: &TableConfig) -> Database {
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let limits = TableLimits::default();
-        let table = Table::new(Incarnation(1), store, limits, declaration, ConfigHistory::default());
-        Database { table, reader, keyspace: Keyspace::new(TableRules::of(declaration)), outbox: NoPeers }
+        let table =
+            Table::new(Incarnation(1), store, limits, declaration, ConfigHistory::default());
+        Database {
+            table,
+            reader,
+            keyspace: Keyspace::new(TableRules::of(declaration)),
+            outbox: NoPeers,
+        }
     }
 
     pub fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
@@ -67,7 +74,10 @@ impl Database {
     }
 
     /// Runs a transaction without the lock, and leaves its commit to the caller.
-    fn read_write_set(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> WriteResult) -> ReadWriteSet {
+    fn read_write_set(
+        &mut self,
+        run: impl FnOnce(&mut Transaction<'_>) -> WriteResult,
+    ) -> ReadWriteSet {
         let start = self.at(START).start();
         let mut transaction = Transaction::optimistic(&self.reader, start);
         run(&mut transaction).unwrap();
@@ -237,7 +247,9 @@ fn fill_stream(at: &mut Transaction<'_>, ms: u64) -> WriteResult {
 #[test]
 fn a_late_commit_removes_from_a_stream_only_what_it_has_deleted() {
     for finish in [Database::commit_late, Database::propose_late] {
-        for (entries, deletes) in [(1, false), (1, true), (TableLimits::default().step as u64, true)] {
+        for (entries, deletes) in
+            [(1, false), (1, true), (TableLimits::default().step as u64, true)]
+        {
             let mut database = Database::new(&database());
             database
                 .write(START, |at| (1..=entries).try_for_each(|ms| fill_stream(at, ms)))
@@ -279,8 +291,13 @@ fn with_peer() -> (Database, Peer) {
     peer.0.table.on_attach(Incarnation(2), 0);
     let mut own = Database::new(&declaration);
     let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
-    own.table =
-        Table::new(Incarnation(2), store, TableLimits::default(), &declaration, ConfigHistory::default());
+    own.table = Table::new(
+        Incarnation(2),
+        store,
+        TableLimits::default(),
+        &declaration,
+        ConfigHistory::default(),
+    );
     own.reader = reader;
     (own, peer)
 }

@@ -58,7 +58,7 @@ use crate::framing::{MAX_HELLO_FRAME, framed, split_frame};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write::{self, Tags};
 use std::ops::RangeInclusive;
-use tombolo_core::{NodeInfo, Millis, NodeId};
+use tombolo_core::{Millis, NodeId, NodeInfo};
 
 /// The first bytes that each side sends on a connection. They identify the protocol.
 pub const MAGIC: [u8; 4] = *b"TMBL";

@@ -21,7 +21,7 @@ use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
 use crate::framing::MAX_FRAME;
 use crate::leader::read_executed_request;
 use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OpRef, Timestamp, TableId};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OpRef, TableId, Timestamp, WriteMeta};
 
 /// Bytes that each record counts towards the limit of [`decode_ops`], in addition to its key, value
 /// and dots.

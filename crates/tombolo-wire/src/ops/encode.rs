@@ -22,7 +22,7 @@ use crate::leader::write_executed_request;
 use crate::write;
 use std::borrow::Cow;
 use std::ops::Range;
-use tombolo_core::{Dot, Incarnation, OpRef, Timestamp, TableId};
+use tombolo_core::{Dot, Incarnation, OpRef, TableId, Timestamp};
 
 /// A frame with this many records accepts no further commit.
 const FULL_RECORDS: u64 = 256;

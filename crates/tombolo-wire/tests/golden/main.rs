@@ -12,11 +12,11 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    SyncRequest, AtomicMessage, SyncBegin, Chunk, ChunkKey, ExecutedReply, Dot, DotSet, Dots, Dropped, Entry, ConfigHistory,
-    Evict, Following, Incarnation, JoinState, Kind, LiveSet, WriteMeta, NodeInfo, Merge, Message, Millis,
-    NodeId, OriginalWrite, OwnerDown, PastConfig, Policy, SyncPurpose, ExecutedRequest, Reply, Request, RequestId,
-    OriginDigest, Route, Timestamp, LeaderPriority, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
-    Versioned,
+    AtomicMessage, Chunk, ChunkKey, ConfigHistory, Dot, DotSet, Dots, Dropped, Entry, Evict,
+    ExecutedReply, ExecutedRequest, Following, Incarnation, JoinState, Kind, LeaderPriority,
+    LiveSet, Merge, Message, Millis, NodeId, NodeInfo, OriginDigest, OriginalWrite, OwnerDown,
+    PastConfig, Policy, Reply, Request, RequestId, Route, SyncBegin, SyncBody, SyncEnd,
+    SyncPurpose, SyncRequest, TableConfig, TableId, Timestamp, VersionVector, Versioned, WriteMeta,
 };
 use tombolo_wire::{
     DumpPage, DumpPart, DumpRecord, DumpRequest, Frame, MAX_FRAME, decode_frame, encode_dump_part,
@@ -27,7 +27,8 @@ use tombolo_wire::{
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
-const ORIGINAL: OriginalWrite = OriginalWrite { timestamp: Timestamp(0x63), origin: Incarnation(0x64) };
+const ORIGINAL: OriginalWrite =
+    OriginalWrite { timestamp: Timestamp(0x63), origin: Incarnation(0x64) };
 
 /// Parses hexadecimal digits. Spaces are ignored.
 fn hex(text: &str) -> Vec<u8> {
@@ -158,7 +159,12 @@ fn every_kind_and_policy() {
 #[test]
 fn merge_blocked() {
     check(
-        Message::MergeBlocked { table: TABLE, nodes: 0x0102, lowest: "n1".to_owned(), must_block: true },
+        Message::MergeBlocked {
+            table: TABLE,
+            nodes: 0x0102,
+            lowest: "n1".to_owned(),
+            must_block: true,
+        },
         "11000000 0b a100000000000000 02010000 02 6e31 01",
     );
 }
@@ -272,7 +278,12 @@ fn sync_chunk() {
     let value = Entry {
         dot: Dot { origin: SENDER, seq: 6 },
         timestamp: Timestamp(7),
-        meta: WriteMeta { config_version: 0xe1, is_resolution: true, owner: Some(OTHER), original: Some(ORIGINAL) },
+        meta: WriteMeta {
+            config_version: 0xe1,
+            is_resolution: true,
+            owner: Some(OTHER),
+            original: Some(ORIGINAL),
+        },
         expires: Some(Millis(300)),
         value: Some(Arc::from(&b"v"[..])),
     };
@@ -314,7 +325,11 @@ fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
-        sync(SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, ..SyncEnd::default() })),
+        sync(SyncBody::End(SyncEnd {
+            live,
+            pending_removals: removed_ahead,
+            ..SyncEnd::default()
+        })),
         "5e000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \
@@ -441,7 +456,8 @@ fn lease_messages() {
     let caught_up = AtomicMessage::CaughtUp { wants_reply: true };
     check(serial(caught_up), "0b000000 0d a100000000000000 09 01");
     let leader = NodeId { name: "a".into(), started: 1 };
-    let route = Route { leader, priority: LeaderPriority::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
+    let route =
+        Route { leader, priority: LeaderPriority::Ordinary, term: 3, path: vec![OTHER], cost: 4 };
     check(
         serial(AtomicMessage::Following(Following { route: Some(route), serial: 5, lease: true })),
         "26000000 0d a100000000000000 02 01 01 61 0100000000000000 02 03 01 5200000000000000 \

@@ -1,13 +1,16 @@
 //! Frames of ops.
 
 use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes};
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OpRef, RequestId, RequestRef, Timestamp};
+use tombolo_core::{
+    Dot, EntryRef, Incarnation, Millis, OpRef, RequestId, RequestRef, Timestamp, WriteMeta,
+};
 use tombolo_wire::{Commit, OpsBuffer, OpsEncoder, OpsFrame, decode_ops, split_packet};
 
 fn record<'a>(seq: u64, key: &'a [u8], value: Option<&'a [u8]>) -> OpRef<'a> {
     let dot = Dot { origin: SENDER, seq };
     let stamp = Timestamp(0x0003_0000 + seq);
-    let entry = EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value };
+    let entry =
+        EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value };
     OpRef { key, entry, replaces: &[], after: &[], request: None }
 }
 
@@ -37,11 +40,16 @@ fn check_record(record: OpRef<'_>, golden: &str) {
 #[test]
 fn a_record_with_everything() {
     let mut record = record(9, b"key", Some(b"value"));
-    record.entry.meta =
-        WriteMeta { config_version: 0xe1, is_resolution: true, owner: Some(OTHER), original: Some(ORIGINAL) };
+    record.entry.meta = WriteMeta {
+        config_version: 0xe1,
+        is_resolution: true,
+        owner: Some(OTHER),
+        original: Some(ORIGINAL),
+    };
     record.entry.expires = Some(Millis(0x0405));
     let id = RequestId { origin: OTHER, number: 4 };
-    record.request = Some(RequestRef { id, floor: 3, payload: Some(b"was"), is_payload_lost: false });
+    record.request =
+        Some(RequestRef { id, floor: 3, payload: Some(b"was"), is_payload_lost: false });
     record.after = &[Dot { origin: OTHER, seq: 7 }];
     record.replaces = &[Dot { origin: OTHER, seq: 300 }, Dot { origin: SENDER, seq: 4 }];
     check_record(

@@ -3,7 +3,7 @@
 //! and rule "Memory for a sync".
 
 use super::{OTHER, SENDER, check, sync};
-use tombolo_core::{SyncRequest, Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd};
+use tombolo_core::{Chunk, DotSet, Dots, Incarnation, LiveSet, SyncBody, SyncEnd, SyncRequest};
 
 /// A set of one small number, without that number.
 const SET: &str = "0100000000000000 00000000 3a300000 01000000 0000 0000 10000000";
@@ -16,7 +16,10 @@ fn dots(origin: Incarnation, seq: u64) -> Dots {
 fn sync_steps_with_reclaimed_dots() {
     let reclaimed = format!("01 5200000000000000 {SET} 0700");
     check(
-        sync(SyncBody::Request(SyncRequest { reclaimed: dots(OTHER, 7), ..SyncRequest::default() })),
+        sync(SyncBody::Request(SyncRequest {
+            reclaimed: dots(OTHER, 7),
+            ..SyncRequest::default()
+        })),
         &format!("37000000 05 a100000000000000 02 01 {reclaimed} 00 00 00 00 01"),
     );
     check(

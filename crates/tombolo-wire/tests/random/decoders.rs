@@ -1,6 +1,8 @@
 //! All decoders of what other nodes send, for random bytes. `fuzz/` runs the same code.
 
-use tombolo_core::{SyncRequest, ConfigHistory, Incarnation, Message, SyncPurpose, SyncBody, TableConfig};
+use tombolo_core::{
+    ConfigHistory, Incarnation, Message, SyncBody, SyncPurpose, SyncRequest, TableConfig,
+};
 use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops,

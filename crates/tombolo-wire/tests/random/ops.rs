@@ -5,7 +5,7 @@ use crate::garbage::validate;
 use crate::strategies::{Op, SENDER, sent_ops};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Dot, EntryRef, Incarnation, WriteMeta, Millis, OpRef, Timestamp, TableId};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OpRef, TableId, Timestamp, WriteMeta};
 use tombolo_wire::{
     Commit, DecodeProblem, MAX_FRAME, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_ops,
 };
@@ -18,7 +18,13 @@ fn parse(frame: &[u8]) -> OpsFrame<'_> {
 
 fn record<'a>(seq: u64, key: &'a [u8], value: Option<&'a [u8]>) -> OpRef<'a> {
     let dot = Dot { origin: SENDER, seq };
-    let entry = EntryRef { dot, timestamp: Timestamp(seq), meta: WriteMeta::default(), expires: None, value };
+    let entry = EntryRef {
+        dot,
+        timestamp: Timestamp(seq),
+        meta: WriteMeta::default(),
+        expires: None,
+        value,
+    };
     OpRef { key, entry, replaces: &[], after: &[], request: None }
 }
 

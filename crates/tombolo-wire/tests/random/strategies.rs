@@ -6,11 +6,12 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
-    Arguments, SyncRequest, AtomicMessage, SyncBegin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, ExecutedReply, Dot,
-    DotSet, Dots, Dropped, Encoding, Entry, ConfigHistory, Evict, Following, Incarnation, JoinState, Kind,
-    LATEST_START, LiveSet, WriteMeta, NodeInfo, Merge, Message, Millis, NodeId, OpRef, OriginalWrite,
-    OwnerDown, PastConfig, Policy, SyncPurpose, Refused, ExecutedRequest, Reply, Request, RequestId, RequestRef,
-    OriginDigest, Route, Timestamp, LeaderPriority, SyncBody, SyncEnd, TableConfig, TableId, VersionVector,
+    Arguments, AtomicMessage, Chunk, ChunkKey, ConfigHistory, Consistency, DIGEST_PARTS, Dot,
+    DotSet, Dots, Dropped, Encoding, Entry, Evict, ExecutedReply, ExecutedRequest, Following,
+    Incarnation, JoinState, Kind, LATEST_START, LeaderPriority, LiveSet, Merge, Message, Millis,
+    NodeId, NodeInfo, OpRef, OriginDigest, OriginalWrite, OwnerDown, PastConfig, Policy, Refused,
+    Reply, Request, RequestId, RequestRef, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose,
+    SyncRequest, TableConfig, TableId, Timestamp, VersionVector, WriteMeta,
 };
 use tombolo_wire::hello::{
     ConnectionKind, Handshake, Hello, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome,
@@ -181,14 +182,26 @@ fn mark() -> impl Strategy<Value = WriteMeta> {
     let of = |(stamp, origin)| OriginalWrite { timestamp: Timestamp(stamp), origin };
     let original = option::of((any::<u64>(), incarnation()).prop_map(of));
     (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
-        .prop_map(|(epoch, outcome, owner, original)| WriteMeta { config_version: epoch, is_resolution: outcome, owner, original })
+        .prop_map(|(epoch, outcome, owner, original)| WriteMeta {
+            config_version: epoch,
+            is_resolution: outcome,
+            owner,
+            original,
+        })
 }
 
 pub fn entry() -> impl Strategy<Value = Entry> {
     let value = option::of(bytes().prop_map(Arc::from));
     let expires = option::of(number().prop_map(Millis));
-    (dot(), number().prop_map(Timestamp), mark(), expires, value)
-        .prop_map(|(dot, stamp, mark, expires, value)| Entry { dot, timestamp: stamp, meta: mark, expires, value })
+    (dot(), number().prop_map(Timestamp), mark(), expires, value).prop_map(
+        |(dot, stamp, mark, expires, value)| Entry {
+            dot,
+            timestamp: stamp,
+            meta: mark,
+            expires,
+            value,
+        },
+    )
 }
 
 pub fn dump_request() -> impl Strategy<Value = DumpRequest> {
@@ -335,7 +348,9 @@ fn sync_request() -> impl Strategy<Value = SyncRequest> {
     let sums = btree_map(incarnation(), any::<u64>(), 0..4);
     let whole = vec(any::<u8>(), 0..9);
     let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
-    let rest = option::of(rest.prop_map(|(whole, sums)| OriginDigest { named_parts: whole, checksums: sums }));
+    let rest = option::of(
+        rest.prop_map(|(whole, sums)| OriginDigest { named_parts: whole, checksums: sums }),
+    );
     (vector(), rest, dots(), sums, dots(), purpose()).prop_map(
         |(seen, rest, live_beyond, sums, reclaimed, purpose)| SyncRequest {
             seen,
@@ -351,8 +366,9 @@ fn sync_request() -> impl Strategy<Value = SyncRequest> {
 /// The beginning of a response. Unlike in a version vector, an origin may have the number 0.
 fn begin() -> impl Strategy<Value = SyncBegin> {
     let seen = btree_map(incarnation(), prop_oneof![Just(0), seq()], 0..8);
-    (seen, number().prop_map(Timestamp), any::<u64>(), number())
-        .prop_map(|(seen, clock, fingerprint, lacking)| SyncBegin { seen, clock, fingerprint, lacking })
+    (seen, number().prop_map(Timestamp), any::<u64>(), number()).prop_map(
+        |(seen, clock, fingerprint, lacking)| SyncBegin { seen, clock, fingerprint, lacking },
+    )
 }
 
 fn sync_body() -> impl Strategy<Value = SyncBody> {
@@ -363,7 +379,12 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
             for dot in removed {
                 removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
             }
-            SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, reclaimed, ..SyncEnd::default() })
+            SyncBody::End(SyncEnd {
+                live,
+                pending_removals: removed_ahead,
+                reclaimed,
+                ..SyncEnd::default()
+            })
         });
     prop_oneof![
         sync_request().prop_map(SyncBody::Request),
@@ -448,10 +469,13 @@ fn table_config() -> impl Strategy<Value = TableConfig> {
 }
 
 fn config_versions() -> impl Strategy<Value = ConfigHistory> {
-    let past = any::<(u64, bool)>()
-        .prop_map(|(declaration, last_writer_wins)| PastConfig { config: declaration, last_writer_wins });
+    let past = any::<(u64, bool)>().prop_map(|(declaration, last_writer_wins)| PastConfig {
+        config: declaration,
+        last_writer_wins,
+    });
     let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=ConfigHistory::MAX_ALTERATIONS)];
-    (past, any::<bool>()).prop_map(|(past, settled)| ConfigHistory::from_past(past, settled).unwrap())
+    (past, any::<bool>())
+        .prop_map(|(past, settled)| ConfigHistory::from_past(past, settled).unwrap())
 }
 
 pub fn message() -> impl Strategy<Value = Message> {

@@ -115,7 +115,11 @@ fn summed_up(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 #[tokio::test]
 async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
-    for (secret, lane) in [("", ConnectionKind::Data), ("hush", ConnectionKind::Control), ("hush", ConnectionKind::Data)] {
+    for (secret, lane) in [
+        ("", ConnectionKind::Data),
+        ("hush", ConnectionKind::Control),
+        ("hush", ConnectionKind::Data),
+    ] {
         let [a, b] = ["a", "b"].map(|name| with_secrets(name, secret));
         let (mut dialled, mut accepted) = connection().await;
         let dialling = async {
@@ -359,7 +363,8 @@ async fn a_node_without_checksums_is_told_that_its_version_differs() {
     hello::encode_opening(&mut bytes, &Handshake::Refuse(refusal.clone()));
     accepted.write_all(&bytes).await.unwrap();
     let outcome =
-        dial(TIME_LIMIT, &mut dialled, &local("a"), ConnectionKind::Data, 5, || Ok(Vec::new())).await;
+        dial(TIME_LIMIT, &mut dialled, &local("a"), ConnectionKind::Data, 5, || Ok(Vec::new()))
+            .await;
     assert_eq!(refused_by_peer(outcome), refusal);
 }
 

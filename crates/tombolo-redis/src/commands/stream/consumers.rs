@@ -15,8 +15,8 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use tombolo_data::{
-    ClaimResult, CollectionType, Group, PendingEntry, Stream, StreamEntry, StreamId, StreamMut, Transaction,
-    TransactionError,
+    ClaimResult, CollectionType, Group, PendingEntry, Stream, StreamEntry, StreamId, StreamMut,
+    Transaction, TransactionError,
 };
 
 use super::{

@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 
 use itoa::Buffer;
 use tombolo_data::{
-    Keep, Message, NewId, References, DedupLimits, Stream, StreamEntry, StreamId, StreamMut,
+    DedupLimits, Keep, Message, NewId, References, Stream, StreamEntry, StreamId, StreamMut,
     Transaction, TransactionError,
 };
 use xxhash_rust::xxh3::Xxh3Default;

@@ -211,7 +211,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRes
 }
 
 fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let name = args.get(2).map(whole_name);
+    let name = args.get(2).map(name_from_arg);
     let tables = admin::tables(session.server().node(), name.as_deref())?;
     reply.map(tables.len());
     for table in tables {

@@ -79,9 +79,10 @@ pub(super) fn entry_of(spec: &Spec) -> Option<&'static CommandEntry> {
 #[inline]
 pub(super) fn handler_of(spec: &Spec) -> Handler {
     match spec.run {
-        spec::Run::Data(_) | spec::Run::DataWithUser(_) | spec::Run::Blocking(_) | spec::Run::Script(_) => {
-            Handler::Data
-        }
+        spec::Run::Data(_)
+        | spec::Run::DataWithUser(_)
+        | spec::Run::Blocking(_)
+        | spec::Run::Script(_) => Handler::Data,
         spec::Run::Server(position) => COMMANDS[position].run,
         spec::Run::Help => Handler::Now(help_text),
         spec::Run::Ping => Handler::Now(connection::ping),

@@ -315,7 +315,9 @@ impl Connection {
     /// If the clients together exceed the budget, and this one uses the most. The connection must
     /// close.
     fn charge_memory(&mut self) -> io::Result<()> {
-        let buffers = self.read_buffer.memory_bytes() + self.parser.allocated_bytes() + self.reply.allocated_bytes();
+        let buffers = self.read_buffer.memory_bytes()
+            + self.parser.allocated_bytes()
+            + self.reply.allocated_bytes();
         self.session.charge_buffers(buffers).map_err(|_| {
             // With replies still unsent, the client would mistake this error for the reply to a
             // command that has run.
@@ -1065,7 +1067,9 @@ impl Connection {
             if withheld.len() > max_withheld || !self.session.refresh_user() {
                 return Err(missed());
             }
-            self.session.charge_memory(withheld.allocated_bytes()).map_err(|_| io::ErrorKind::OutOfMemory)?;
+            self.session
+                .charge_memory(withheld.allocated_bytes())
+                .map_err(|_| io::ErrorKind::OutOfMemory)?;
             self.reply.begin(usize::MAX);
             if sends_invalidations {
                 self.session.client().invalidations.write(true, &mut self.reply);

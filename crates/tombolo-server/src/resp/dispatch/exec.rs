@@ -97,7 +97,9 @@ impl ExecState {
                     return Ok(replied.collect());
                 }
                 Err(Failure::WaitersAhead) => behind.wait(session).await,
-                Err(Failure::NeedsLongRun) if length == RunLength::Short => length = RunLength::Long,
+                Err(Failure::NeedsLongRun) if length == RunLength::Short => {
+                    length = RunLength::Long
+                }
                 Err(failure) => return Err(failure),
             }
         }

@@ -445,7 +445,14 @@ fn execute_with_own_header(
         &permissions,
         stored.iter().map(StoredScript::reference),
     );
-    batch.execute_with_header(session, &CallHeader { client: manners, ..header }, spec, order, args, reply)
+    batch.execute_with_header(
+        session,
+        &CallHeader { client: manners, ..header },
+        spec,
+        order,
+        args,
+        reply,
+    )
 }
 
 /// Returns the step in which a failed command tries again, or the failure if it is final.

@@ -215,7 +215,8 @@ impl MeteredTransactions<'_> {
         match stop {
             TransactionFailure::Refused(error) => failure::of_write(*error),
             TransactionFailure::Failed(failure) => {
-                let runs_again = failure.needs_long_run() || matches!(*failure, Failure::WaitersAhead);
+                let runs_again =
+                    failure.needs_long_run() || matches!(*failure, Failure::WaitersAhead);
                 if !runs_again {
                     self.apply_notes(session, executor);
                 }
@@ -367,7 +368,11 @@ pub(crate) fn procedure(
     let kill = KillSignal::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.poll_killed(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &ExecutorHost { commands, is_killed, text_of, wait_queues: Some(waiters) }, call)
+    serve(
+        transaction,
+        &ExecutorHost { commands, is_killed, text_of, wait_queues: Some(waiters) },
+        call,
+    )
 }
 
 /// Forwards a call to the leader of `table`, and returns the encoded replies.

@@ -2,7 +2,7 @@ use super::*;
 use crate::collections::{Collection, LargeSlot};
 use proptest::prelude::*;
 use std::sync::Arc;
-use tombolo_core::{Dot, Entry, Incarnation, WriteMeta, OriginalWrite, Timestamp};
+use tombolo_core::{Dot, Entry, Incarnation, OriginalWrite, Timestamp, WriteMeta};
 use tombolo_data::Collection as _;
 use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::{CounterShard, CounterTotal};
@@ -48,7 +48,8 @@ fn record_of(of: CollectionType, write: &Write, time: u64) -> (RecordRole, Vec<u
             TtlRecord { version: Millis(time), deadline, floor }.to_bytes().to_vec()
         }
         Some(_) if of == CollectionType::Counter => {
-            let shard = CounterShard::default().increased(CounterTotal::from(number as i64), time, 1);
+            let shard =
+                CounterShard::default().increased(CounterTotal::from(number as i64), time, 1);
             if number == 0 { shard.reset() } else { shard }.to_bytes().to_vec()
         }
         Some(_) => vec![number as u8; number as usize % 3],
@@ -56,9 +57,11 @@ fn record_of(of: CollectionType, write: &Write, time: u64) -> (RecordRole, Vec<u
     let new = write.value.map(|number| version(time, number.map(value)));
     match write.element {
         None => (RecordRole::Ttl, Vec::new(), new),
-        Some(element) => {
-            (RecordRole::Element(of), CounterShard::name(&[], 0, Incarnation(1), element).to_vec(), new)
-        }
+        Some(element) => (
+            RecordRole::Element(of),
+            CounterShard::name(&[], 0, Incarnation(1), element).to_vec(),
+            new,
+        ),
     }
 }
 
@@ -75,7 +78,15 @@ fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug
     }
     let names: Vec<_> = (0..6).map(|it| CounterShard::name(&[], 0, Incarnation(1), it)).collect();
     let values: Vec<_> = names.iter().map(|it| Some(found.get(it)?.value().to_vec())).collect();
-    Some((found.of(), found.count(), found.ttl_record(), found.fingerprint(), shown, remains, values))
+    Some((
+        found.of(),
+        found.count(),
+        found.ttl_record(),
+        found.fingerprint(),
+        shown,
+        remains,
+        values,
+    ))
 }
 
 /// Edits a large collection in its slot, and leaves it large however few rows it has.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, WriteMeta, Millis, Timestamp, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, Millis, Store, Timestamp, WriteMeta};
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
 /// Duration of the tests in which a writer and a reader run concurrently.
@@ -44,7 +44,13 @@ impl Writer {
         let mut gone = Vec::new();
         self.store.entries(key, &mut |entry| gone.push(entry.dot));
         let dot = Dot { origin: Incarnation(1), seq: self.seq };
-        let entry = EntryRef { dot, timestamp: Timestamp(self.seq), meta: WriteMeta::default(), expires, value };
+        let entry = EntryRef {
+            dot,
+            timestamp: Timestamp(self.seq),
+            meta: WriteMeta::default(),
+            expires,
+            value,
+        };
         self.store.replace(key, &gone, Some(entry));
     }
 
