@@ -167,8 +167,8 @@ pub struct LeaseNotes {
     /// The *loss notes*: records of leases that were freed although no other node may have them. A
     /// dot whose origin is the lease itself stands for any record of that lease.
     pub losses: Vec<(LeaseId, Dot)>,
-    /// The forgotten nodes. A new process has never had contact with them, so it could not tell by
-    /// itself which leases they know, or how long records have waited for them.
+    /// The forgotten nodes. A restarted process has never had contact with them, so it could not
+    /// tell by itself which leases they know, or how long records have been kept for them.
     pub forgotten: Vec<ForgottenNode>,
 }
 

@@ -24,8 +24,8 @@ pub struct WriteMeta {
     /// of that config to the write, whenever the write arrives. A TTL update keeps the config
     /// version of its value.
     pub config_version: u8,
-    /// True if the write resolves a conflict. Siblings that are all resolutions are not resolved
-    /// again (rule "Siblings").
+    /// True if the write resolves a conflict. If all siblings of a key are resolutions, the
+    /// conflict policy is not applied to them again (rule "Siblings").
     pub is_resolution: bool,
     /// The owner of the record (rule "Hidden owners"), or `None` if that is the origin of the dot.
     /// For example, a leader that executes a request of node B writes a record that B owns.
@@ -135,8 +135,8 @@ pub struct Rank(pub u8, pub Recency);
 /// The order of versions in time: first by the write that created the value. The timestamp and the
 /// dot only decide between TTL updates of one value.
 ///
-/// A collection's expiry covers its elements in the same order, so the newest sibling is the last
-/// to expire.
+/// The same order decides which elements expire with their collection, so the newest sibling of an
+/// element is the last to expire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Recency(pub OriginalWrite, pub Timestamp, pub Dot);
 
@@ -185,13 +185,14 @@ pub enum Change<'a> {
     /// (rule "Expiry and clocks").
     UpdateTtl {
         /// The current value of the key. Only two callers pass another value: the clean-up after a
-        /// node went down, and a commit that finishes after its collection has expired.
+        /// node has gone down, and a commit that finishes after its collection has expired.
         value: &'a [u8],
         /// The new expiry time of the value.
         expires: Option<Millis>,
         /// The process that the record belongs to.
         owner: Incarnation,
-        /// The write that created the value. `None` stands for that of the key's newest version.
+        /// The write that created the value. `None` means the original write of the key's newest
+        /// version.
         original: Option<OriginalWrite>,
     },
     /// Deletes the key.

@@ -1,7 +1,7 @@
 //! Glob patterns as in Redis: `*`, `?`, `[a-z]`, `[^x]`, and `\` before a character that is taken
 //! literally.
 
-/// Number of bytes that a [`Matcher`] compares before it gives up: tens of milliseconds of work.
+/// The number of bytes that a [`Matcher`] compares before it stops: tens of milliseconds of work.
 const MAX_COMPARISONS: usize = 16 << 20;
 
 /// True if `pattern` matches all of `text`, which should be short.

@@ -32,6 +32,20 @@
 //! - A write is *stable* once every node is known to have it.
 //! - A node's copy of a table is *open* once its initial sync is over and it accepts writes.
 //!
+//! More terms that recur in this crate:
+//!
+//! - An *incarnation* or *process* is one run of a node. A restart *supersedes* the old
+//!   incarnation.
+//! - A *link* is the connection between two nodes. A node is *absent* if it belongs to the cluster,
+//!   but does not replicate with this node now, usually because it is down.
+//! - The *cluster time* is the wall-clock time on which most nodes agree. Expiry uses this time.
+//! - A *step* is a bounded piece of work under a table's lock. Long tasks consist of many steps.
+//! - A *watcher* is a subscriber to the changes of a table, and reads them from the *change feed*.
+//! - A *TTL record* stores the expiry time of an entire collection. A *range tombstone* is one
+//!   record that deletes an entire collection.
+//! - A *client lease* owns records, which disappear when its client stops renewing the lease. It is
+//!   unrelated to the *leader lease*, by which followers allow a leader to execute requests.
+//!
 //! # Where to begin
 //!
 //! A local write starts in `table/mod.rs`, and changes the store in `replica/write.rs`. Ops of

@@ -133,7 +133,8 @@ pub enum Message {
         /// The lowest node name in the sender's side.
         lowest: String,
         /// True if the receiver must block the merge too, even if it already replicates with the
-        /// sender. That is necessary in a rehearsal, and if the two nodes have adopted the writes
+        /// sender. That is necessary in a rehearsal (see
+        /// [`Node::rehearse`](crate::Node::rehearse)), and if the two nodes have adopted the writes
         /// of different sides.
         must_block: bool,
     },
@@ -148,7 +149,7 @@ pub enum Message {
     /// after all tables are declared, and at every change.
     Join(JoinState),
     /// The reply to a node that leaves: the sender's requests no longer depend on the receiver, so
-    /// the receiver may stop (rule "Requests to the leader").
+    /// the receiver may stop (rule "Leader leases").
     Released,
     /// Gossip: entries of the sender's membership list (rule "Joining a cluster").
     Membership(Vec<NodeInfo>),
@@ -274,8 +275,8 @@ impl SyncEnd {
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// Says whether the sender's side stops serving until its merge with the receiver has ended. If
-    /// so, the receiver need not wait, and may count the sender for its majority.
+    /// Says whether the sender's side stops executing requests until its merge with the receiver
+    /// has ended. If so, the receiver need not stop, and may count the sender for its majority.
     Defer {
         /// True if the sender's side executes no request until the merge has ended.
         defers: bool,
@@ -542,17 +543,17 @@ impl Route {
     }
 }
 
-/// A node's choice of a leader for one table, as it announces it to its peers
-/// (rule "Requests to the leader"). Each announcement replaces the previous one.
+/// A node's choice of a leader for one table, as the node announces it to its peers
+/// (rule "Choosing a leader"). Each announcement replaces the previous announcement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Following {
     /// The route to the leader; `None` if the node knows no open copy of the table.
     pub route: Option<Route>,
     /// The number of times that the route has changed.
     pub serial: u64,
-    /// True if the node grants its lease to the next node on the route: it promises that no other
-    /// leader is active behind it. In the leader's own announcement, it means that the leader
-    /// executes requests.
+    /// True if the node grants its lease to the next node on the route. The node thereby promises
+    /// that neither itself nor a node that follows it is an active leader. In the leader's own
+    /// announcement, true means that the leader executes requests.
     pub lease: bool,
 }
 

@@ -35,16 +35,17 @@ pub struct PeerSet {
     remote: BTreeSet<Incarnation>,
     /// True while a linked peer may have another leader, because their merge has not ended.
     has_merging_peers: bool,
-    /// This node's `seen` when it last began to send ops to a peer, or resumed after dropping some.
-    /// That peer may get these writes only by a sync. Empty once all peers have reported them.
+    /// This node's `seen` when it last began to send ops to a peer, or resumed after dropping ops.
+    /// That peer may get these writes only by a sync. Empty once all peers have reported these
+    /// writes.
     gap: VersionVector,
 }
 
 impl PeerSet {
     /// Attaches `peer`, which gets this node's ops after the sequence number `base`.
     pub fn attach(&mut self, peer: Incarnation, base: u64) {
-        // The peer may have attached first. Keep its start number, or its first op would look like
-        // a gap.
+        // The peer may have attached this node first. Keep the sequence number from its `Attach`,
+        // or its first op would look like a gap.
         let not_yet_attached = self.not_yet_attached.remove(&peer);
         self.attached.insert(peer, not_yet_attached.unwrap_or_default().starting_at(base));
     }
@@ -95,7 +96,7 @@ impl PeerSet {
         replica: &mut Replica<S>,
     ) -> bool {
         let Some(progress) = self.attached.get_mut(&peer) else {
-            // Keep the peer's start number until this node attaches too.
+            // Keep the sequence number until this node attaches the peer too.
             self.not_yet_attached.entry(peer).or_default().on_attach(seq);
             return false;
         };
@@ -390,7 +391,8 @@ impl ReceivedRange {
         debug_assert!(self.from <= self.to.saturating_add(1), "the interval is at worst empty");
         let is_gap = seq > self.to;
         if is_gap {
-            // One range is enough: the sync that closes this gap also brings the ops before it.
+            // Remembering only the latest range is enough: the sync that closes this gap also
+            // brings the ops before the gap.
             self.from = seq.saturating_add(1);
             self.to = seq;
             self.is_contiguous = false;

@@ -1,4 +1,5 @@
-//! Requests to the leader of a table, and the leader's replies (rule "Requests to the leader").
+//! Requests to the leader of a table, and the leader's replies (rule "Requests to the leader",
+//! rule "At most once").
 //!
 //! An atomic operation such as `INCR` must run on the leader. Suppose that node B forwards `INCR c`
 //! to leader A, and the reply is lost. B sends the request again, but `c` must grow only once. So
@@ -125,8 +126,8 @@ pub enum Reply {
 pub struct ExecutedReply {
     /// The write that executed the request. `None` if there was nothing to change.
     pub dot: Option<Dot>,
-    /// If the request changed nothing: the leader's last write before it. The reply may depend on
-    /// that write.
+    /// If the request changed nothing: the leader's last write before the request. The reply may
+    /// depend on that write.
     pub read: Option<Dot>,
     /// The reply payload, if the operation has a result.
     pub payload: Option<Arc<[u8]>>,

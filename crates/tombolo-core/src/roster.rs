@@ -16,8 +16,8 @@ pub struct Roster {
     /// Number of nodes, this node included.
     pub nodes: u16,
     /// The size of the largest earlier cluster whose nodes are all accounted for: the current
-    /// nodes, plus those that left cleanly. While a node is forgotten, only the current nodes
-    /// count, so that clean exits cannot hide its absence.
+    /// nodes, plus the nodes that left cleanly. While any node is forgotten, only the current nodes
+    /// count, so that nodes which left cleanly cannot make up for the forgotten node.
     pub accounted: u16,
 }
 

@@ -9,8 +9,8 @@
 //! tombstone now, B.3 would bring `x` back. So a report *counts* only once this node's own `seen`
 //! covers it.
 //!
-//! Invariant: if a dot is stable, this node has every write that any node made before that node got
-//! the dot.
+//! Invariant: if the dot D is stable, this node has every write that another node made before that
+//! node got D. So no write that is concurrent with D can still arrive.
 
 use crate::causality::VersionVector;
 use crate::id::Incarnation;

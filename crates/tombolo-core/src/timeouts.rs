@@ -13,7 +13,8 @@
 //! | `probe_timeout` | 630 ms | Writers skip a peer long before its link is closed. |
 //! | `node_timeout` | 3 s | |
 //!
-//! If a node were skipped without noticing its own pause, it would serve old data.
+//! A node that was skipped has missed writes. If the node had not noticed its own pause, it would
+//! serve old data without catching up first.
 //!
 //! # Requests to the leader
 //!
@@ -45,11 +46,12 @@ const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// may still work, for example if a firewall has dropped the state of only one connection.
 pub(crate) const DATA_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time that a running peer may need to report the loss of one of its links (250 ms).
+/// The time within which a running peer is expected to report the loss of one of its links (250
+/// ms).
 pub(crate) const LINK_REPORT_DELAY: u64 = 250;
 
-/// The time for which a node measures how fast the ops drain that were queued while a peer was
-/// unresponsive (400 ms).
+/// After an unresponsive peer replies again, the node measures for this long how fast the queued
+/// ops for that peer drain (400 ms).
 pub(crate) const BACKLOG_TRIAL: u64 = 400;
 
 /// The time for which a node probes its other peers after it has lost a link (500 ms).
@@ -61,8 +63,8 @@ pub(crate) const PROBE_AFTER_LINK_LOSS: u64 = 500;
 /// (1 s).
 pub(crate) const FLAPPING_PEER_TIMEOUT: u64 = 1_000;
 
-/// The time for which the larger side waits for a merge, if it only lacks writes of the other side
-/// (500 ms).
+/// The time for which the larger side waits for a merge, if that side is merely behind the other
+/// side (500 ms).
 pub(crate) const LARGER_SIDE_WAIT: u64 = 500;
 
 // Requests to the leader.
@@ -106,16 +108,16 @@ pub(crate) const EXPIRY_LOOKAHEAD: u64 = 60_000;
 /// The expiry index is refilled this long before the first expiry that it has left out (15 s).
 pub(crate) const EXPIRY_REFILL_MARGIN: u64 = 15_000;
 
-/// The time within which a linked node must confirm the deletes whose garbage was dropped for a
-/// budget (10 s). Otherwise they count as an overrun.
+/// If garbage was dropped early because it exceeded its budget, all nodes must confirm the deletes
+/// within this time (10 s). Otherwise the dropped items count as an overrun.
 pub(crate) const CONFIRMATION_TIMEOUT: u64 = 10_000;
 
 /// The interval between two counts of a table's hidden records (1 s). A count visits every origin.
 pub(crate) const HIDDEN_COUNT_INTERVAL: u64 = 1_000;
 
-/// The time for which the hidden records of a node stay after it has left or was forgotten (1 min).
-/// Node-down hooks read them, and the records of a new node can arrive before the news of its
-/// membership.
+/// The time for which the hidden records of a node stay after the node has left or was forgotten (1
+/// min). There are two reasons to wait. Node-down hooks read these records. And the records of a
+/// new node can arrive before the gossip that adds the node to the membership.
 pub(crate) const FORMER_NODE_GRACE: u64 = 60_000;
 
 /// The time for which a loss note of a client lease is kept once all nodes are present (1 min).
@@ -216,7 +218,8 @@ impl LivenessTimeouts {
         (self.ping_interval / 10).max(TICK / 2)
     }
 
-    /// Returns the longest pause of this process after which it need not catch up (600 ms).
+    /// Returns the longest pause of this process after which it may go on serving without catching
+    /// up first (600 ms).
     pub fn longest_pause(&self) -> Duration {
         self.ping_interval.max(MAX_HEARTBEAT_INTERVAL) * 6 / 10
     }

@@ -48,8 +48,8 @@ impl LiveDots {
     fn insert_outside_window(&mut self, seq: u64) {
         if seq < self.first {
             self.set.insert(seq);
-            // A repair removes a dot and adds it again. Cancel that removal, or it would delete the
-            // new dot later.
+            // A repair removes a dot and adds it again. Cancel the batched removal, which would
+            // otherwise delete the dot later.
             return self.removed.retain(|removed| *removed != seq);
         }
         if seq - self.first >= RECENT_WINDOW {

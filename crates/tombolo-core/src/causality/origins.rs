@@ -38,7 +38,8 @@ pub(crate) fn unite(dots: &mut Dots, more: &Dots) {
 }
 
 impl Dot {
-    /// The highest sequence number that a peer may send. The margin keeps sums from overflowing.
+    /// The highest sequence number that a peer may send. The margin to `u64::MAX` keeps arithmetic
+    /// on sequence numbers from overflowing.
     pub const MAX_SEQ: u64 = u64::MAX >> 3;
 
     /// Returns each of `dots`, in order.
@@ -187,13 +188,13 @@ impl Origins {
         at
     }
 
-    /// Moves the origins to the compact map that are not in `present`, and have neither live dots
-    /// nor pending removals.
+    /// Moves an origin from `active` to the more compact map `inactive`, if the origin is not in
+    /// `present` and has neither live dots nor pending removals.
     pub fn deactivate(&mut self, present: &BTreeSet<Incarnation>) {
         let inactive = &mut self.inactive;
         self.active.retain_mut(|(origin, active)| {
-            // An origin whose `seen` has advanced must stay until `take_news` reports it, which
-            // only reads active origins.
+            // An origin whose `seen` has advanced must stay active until `take_news` has reported
+            // the change, because `take_news` reads only active origins.
             let inert = active.live.is_empty()
                 && active.pending_removals.is_empty()
                 && !active.is_unreported;

@@ -466,8 +466,8 @@ impl ConfigHistory {
         (past.len() <= ConfigHistory::MAX_ALTERATIONS).then_some(ConfigHistory { past, settled })
     }
 
-    /// Returns true if the config is in use: the table has accepted writes under it on some node. A
-    /// config that was never in use loses against one that was.
+    /// Returns true if the config is in use: the table has accepted writes under this config on
+    /// some node. A config that was never in use loses against a config in use.
     pub fn is_settled(&self) -> bool {
         self.settled
     }
@@ -509,12 +509,13 @@ impl ConfigHistory {
     }
 
     /// Returns true if the policy was `last_writer_wins` in any config version from `first` to
-    /// `last`. `now` is true if the current policy is. Config versions that this node does not know
-    /// yet count as keeping siblings.
+    /// `last`. `now` is true if the current policy is `last_writer_wins`. Config versions that this
+    /// node does not know yet count as keeping siblings.
     ///
-    /// If so, a write of config version `last` removes older writes of config version `first`. That
-    /// is necessary even if its own policy keeps siblings: it may have replaced a
-    /// `last_writer_wins` write, which would have removed them and is no longer there to do so.
+    /// If the result is true, a write W of config version `last` removes older writes of config
+    /// version `first`, even if W's own policy keeps siblings. W may have replaced a
+    /// `last_writer_wins` write that would have removed those older writes, so W must remove them
+    /// in its place.
     pub fn last_writer_won(&self, first: u8, last: u8, now: bool) -> bool {
         (usize::from(first)..=usize::from(last)).any(|config_version| {
             match self.past.get(config_version) {

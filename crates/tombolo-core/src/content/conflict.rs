@@ -105,8 +105,9 @@ impl Conflicts {
 
     /// Updates the conflict log for a peer's op, before the op is merged.
     ///
-    /// If the op's writer had seen a logged version, that version was simply overwritten, and is
-    /// retracted from the log. If the op undoes a local delete, that is logged.
+    /// If the op replaces a version that the log lists as discarded, the op's writer had seen that
+    /// version. So there was no conflict, and the version is retracted from the log. If the op
+    /// undoes a local delete, the lost delete is logged.
     pub fn on_op<S: Store>(&mut self, op: &OpRef<'_>, replica: &Replica<S>) {
         if overrides_delete(op, replica) {
             let kept = Some(op.entry.to_entry());
@@ -191,8 +192,8 @@ pub struct Siblings {
     alarms: usize,
 }
 
-/// The start time and the cause of a key's unresolved conflict. `None` if the policy has not failed
-/// on the key.
+/// The start time and the cause of a key's unresolved conflict. `None` unless the policy has left
+/// the conflict unresolved.
 type Alarm = Option<(Millis, Box<str>)>;
 
 /// A key whose siblings are all stable, so that its conflict may be resolved.
@@ -485,7 +486,7 @@ impl ConflictLog {
         }
         self.entries.insert(self.noted, conflict);
         self.noted += 1;
-        // The newest conflicts are of most use to an operator.
+        // Drop the oldest conflicts, because the newest are of most use to an operator.
         while self.bytes > self.limit {
             let Some(oldest) = self.entries.keys().next().copied() else { break };
             self.remove(oldest);

@@ -1,13 +1,13 @@
-//! Remembers executed requests, so that no leader executes a request twice
-//! (rule "Requests to the leader").
+//! Remembers executed requests, so that no leader executes a request twice (rule "At most once").
 //!
 //! Suppose that leader A executes `INCR c` for node B, and crashes before it replies. B sends the
 //! request to the next leader, C. C has A's op, which carries the request's id and reply payload,
 //! so C repeats the reply without incrementing again. Sync responses carry the remembered requests
 //! too.
 //!
-//! A request is forgotten when the requester's floor passes it, or after a timeout if the requester
-//! sends no more requests.
+//! Each request carries a *floor*: the number below which the requester has all its replies. A
+//! request is forgotten once it is below the floor, or after a timeout if the requester sends no
+//! more requests.
 
 use crate::causality::Dot;
 use crate::id::Incarnation;
@@ -21,9 +21,9 @@ use alloc::vec::Vec;
 
 /// The number of period changes after which a request is forgotten.
 ///
-/// One full period must remain in the worst case. Two changes can come at once, because a table
-/// learns the time only at its next tick. And a request that a peer sends as `old` counts as having
-/// seen one change already.
+/// A request must be remembered for one full period, even in the worst case. Two changes can come
+/// at once, because a table learns the time only at its next tick. And a request that a peer sends
+/// with the flag `old` counts as one period old already.
 const REMEMBERED_SPANS: u64 = 4;
 
 /// The executed requests of one table.
@@ -103,7 +103,8 @@ impl ExecutedRequests {
         let ExecutedRequest { id, floor, dot, payload, is_payload_lost, old } = remembered;
         let requester = self.requesters.entry(id.origin).or_default();
         requester.floor = requester.floor.max(floor);
-        // This loop is short: usually each new request confirms one earlier reply.
+        // Forget the requests below the floor. Usually each new request confirms one earlier reply,
+        // so this loop is short.
         while let Some(over) = requester
             .executions
             .first_entry()
@@ -114,8 +115,8 @@ impl ExecutedRequests {
         if id.number >= requester.floor
             && let Entry::Vacant(slot) = requester.executions.entry(id.number)
         {
-            // An old request stays old. Otherwise two nodes could refresh each other's copy with
-            // every sync.
+            // A request that is old on the peer counts as old here too. Otherwise two nodes could
+            // refresh each other's copy with every sync, and never forget the request.
             let span = self.span.saturating_sub(old.into());
             slot.insert(Execution { dot, payload, is_payload_lost, learned: self.next, span });
             self.next += 1;

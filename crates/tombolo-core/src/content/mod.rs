@@ -48,12 +48,12 @@ use executed::ExecutedRequests;
 use recent_deletes::{RecentDeletes, StaleTtlUpdates};
 use remote_writes::RemoteWrites;
 
-/// The number of a lease's keys whose events are published by the very write that ends the lease.
-/// So the invalidations of a small lease are in the feed before `REVOKE` replies.
+/// The write that ends a lease publishes the events of this many of the lease's keys itself. So for
+/// a small lease, the invalidations are in the feed before `REVOKE` replies.
 const INLINE_KEYS: usize = 16;
 
-/// The bytes of events after which the write that ends a lease leaves the remaining keys to later
-/// steps.
+/// The write that ends a lease publishes about this many bytes of events at most. Later steps
+/// publish the rest.
 const INLINE_BYTES: usize = 32 << 10;
 
 /// The replica of a table, with the state that follows each change of a record.
@@ -77,9 +77,9 @@ pub enum RestoreSyncs {
     Nothing,
     /// This node has a record that its peers may have freed, so it offers them a sync.
     Offer,
-    /// This node also requests a sync from its peers, because it cannot tell alone whether the
-    /// record is alive. It has kept the record against a reclaiming op, or has reclaimed a dot that
-    /// it never had.
+    /// This node offers a sync and also requests a sync from its peers, because it cannot tell
+    /// alone whether the record is alive. It has kept the record although an op reclaimed the
+    /// record, or has reclaimed a dot whose version it never had.
     OfferAndRequest,
 }
 
@@ -504,8 +504,8 @@ impl<S: Store> TableContent<S> {
     /// Puts back the reclaimed `entry` of `key`, if it is alive here. Returns true if it was
     /// restored.
     pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
-        // A sync sends a TTL record before its elements. So it hides no element yet, and `keeps`
-        // would wrongly refuse it.
+        // A sync sends a TTL record before its elements. So the TTL record hides no element yet,
+        // and `keeps` would wrongly refuse the record.
         let is_ttl_record = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
         let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
@@ -607,12 +607,12 @@ impl<S: Store> TableContent<S> {
         self.replica.written(&version)
     }
 
-    /// Deletes the next TTL updates whose value was deleted concurrently. Returns their key and the
-    /// delete.
+    /// Finds the next key with TTL updates whose value was deleted concurrently, and deletes those
+    /// updates (see `recent_deletes.rs`). Returns the key and the delete.
     pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
         let StaleTtlUpdates { key, original, config_version, dots } =
             self.recent_deletes.take_stale_ttl_updates(&self.replica)?;
-        // The TTL update may have been updated again elsewhere, so this delete is remembered too.
+        // Another node may have updated the TTL once more, so this delete is remembered too.
         let meta = WriteMeta { config_version, original: Some(original), ..WriteMeta::default() };
         self.settle_before_change(&key);
         let version = self.replica.write_resolution(now, &key, dots, None, None, meta);
@@ -699,9 +699,10 @@ impl<S: Store> TableContent<S> {
 
     /// Reclaims the grant `dot` that an op has just stored, before the lease `id` can become live.
     ///
-    /// Suppose that node A grants a lease, and its op to node C is late. C gets `ada` from node B,
-    /// finds no grant, and reclaims `ada`. With the grant, C would show the lease without `ada`. So
-    /// C treats the lease like any that it has freed: a sync restores it, the grant last.
+    /// Suppose that node A grants a lease, and its op to node C is late. C gets the lease's record
+    /// `ada` from node B, finds no grant, and reclaims `ada`. If C then accepted the grant, C would
+    /// show the lease without `ada`. So C reclaims the grant too, and a sync restores the entire
+    /// lease, the grant last.
     #[cold]
     fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         self.reclaim_lease_entry(id, key, dot, false);
@@ -715,7 +716,7 @@ impl<S: Store> TableContent<S> {
         match self.replica.lease(id).map(|lease| lease.phase) {
             Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
             // Keep the entry, but offer no sync: two such nodes would offer each other syncs for
-            // ever. This node frees the lease by itself, unless a renewal arrives.
+            // ever. Unless a renewal arrives, this node soon frees the lease itself.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
             _ => self.reclaim_lease_entry(id, key, dot, false),
         }

@@ -128,8 +128,8 @@ impl RecentDeletes {
         named: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // A tombstone also removes values that its writer had not seen, so those must not be
-        // remembered as deleted copies.
+        // A delete that leaves a tombstone also removes values that its writer had not seen. Those
+        // must not be remembered as deleted copies.
         let removes_copies =
             replica.is_bag() && !replica.remembers_deletes_of(delete.meta.config_version);
         let copies =
@@ -182,9 +182,9 @@ impl RecentDeletes {
         }
     }
 
-    /// Forgets the older deletes once they are stable: every TTL update whose writer had not seen
-    /// them has arrived by then. `stable` returns the sequence number up to which the dots of an
-    /// origin are stable.
+    /// Forgets the older generation of deletes once all of them are stable, because every
+    /// concurrent TTL update has arrived by then. `stable` returns the sequence number up to which
+    /// the dots of an origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
         if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
             self.older = mem::take(&mut self.newer);
@@ -192,7 +192,8 @@ impl RecentDeletes {
     }
 
     /// Frees memory: forgets the older deletes, and then the newer ones, while they outnumber the
-    /// table's `keys`. Otherwise 16 empty tables could keep 50 MiB while a node is dead.
+    /// table's `keys`. Otherwise 16 empty tables could keep 50 MiB of deletes for a node that is
+    /// down.
     pub fn shrink_to(&mut self, keys: usize) {
         while self.len() > keys.max(REMEMBERED_UNDER_PRESSURE) {
             self.dropped_count += self.older.values.len() as u64;
@@ -212,8 +213,9 @@ impl RecentDeletes {
 }
 
 impl StaleTtlUpdates {
-    /// Finds the TTL updates under `key` of the value that `original` created. It skips those of
-    /// config versions with tombstones, where their delete could remove other values of the key.
+    /// Finds the TTL updates under `key` of the value that `original` created. Skips updates whose
+    /// config version has tombstones, because deleting such an update would leave a tombstone,
+    /// which could remove other values of the key.
     fn find<S: Store>(
         replica: &Replica<S>,
         key: &[u8],

@@ -4,10 +4,10 @@
 //! it again, and both writes reach leader A before B has seen them. `k` looks unchanged on A, but
 //! the transaction must fail.
 //!
-//! So the leader remembers which key each recent write of another node has added to. A request says
-//! up to which dots its requester has checked the watched keys, and the leader checks the rest with
-//! [`RemoteWrites::leaves_unchanged`]. If the leader has forgotten one of those writes, the keys
-//! count as changed.
+//! So for each recent write of another node, the leader remembers the key to which the write added
+//! a value. A request says up to which dots its requester has checked the watched keys, and the
+//! leader checks the later writes with [`RemoteWrites::leaves_unchanged`]. If the leader has
+//! forgotten one of those writes, the keys count as changed.
 
 use crate::causality::{Dot, VersionVector};
 use crate::id::Incarnation;
@@ -21,7 +21,7 @@ const MAX_REMOTE_WRITES: usize = 16_384;
 /// The keys to which the latest ops and syncs have added a value.
 #[derive(Debug)]
 pub struct RemoteWrites {
-    /// The hash of the key that each write has added to.
+    /// For each write, the hash of the key to which the write added a value.
     keys: BTreeMap<Dot, u64>,
     /// The dots of `keys`, in the order of their arrival.
     order: VecDeque<Dot>,

@@ -10,9 +10,9 @@
 //! have read it. So the backlog is empty while the readers keep up.
 //!
 //! The backlog has a limit too, beyond which a reader gets [`TooOld`](super::TooOld). The largest
-//! step does not count towards the limit. A step is all that happens under one acquisition of the
-//! table's lock, such as a transaction, so no reader can take its first change before the last one
-//! is made.
+//! step does not count towards the limit. A step is everything that happens under one acquisition
+//! of the table's lock, such as a transaction. No reader can take the first change of a step before
+//! its last change is made, so even a fast reader needs the entire step to be kept.
 
 use super::{KeyChange, size};
 use alloc::collections::{BTreeMap, VecDeque};

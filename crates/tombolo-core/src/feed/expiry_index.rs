@@ -4,13 +4,13 @@
 //! only seconds later (rule "Expiry and clocks"). A client that waits for the `expired`
 //! notification should not wait for the sweep.
 //!
-//! So this index lists the expiries of the next minute in order. A walk over the table refills it.
-//! If the index is full, it leaves out the latest expiries, and the sweep publishes those that it
-//! misses.
+//! So this index lists the expiries of the next minute in order. A walk over the table refills the
+//! index. If the index is full, the latest expiries are left out, and the sweep publishes any
+//! expiry that the index has missed.
 //!
-//! The fields of a hash can expire by themselves. Redis sends one notification for all fields that
-//! expire together, which the store builds as an *announcement*. So the index also lists expiring
-//! fields by their hash.
+//! The fields of a hash can have their own TTLs. Redis sends one notification for all fields that
+//! expire together. The store builds that notification, which is called an *announcement*. So the
+//! index also lists expiring fields by the key of their hash.
 
 use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
@@ -62,8 +62,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Adds a value of `key` that expires at the time `at`, if that is near and the index has
-    /// space.
+    /// Adds a value of `key` that expires at the time `at`, if `at` is within [`EXPIRY_LOOKAHEAD`]
+    /// and the index has space.
     pub fn insert(&mut self, at: Millis, key: &[u8], now: Millis) {
         if at > now.plus(EXPIRY_LOOKAHEAD) || self.left_out.is_some_and(|first| first <= at) {
             return self.leave_out(at);
@@ -125,8 +125,8 @@ impl ExpiryIndex {
         (self.hash_of)(record).filter(|_| *at <= now).map(Box::from)
     }
 
-    /// Passes the records of the fields of `hash` that have expired by `now` to `announce`, each
-    /// only once. They count as announced if that returns an announcement.
+    /// Passes the fields of `hash` that have expired by `now` to `announce`, as record keys. Each
+    /// field is passed only once. The fields count as announced if `announce` returns `Some`.
     pub fn announce_fields<A>(
         &mut self,
         hash: &[u8],
@@ -149,8 +149,8 @@ impl ExpiryIndex {
         announcement
     }
 
-    /// Makes announced fields wait again that are visible again, because the clock was set back to
-    /// `now`.
+    /// Handles a clock that was set back to `now`. Announced fields that are visible again will
+    /// need another announcement.
     fn relist_fields(&mut self, now: Millis) {
         let after = |at: Millis| (at.plus(1), Box::default());
         let back = after(now)..after(core::mem::replace(&mut self.announced_until, now));

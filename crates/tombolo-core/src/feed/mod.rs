@@ -92,8 +92,8 @@ pub struct KeyChange {
     /// True if the key has several differing values. The table's policy picks the visible value,
     /// and must be called when the change is read, outside of every lock.
     pub contested: bool,
-    /// True for the expiry of a hash field whose notification an earlier change has already
-    /// carried.
+    /// True for the expiry of a hash field, if an earlier change has already carried the keyspace
+    /// notification for this expiry.
     pub is_announced: bool,
 }
 
@@ -133,7 +133,7 @@ struct ActiveFeed {
     /// The keys that the scan has found and that are still to be published. Each has the kind of
     /// change to publish if the key has a visible value.
     due: Vec<(Box<[u8]>, ChangeKind)>,
-    /// `None` until a watcher calls for expiries on time.
+    /// `None` until a watcher calls [`Feed::publish_expiries`] to get expiries on time.
     expiries: Option<ExpiryIndex>,
     /// The key of the record whose put and delete enclose a transaction. See
     /// [`Feed::publish_expiries`].
@@ -221,11 +221,12 @@ impl Feed {
     }
 
     /// Announces the expired fields of the hash that the record `key` belongs to, before the record
-    /// changes at `time`.
+    /// changes at `time`. To *announce* fields is to publish one keyspace notification for all of
+    /// them.
     ///
-    /// Inside a bracket, it does so for all keys in the transaction's notifications instead. The
-    /// transaction need not write each of those keys, and a field that arrives with the transaction
-    /// must not expire before it.
+    /// Inside a transaction's bracket, this announces the expired fields of all keys in the
+    /// transaction's notifications instead. The transaction need not write each of those keys, and
+    /// a field that arrives with the transaction must not expire before the transaction.
     #[inline]
     pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
         match self.active.as_ref().filter(|active| active.bracket != key) {
@@ -254,8 +255,8 @@ impl Feed {
                 || before
                     .iter()
                     .all(|it| after.contains(it) || self.was_published_as_hidden(key, it, replica));
-            // Each node sweeps by itself, so an expired value may still be stored beside its
-            // successor.
+            // Each node sweeps by itself, so an expired value may still be stored beside the value
+            // that followed it.
             if !was_published || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
@@ -407,7 +408,7 @@ impl Feed {
     }
 
     /// Publishes the expiry of the values `before` of `key`, if they expired before a change at
-    /// `time` and the index has not published that yet.
+    /// `time` and their expiry was not published yet.
     fn publish_overtaken<S: Store>(
         &mut self,
         key: &[u8],
@@ -460,8 +461,8 @@ impl Feed {
             if is_in_bracket && at <= entry.timestamp.millis().min(replica.time()) {
                 expiries.mark_published(at, key);
             }
-            // Otherwise each expired field of a batch would be announced alone, before the next one
-            // arrives.
+            // Do not announce a field that arrives already expired. Each such field of a batch
+            // would get its own notification, before the next field arrives.
             if !is_in_bracket && at <= replica.change_time() {
                 expiries.unlist_field(&(at, key.into()));
             }
@@ -526,7 +527,8 @@ impl Feed {
         let mut between = Vec::new();
         for entry in &values {
             let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
-                // Watchers still know an expired value, unless its expiry was published.
+                // The lease was live, so watchers still know the value even if it has expired,
+                // unless its expiry was published.
                 Some(true) => (!active.was_expiry_published(key, entry.expires), false),
                 Some(false) => (false, entry.as_ref().is_visible(time)),
                 None if replica.shows(&entry.as_ref(), time) => (true, true),

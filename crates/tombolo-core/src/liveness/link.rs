@@ -8,9 +8,9 @@
 //! timestamps, and hands [`Liveness`](crate::liveness::Liveness) a [`LinkSample`] of each link on
 //! every tick.
 //!
-//! A node sends two kinds of pings, and any byte from the peer replies both. A *heartbeat* goes out
-//! about once a second. A *probe* goes out only while a reply is urgent, for example while a writer
-//! waits for the peer.
+//! A node sends two kinds of pings, and any byte from the peer counts as a reply to both. A
+//! *heartbeat* goes out about once a second. A *probe* goes out only while a reply is urgent, for
+//! example while a writer waits for the peer.
 //!
 //! A reply on the control connection does not show that the data connection works. A firewall may
 //! have dropped the state of only that connection. So the driver also sends *data probes*, and
@@ -36,18 +36,19 @@ use crate::time::Millis;
 use crate::timeouts::{BACKLOG_TRIAL, DATA_CONNECTION_TIMEOUT, LivenessTimeouts, millis};
 use core::fmt;
 
-/// A [`SkippedBacklog`] of up to this many bytes never closes a link, because a new link would take
-/// as long.
+/// A [`SkippedBacklog`] of up to this many bytes never closes a link, because setting up a new link
+/// would take as long as sending those bytes.
 const HARMLESS_BACKLOG: u64 = 128 * 1024;
 
 /// The measurements of one link. All times are in milliseconds. The default value shows no fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LinkSample {
-    /// Age of the unanswered probe, or 0. It counts only up to a time after which the driver has
-    /// read the link, so that the peer is not blamed for a pause of this process.
+    /// The age of the unanswered probe, or 0. The age is measured only up to the driver's last read
+    /// of the link, so that the peer is not blamed for a pause of this process.
     pub probe_age: u64,
-    /// Time for which data probes have failed in either direction while neither node was busy. Of
-    /// each silence of the peer, only the first [`LivenessTimeouts::probe_timeout`] counts.
+    /// The time for which data probes have failed in either direction while neither node was busy.
+    /// Whenever the peer sends nothing at all, only the first [`LivenessTimeouts::probe_timeout`]
+    /// of that period counts.
     pub data_stalled_for: u64,
     /// Twice the shortest round trip of the link. A probe may take this much longer.
     pub round_trip_allowance: u64,
@@ -102,9 +103,10 @@ impl LinkSample {
 /// The ops that were queued for a peer when it stopped being unresponsive.
 ///
 /// Suppose that node A writes 15 MB while node B is suspended. When B wakes, A's writers wait for B
-/// again, and their ops queue behind the 15 MB. On a link of 20 Mbit/s that takes 6 s. So A watches
-/// the backlog for [`BACKLOG_TRIAL`], and closes the link if the rest would take longer than that.
-/// On the next link a sync brings the backlog, and no writer waits for a sync.
+/// again, and their ops queue behind the 15 MB. On a link of 20 Mbit/s, sending the backlog takes 6
+/// s. So A watches the backlog for [`BACKLOG_TRIAL`], and closes the link if the rest would take
+/// longer than that trial. On the next link a sync brings the backlog, and no writer waits for a
+/// sync.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SkippedBacklog {
     bytes: u64,
@@ -205,7 +207,7 @@ pub(crate) struct LinkHistory {
 
 impl LinkHistory {
     pub(crate) fn link_up(&mut self, damping: FlapDamping, now: Millis) {
-        // A link that another one replaces at once does not count as broken.
+        // A link that is replaced by a new link at once does not count as broken.
         let broke = self.lost_at.take().is_some_and(|lost| 2 * now.since(lost) >= damping.redial);
         self.linked_at = now;
         self.breaks = self.breaks.saturating_add(u32::from(broke));

@@ -5,7 +5,8 @@
 //! waiting for the node within a second, but the node's records should be hidden only once no other
 //! node reaches it either. If each part decided for itself, the parts could disagree. [`Liveness`]
 //! therefore keeps one [`PeerState`] for each process, and everything else asks for that state.
-//! `docs/internals/liveness.md` describes the same machine for operators.
+//! `docs/internals/protocols/membership.md` describes the same machine in its section "Failure
+//! detection".
 //!
 //! # States
 //!
@@ -215,8 +216,8 @@ struct Peer {
     /// The time at which `reported` last changed.
     since: Millis,
     evidence: Evidence,
-    /// True if the peer did not close the last link. If its port refuses connections after that,
-    /// the cause may be a firewall.
+    /// True if this node, rather than the peer, ended the last link. If the peer's port refuses
+    /// connections after that, the cause may be a firewall.
     was_dropped_here: bool,
     /// True if the peer was lost together with a majority. See [`Liveness::note_lost_majority`].
     was_lost_with_majority: bool,
@@ -400,8 +401,9 @@ impl Liveness {
                 peer.state = PeerState::Unresponsive;
                 peer.overflows_before = sample.queue_overflows;
             }
-            // On this link, writers would wait for the sync that replaces the dropped ops. On a new
-            // link they wait only for their own ops.
+            // Ops were dropped while the peer was unresponsive. On this link, writers would have to
+            // wait for the sync that replaces those ops. On a new link they wait only for their own
+            // ops.
             (PeerState::Unresponsive, false) if peer.overflows_before < sample.queue_overflows => {
                 return Some(LinkFailure::QueueOverflowed);
             }
@@ -442,7 +444,8 @@ impl Liveness {
             peer.history.reset_breaks();
             if peer.state == PeerState::Suspect {
                 let extended = peer.suspect_until.plus(paused);
-                // The suspicion may have begun after the pause, so a new suspicion is the limit.
+                // The suspicion may have begun after the pause, so never extend it beyond the
+                // length of a new suspicion.
                 peer.suspect(&self.timeouts, now);
                 peer.suspect_until = peer.suspect_until.min(extended);
             }
@@ -472,8 +475,8 @@ impl Liveness {
         self.advance(now)
     }
 
-    /// Marks the nodes that have just lost their paths, if they are several, and at least as many
-    /// as the nodes that remain.
+    /// Sets `was_lost_with_majority` on the nodes that have just lost their paths, if there are at
+    /// least two of them, and at least as many as the nodes that remain.
     ///
     /// A firewall that resets connections, or a proxy that stops, looks like the end of all
     /// processes behind it. If that cuts A off from B and C, A must not conclude that it is the
@@ -484,7 +487,7 @@ impl Liveness {
     /// names B, and both lose their paths in the same update.
     ///
     /// The marks are cleared once this node and the peers that it reaches outnumber the marked
-    /// nodes, for example because new nodes have replaced those.
+    /// nodes, for example because new nodes have replaced the marked ones.
     fn note_lost_majority(&mut self, hops_before: &BTreeMap<Incarnation, Incarnation>) {
         let mut lost = Vec::new();
         let mut remaining = 1;
@@ -553,11 +556,11 @@ impl Liveness {
         now: Millis,
         has_caught_up: impl Fn(Incarnation) -> bool,
     ) -> bool {
-        // The penalty is waived while this node and its peers that are not flapping are no
-        // majority. A write that waits for no peer is lost if this process is killed. And
-        // majorities count only awaited peers, so a cluster whose links all broke would have no
-        // master until the penalties end. The same holds within this node's site, for zonal tables
-        // and the failover scope `site`.
+        // The penalty is waived while this node and its stable (not flapping) peers are not a
+        // majority, for two reasons. A write that waits for no peer is lost if this process is
+        // killed. And majorities count only the peers that writers wait for, so a cluster whose
+        // links all broke would have no master until the penalties end. The same holds within this
+        // node's site, for zonal tables and the failover scope `site`.
         let is_waived_for_all = self.lacks_stable_majority(|_| true);
         let is_waived_in_site = self.lacks_stable_majority(|peer| peer.is_in_site);
         let mut has_ended_any = false;
@@ -630,8 +633,9 @@ impl Liveness {
         self.peers.get(&process).is_some_and(|peer| peer.is_in_other_site)
     }
 
-    /// Returns true if the port of `process` refuses connections, and no link to it has timed out
-    /// before. Unlike [`Liveness::has_surely_ended`], this ignores the paths through other nodes.
+    /// Returns true if the port of `process` refuses connections, and it was not this node that
+    /// ended the last link, as after a timeout. Unlike [`Liveness::has_surely_ended`], this ignores
+    /// the paths through other nodes.
     pub(crate) fn has_closed_port(&self, process: Incarnation) -> bool {
         let is_closed = |peer: &Peer| peer.evidence == Evidence::Refused && !peer.was_dropped_here;
         self.peers.get(&process).is_some_and(is_closed)
@@ -691,9 +695,9 @@ impl Liveness {
     /// Returns true if the node `id` cannot be running behind a partition, so that majorities need
     /// not count it.
     ///
-    /// This is stricter than [`Liveness::has_ended`]. If the link timed out before the port began
-    /// to refuse connections, both may be the work of a firewall. So may the loss of half of the
-    /// nodes at once.
+    /// This is stricter than [`Liveness::has_ended`], because a firewall can imitate an ended
+    /// process. A closed port proves nothing if the link timed out first, or if at least half of
+    /// the nodes were lost at once.
     pub fn has_surely_ended(&self, id: &NodeId) -> bool {
         self.peers.get(&id.incarnation()).is_some_and(|peer| {
             let may_be_cut_off = peer.was_dropped_here || peer.was_lost_with_majority;

@@ -9,8 +9,8 @@
 //! Nodes merge their lists in any order, so every field has a rule that says which report wins. For
 //! example, node A forgets node C, which raises C's counter [`NodeInfo::forgotten`] from 0 to 1.
 //! Node B was cut off, and still gossips C with the count 0, but the larger count wins. If C is
-//! alive and learns that it was forgotten, it refutes that with the count 2, as in SWIM (Das, Gupta
-//! and Motivala, 2002).
+//! alive and learns that it was forgotten, C refutes the report with the count 2, as in SWIM (Das,
+//! Gupta and Motivala, 2002).
 //!
 //! Invariants:
 //!
@@ -34,16 +34,16 @@ pub const LATEST_START: u64 = 253_402_300_800_000_000;
 /// The number of nodes that are accepted from gossip. Beyond it, only a direct link adds a node.
 const MAX_GOSSIPED_NODES: usize = 2_000;
 
-/// Limit of the reported successors that are remembered for a linked node. Each is a restart that
-/// this node has not noticed yet, or a false report.
+/// The maximum number of deferred reports for a linked node. Each is about a restart that this node
+/// has not noticed yet, or is false.
 const MAX_DEFERRED_REPORTS: usize = 8;
 
-/// The number of the latest former nodes that are gossiped. An older one is announced again if a
-/// peer sends stale information about it.
+/// The number of the latest former nodes that are gossiped. An older former node is announced again
+/// if a peer sends stale information about that node.
 const MAX_ANNOUNCED_FORMER: usize = 64;
 
-/// The number of former nodes that are remembered. Stale gossip about an older one makes it a node
-/// that is down, until it is forgotten again.
+/// The number of former nodes that are remembered. Stale gossip can bring an older former node back
+/// into the list, where it counts as down until it is forgotten again.
 const MAX_FORMER_NODES: usize = 10_000;
 
 /// One entry of the membership list, as nodes send it to each other.
@@ -78,8 +78,9 @@ impl NodeInfo {
 
 /// Returns the latest start time of a process that a node accepts at the cluster time `now`.
 ///
-/// A process that finds a later start under its own name starts again just after that one. The
-/// limit moves with the clock, so that such a start is always possible.
+/// A new process that finds a later start time under its own name takes a start time just after
+/// that time, in order to supersede the other process. The limit moves with the clock, so that such
+/// a start time is always accepted.
 pub fn latest_believed_start(now: Millis) -> u64 {
     const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
     now.plus(MILLENNIUM).0.saturating_mul(1_000)
@@ -202,9 +203,9 @@ impl MembershipList {
 
     /// Merges another node's report about `node`. Returns true if the report had new information.
     ///
-    /// Others may be wrong about a linked node. A report that the node was forgotten is refuted at
-    /// once. A report that it has left, or a newer list of links is deferred until the link is
-    /// gone.
+    /// Other nodes may be wrong about a node that is linked here. A report that the node was
+    /// forgotten is refuted at once. A report that the node has left, or a newer list of its links,
+    /// is deferred until the link is gone.
     ///
     /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
     /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
@@ -347,8 +348,8 @@ impl MembershipList {
         // The node may be unknown, because gossip adds only a limited number of nodes.
         self.learn_of(node);
         if let Some(returned) = self.former.revive(&node.id) {
-            // The larger `forgotten` count wins on every node, so the returning node needs the
-            // larger one.
+            // The larger `forgotten` count wins on every node, so the returning node needs a count
+            // above the count that marked it as forgotten.
             let node = NodeInfo { forgotten: returned.max(node.forgotten), ..node.clone() };
             self.add_process(&node);
         }
@@ -359,8 +360,8 @@ impl MembershipList {
             // Trust the node itself: a report of others that it has left may be false.
             entry.node.left = node.left;
             // A false list of links with a high version would hide the node's own lists, so the
-            // handshake's list replaces it. But a true list may have overtaken the handshake, so
-            // keep the newer one as a deferred report.
+            // handshake's list replaces the stored list. But the stored list may also be true, and
+            // have overtaken the handshake. So if it is newer, keep it as a deferred report.
             if entry.node.links_version > node.links_version {
                 let relayed = entry.node.clone();
                 entry.defer_report(&relayed);

@@ -56,13 +56,15 @@ pub(super) struct CatalogEntry {
 #[derive(Clone, Debug)]
 pub(super) struct Mismatch {
     pub(super) theirs: TableConfig,
-    /// True if the peer's config is in use. Otherwise the peer is about to adopt this node's.
+    /// True if the peer's config is in use. Otherwise the peer is about to adopt this node's
+    /// config.
     pub(super) lasts: bool,
 }
 
 impl CatalogEntry {
-    /// Returns true for a zonal table that was created while the node runs. Its first client must
-    /// not wait for other sites, whose records follow like all their writes (rule "Sites").
+    /// Returns true for a zonal table that was created after this node had joined. Such a table
+    /// opens once it is synced within its site, so that its first client does not wait for other
+    /// sites. The records of other sites arrive later, like all their writes (rule "Sites").
     pub(super) fn opens_in_its_site(&self) -> bool {
         self.is_late && self.config.is_zonal()
     }
@@ -93,7 +95,7 @@ pub(super) struct Catalog<T> {
     tables: BTreeMap<TableId, CatalogEntry>,
     /// The number of drops of each name that was ever dropped.
     dropped: BTreeMap<String, u32>,
-    /// The other nodes, as last passed to the tables for their stability.
+    /// The other nodes that stability waits for, as last passed to the tables.
     awaited: BTreeSet<Incarnation>,
     roster: Arc<Roster>,
 }
@@ -289,10 +291,11 @@ impl<T: TableHost> Catalog<T> {
         self.dropped.contains_key(name) || self.dropped.len() < MAX_DROPPED_NAMES
     }
 
-    /// Remembers a drop. Returns the id that the name had, or `None` if the drop is ignored.
+    /// Remembers a drop. Returns the id that the table had before the drop, or `None` if the drop
+    /// is ignored.
     pub(super) fn note_drop(&mut self, Dropped { name, generations }: &Dropped) -> Option<TableId> {
-        // Ignore known drops and implausibly high generations: the next drop must still have a
-        // number.
+        // Ignore known drops. Also ignore implausibly high generations, which would leave no number
+        // for the next drop.
         let is_new = *generations > self.generation(name) && *generations <= LAST_GENERATION;
         if !is_new || !self.can_remember_drop(name) {
             return None;
@@ -370,14 +373,15 @@ impl StrictNames {
         self.names.contains(name)
     }
 
-    /// Replaces the names, and returns the new ones.
+    /// Replaces the names, and returns those that were added.
     pub(super) fn set_names(&mut self, names: BTreeSet<String>) -> Vec<String> {
         let new = names.difference(&self.names).cloned().collect();
         self.names = names;
         new
     }
 
-    /// Keeps a peer's config until the strict names change. The peer sends it only once on a link.
+    /// Keeps a peer's config until the strict names change, because the peer sends its config only
+    /// once on a link.
     pub(super) fn postpone(
         &mut self,
         peer: Incarnation,

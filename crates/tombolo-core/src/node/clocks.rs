@@ -19,11 +19,11 @@ use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Number of peers that an idle node probes in one interval, if it probes them in turn. It is
-/// probed as often by others, and each probe serves both directions.
+/// The number of peers that an idle node probes in one interval, if it probes them in turn. The
+/// node receives about as many probes from others, and each probe tests both directions.
 const IDLE_PROBES_PER_INTERVAL: u64 = 4;
 
-/// Largest number of peers that an idle node probes in every interval.
+/// A node with at most this many peers probes all of them in every interval, even when it is idle.
 const MAX_PEERS_PROBED_ALL: usize = 2 * IDLE_PROBES_PER_INTERVAL as usize;
 
 /// The state of the clock probes to one peer.
@@ -106,7 +106,7 @@ impl ClockMonitor {
         if offset != self.time.ahead() || self.time.refused(ahead) {
             return;
         }
-        // A node that has joined counts the other's time as a vote. Otherwise a node that
+        // A node that has joined counts the other process's time as a vote. Otherwise a node that
         // bootstrapped a cluster alone, with a wrong clock, would keep the others from joining.
         if has_joined {
             self.time.count_refusal(address, ahead, now);
@@ -144,8 +144,8 @@ impl ClockMonitor {
         if core::mem::replace(&mut self.last_turn, turn) == turn {
             return Vec::new();
         }
-        // After all peers were probed at once, their times are equal. Each node then starts after
-        // its own id, or all nodes would probe the same peer.
+        // After all peers were probed at once, their `sent` times are equal. Break the tie by
+        // starting after this node's own id, or all nodes would probe the same peer.
         let me = self.me.incarnation();
         let next = due.min_by_key(|(peer, probe)| (probe.sent, peer.0.wrapping_sub(me.0)));
         next.map(|(peer, _)| *peer).into_iter().collect()

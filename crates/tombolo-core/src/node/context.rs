@@ -9,9 +9,9 @@
 //!
 //! A node can have thousands of idle tables, which must cost next to nothing. So a tick visits only
 //! the tables that are *awake* ([`ActiveTables`]). For example, a write to `carts` wakes that
-//! table. Ticks then send its reports and watch its peers, until time alone can no longer change
-//! anything in it. Then the table sleeps, or is *at rest*. Any other event visits only the tables
-//! that it concerns.
+//! table. Ticks then send its reports and watch its peers, until no timeout or report is pending
+//! for the table. Then the table sleeps, or is *at rest*. An event other than a tick visits only
+//! the tables that the event concerns.
 //!
 //! Invariant: a tick would do nothing for a table that is asleep. The simulator checks that.
 
@@ -201,8 +201,8 @@ impl<T: TableHost> Context<T> {
     }
 
     /// Gives a table a new config. Every peer gets the config before the first write of the new
-    /// config version. That includes the peer that sent it, which must learn that both nodes now
-    /// agree.
+    /// config version. That includes the peer from which the config came, because that peer must
+    /// learn that both nodes now agree.
     pub(super) fn adopt(&mut self, table: TableId, config: &TableConfig, history: &ConfigHistory) {
         self.wake(table);
         self.catalog.alter(table, config, history);
@@ -256,8 +256,8 @@ pub(super) enum Agreement {
     Mismatch,
 }
 
-/// Decides between this node's config of the table `name` and that of the peer `from`, and adopts
-/// the peer's if it wins.
+/// Decides between this node's config of the table `name` and the config of the peer `from`, and
+/// adopts the peer's config if that config wins.
 ///
 /// For example, two nodes create `carts` at the same time with different policies. Each runs this
 /// function, and [`ConfigHistory::wins_over`] picks the same config on both.
@@ -274,8 +274,8 @@ pub(super) fn agree(
     if !history.wins_over(config, &entry.history, &entry.config) {
         let may_be_replaced = fits || !history.is_settled();
         if entry.history.is_settled() && entry.config != *config && may_be_replaced {
-            // Declare the table again. The peer may have received this node's config before it was
-            // in use, and so believe that its own config wins.
+            // Declare the table again. The peer may have received this node's config before the
+            // config was in use, and so believe that its own config wins.
             cx.effects.send(from, entry.declare());
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
@@ -370,8 +370,8 @@ impl ActiveTables {
         self.last_round
     }
 
-    /// Ends the turn of a table. If `rests` is true, ticks have nothing left to do for it, and it
-    /// goes to sleep.
+    /// Ends a tick's work on a table. If `rests` is true, ticks have nothing left to do for the
+    /// table, so the table goes to sleep.
     pub(super) fn end_turn(&mut self, id: TableId, rests: bool) {
         if rests {
             self.awake.remove(&id);

@@ -79,7 +79,7 @@ pub enum Event {
     Dialled {
         /// The address that was dialled.
         address: String,
-        /// The result of an attempt to dial an address.
+        /// What the dial has found at the address.
         met: DialResult,
     },
     /// A table's ops are sent to a peer again, after the link's full queue has dropped some.
@@ -115,12 +115,13 @@ pub enum Event {
         /// This node's [offset](crate::ClusterClock::ahead) when the attempt began.
         offset: i64,
     },
-    /// A timer tick, which the driver sends about ten times a second.
+    /// A timer tick. The driver sends one every [`TICK`](crate::TICK), and less often while the
+    /// node is idle.
     Tick {
-        /// The wall clock of the machine, one of the clocks that the [cluster
-        /// time](crate::ClusterClock) is derived from. An administrator may set it forwards or
-        /// backwards. The time that is passed with every event must never jump, because timeouts
-        /// are measured with it.
+        /// The wall clock of the machine, one of the clocks from which the [cluster
+        /// time](crate::ClusterClock) is derived. An administrator may set the wall clock forwards
+        /// or backwards. In contrast, the monotonic time that is passed with every event must never
+        /// jump, because it measures the timeouts.
         wall: Millis,
     },
 }
@@ -221,8 +222,8 @@ pub enum Effect {
     ResolveConflicts {
         /// The table.
         table: TableId,
-        /// The number of joined peers with a lower id, which come before this node as the writer of
-        /// resolutions. `None` if this node must write none.
+        /// The number of joined peers with a lower id. They take precedence over this node as the
+        /// writer of resolutions. `None` if this node must write no resolutions.
         rank: Option<usize>,
     },
     /// This side has won a blocked merge. Override the writes that only the other side made to

@@ -1,4 +1,7 @@
 //! The links that are up, with what each peer has said about joining and leaving.
+//!
+//! [`Links`] only records these facts. The failure detector ([`Liveness`](crate::Liveness)) decides
+//! whether a linked peer is responsive, and the driver owns the connections.
 
 use crate::id::{Incarnation, NodeId};
 use crate::message::JoinState;
@@ -71,7 +74,7 @@ impl Links {
         self.get(peer).is_some_and(|link| link.is_remote)
     }
 
-    /// Records that `peer` is leaving, and waits for the message `Released`.
+    /// Records that `peer` is leaving, and is waiting for this node's message `Released`.
     pub(super) fn on_goodbye(&mut self, peer: Incarnation) {
         self.up.entry(peer).and_modify(|link| link.is_leaving = true);
     }
@@ -131,7 +134,7 @@ impl Links {
         self.up.values().any(Link::has_joined)
     }
 
-    /// Returns true if the last link was lost less than `span` milliseconds ago.
+    /// Returns true if no link is up, and the last link was lost less than `span` milliseconds ago.
     pub(super) fn were_lost_within(&self, now: Millis, span: u64) -> bool {
         self.up.is_empty() && self.has_lost_any_within(now, span)
     }

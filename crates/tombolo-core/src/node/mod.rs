@@ -13,10 +13,18 @@
 //!
 //! For example, a new node B starts beside a running node A:
 //!
-//! 1. `Discovered` yields `Dial`. After the handshake, the driver reports `Linked`.
-//! 2. A declares its tables. B creates each, attaches A, and requests a sync.
-//! 3. When every table is synced, B has *joined*. Its tables *open*, which yields `Writable`.
-//! 4. A and B elect a leader for each table that needs one.
+//! 1. The event `Discovered` yields the effect `Dial`. After the handshake, the driver reports
+//!    `Linked`.
+//! 2. A declares its tables. B creates each table, attaches A (begins to send A its ops), and
+//!    requests a sync.
+//! 3. When every table is synced, B has *joined*. Its tables *open*, which yields the effect
+//!    `Writable`.
+//! 4. A and B elect a leader for each table that needs a leader.
+//!
+//! # Tables that sleep
+//!
+//! A node may have thousands of idle tables, so a tick visits only the tables that are *awake*. An
+//! event or a write wakes a table, and the table goes back to sleep once no part has work for it.
 //!
 //! # Parts
 //!
@@ -79,9 +87,9 @@ use leadership::Leaders;
 use links::Link;
 use membership::{ClusterEncounters, Membership};
 
-/// The number of admitted merges in a row that may make no progress, before a merge that fits is
-/// forced. One would be too few, because a write on either side can make an estimate disagree with
-/// the merge before it.
+/// The number of admitted merges in a row that may make no progress. After that, a merge that is
+/// estimated to fit runs without memory checks. A limit of 1 would be too low, because a concurrent
+/// write on either node can make an estimate disagree with the preceding merge.
 const MAX_STALLS: u8 = 3;
 
 /// The number of tables up to which this node creates the tables that its peers declare.
@@ -125,7 +133,7 @@ impl<T: TableHost> Node<T> {
             self.cx.wake(table);
         }
         self.on_event(now, event);
-        // The order matters, because each step may make the next one possible.
+        // The order matters, because each step may enable the next step.
         self.membership.dial(&mut self.cx, now);
         if self.cx.join.start(now, &self.cx.settings, self.membership.dials()) {
             self.cx.wake_all();
@@ -166,7 +174,7 @@ impl<T: TableHost> Node<T> {
             Event::Dialled { address, met } => {
                 membership.on_dialled(cx, replication, now, &address, met);
             }
-            // A table with an open sync is always awake, so the others need no visit.
+            // A table with an open sync is always awake, so the sleeping tables need no visit.
             Event::Arriving { from } => {
                 for id in cx.active_tables.awake() {
                     cx.catalog.with(*id, |table| table.note_activity(from, now));
@@ -176,8 +184,9 @@ impl<T: TableHost> Node<T> {
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer, table } => {
                 leaders.resend_requests(now, peer, table);
-                // The peer acknowledges nothing until a sync has brought the dropped ops. For a
-                // merging peer, that sync has to wait for the entire merge.
+                // The peer acknowledges nothing until a sync has brought it the dropped ops. If the
+                // peer is still merging with this side, that sync has to wait for the entire merge,
+                // so writers must not wait for the peer.
                 if leaders.merging_peers(table).any(|merging| merging == peer) {
                     cx.catalog.with(table, |it| it.skip_until_caught_up(peer));
                 }
@@ -289,8 +298,8 @@ impl<T: TableHost> Node<T> {
         self.membership.advance(&mut self.cx, &mut self.replication, now);
         self.end_flapping(now);
         self.encounters.tick(&self.cx, &self.replication, now);
-        // This comes before the heartbeats, because a node with recent writes sends them to every
-        // peer.
+        // Wake the written tables before `clocks.tick`, because a node with recent writes sends its
+        // heartbeats to every peer.
         self.cx.wake_dirty();
         let is_at_rest = self.is_at_rest();
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
@@ -325,8 +334,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Ends a table's turn in a tick. If the table has siblings, tells the driver to apply the
-    /// conflict policy. If only a new event can give the table work, lets it sleep.
+    /// Ends a tick's work on a table. If the table has siblings, tells the driver to apply the
+    /// conflict policy. Lets the table sleep if only a new event can give it work.
     fn end_turn(&mut self, table: TableId) {
         let cx = &mut self.cx;
         let entry = &cx.catalog[table];
@@ -355,7 +364,8 @@ impl<T: TableHost> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
     /// A node that has joined stays ready when it loses its peers, and during the syncs with peers
-    /// that return. A new table does not count either: all nodes would be unready at once.
+    /// that return. The initial sync of a newly created table does not count either, because it
+    /// would make all nodes unready at once.
     pub fn unready(&self, now: Millis) -> Vec<UnreadyReason> {
         let cx = &self.cx;
         let mut missing = self.obstacles(now);
@@ -397,7 +407,8 @@ impl<T: TableHost> Node<T> {
             self.cx.catalog.get(*id).is_some_and(|it| !it.writable)
                 || self.leaders.is_electing(&self.cx, *id)
         };
-        // If the leader's link has ended, the stale route of a suspended peer may replace it.
+        // Also probe after a link has ended. If it was the link to the leader, the stale route of a
+        // suspended peer may take its place.
         let has_lost_link = self.cx.links.has_lost_any_within(now, PROBE_AFTER_LINK_LOSS);
         self.cx.join.has_joined()
             && (has_lost_link || self.cx.active_tables.awake().iter().any(is_waiting))
@@ -488,7 +499,7 @@ impl<T: TableHost> Node<T> {
         let lacks_memory =
             self.blocked_merges.peers(id).any(|peer| self.blocked_merges.lacks_memory(peer, id));
         // The table has only a part of one side's records, and the blocked peers may belong to
-        // another side (rule "Siblings").
+        // another side. It must not open with that partial content (rule "Siblings").
         let is_torn =
             self.blocked_merges.has_any(id) && self.blocked_merges.lacks_adopted(&self.cx, id);
         let is_complete =
@@ -509,11 +520,12 @@ impl<T: TableHost> Node<T> {
         let state = &self.replication[id];
         let counts = |link: &Link| !(link.is_remote && entry.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
-            // A blocked peer counts only once it is known to be on another side, or the table has
-            // another source. It may still turn out to be the source of the initial sync.
+            // A blocked peer counts as having declared the table only once it is known to be on
+            // another side, or the table has another source. Until then, the peer may turn out to
+            // be the source of the initial sync.
             let has_declared = state.has_peer(peer)
-                // A peer with an unused, incompatible config is about to adopt this node's, so the
-                // first write must wait for it.
+                // If the peer has an incompatible config that was never in use, the peer is about
+                // to adopt this node's config, so the first write must wait for the peer.
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
@@ -546,7 +558,7 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Does the same as [`Node::respond_step`], but only for a response that the link's `window`
-    /// admits, and for whose table `has_queue_space` is true. Returns [`ResponseProgress::Idle`] if
+    /// admits, and for whose table `has_free_memory` is true. Returns [`ResponseProgress::Idle`] if
     /// there is no such response.
     pub fn respond_step_within(
         &mut self,
@@ -615,9 +627,9 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Handles a peer that says that it blocks the merge of a table which this node replicates with
-    /// it. If this node blocks the merge too, its writers and its initial sync no longer wait for
-    /// the peer.
+    /// Handles a `MergeBlocked` message from a peer with which this node still replicates the
+    /// table. If this node blocks the merge too, its writers and its initial sync no longer wait
+    /// for the peer.
     fn on_merge_blocked(&mut self, now: Millis, from: Incarnation, id: TableId, must_block: bool) {
         if !self.replication[id].has_peer(from) {
             return;
@@ -629,8 +641,8 @@ impl<T: TableHost> Node<T> {
             self.part_from(from, id);
             self.merge_control(now).block_rival(from, id);
         } else if !self.replication[id].has_sent_full_report(from) {
-            // The peer requests no sync, whose response would be a full report. So it may know only
-            // an old one.
+            // A peer normally gets this node's complete `seen` in a sync response. This peer
+            // requests no sync, so send it a full report instead.
             self.replication.send_full_report(&mut self.cx, from, id);
         }
     }
@@ -646,7 +658,7 @@ impl<T: TableHost> Node<T> {
         if let SyncBody::OutOfMemory { missing } = body {
             return self.on_out_of_memory(now, from, table, missing);
         }
-        // A preview changes nothing, so even a blocked peer gets a response to it.
+        // A preview changes nothing, so even a blocked peer may request a preview.
         if matches!(&body, SyncBody::Request(request) if request.purpose != SyncPurpose::Preview) {
             self.merge_control(now).on_sync_request(from, table);
             if self.blocked_merges.withholds_content(from, table) {
@@ -669,8 +681,8 @@ impl<T: TableHost> Node<T> {
         }
         let is_begin = matches!(body, SyncBody::Begin(_));
         self.replication.on_sync(&mut self.cx, now, sync, body, is_open);
-        // `Begin` has changed no record, and has counted as a report, so the response can be
-        // checked afterwards.
+        // Check a `Begin` after handling it: the message changes no record, and the check needs the
+        // report that it carries.
         if is_begin {
             self.merge_control(now).check_response(sync, core::iter::empty());
         }
@@ -734,8 +746,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Returns a table that can evict `missing` bytes for a merge of the table `id`. That is the
-    /// table itself if it can evict at all, because it can also evict the keys that arrive.
+    /// Returns a table that can evict `missing` bytes for a merge of the table `id`. If the table
+    /// `id` can evict at all, it is chosen, because it can also evict the keys that arrive.
     fn cache_for(&self, id: TableId, missing: u64) -> Option<TableId> {
         let catalog = &self.cx.catalog;
         let largest = || catalog.iter().map(|(id, _)| (catalog.host().evictable(id), id)).max();
@@ -769,8 +781,8 @@ impl<T: TableHost> Node<T> {
             }
             return Ok((id, Vec::new()));
         }
-        // This limit applies only to tables that are created here. Those of peers have a higher
-        // one, because all nodes need the same tables.
+        // This limit applies only to tables that are created here. Tables that peers declare have
+        // the higher limit `MAX_PEER_TABLES`, because all nodes need the same tables.
         if self.cx.catalog.len() >= CreateTableError::MAX_TABLES {
             return Err(CreateTableError::TooMany(name.into()));
         }
@@ -864,7 +876,7 @@ impl<T: TableHost> Node<T> {
     /// Sets the names of the strict tables, which the Raft log owns (rule "Strict tables").
     ///
     /// An ordinary table with such a name is removed if it was never in use, and is not created for
-    /// a peer. One that was in use stays, and is replicated as before.
+    /// a peer. An ordinary table that was in use stays, and is replicated as before.
     pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.strict_names.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
@@ -872,8 +884,8 @@ impl<T: TableHost> Node<T> {
                 self.remove_table(id);
                 continue;
             }
-            // The peers may have postponed the table, because it was not in use when they learned
-            // of it.
+            // Declare the table again. The peers may have postponed creating it, because it was not
+            // in use when they learned of it.
             self.cx.declare_to_all(id);
         }
         for ((from, name), (config, history)) in self.strict_names.take_postponed() {
@@ -991,8 +1003,8 @@ impl<T: TableHost> Node<T> {
         let id = self.id_of(base);
         let is_new = !self.cx.catalog.has(id);
         if is_new && self.strict_names.has(base) && !history.is_settled() {
-            // The name belongs to a strict table. But that table may already be dropped further on
-            // in the log, so keep the config for later.
+            // The name belongs to a strict table. But a later entry of the Raft log may drop that
+            // table, so keep the peer's config for later.
             return self.strict_names.postpone(from, name, config, history);
         }
         // Ids are hashes, so a hostile peer can choose a name that has the id of a strict table.
@@ -1041,7 +1053,8 @@ impl<T: TableHost> Node<T> {
             self.part_from(from, id);
         }
         self.cx.catalog.set_mismatch(id, from, Some(found));
-        // Report only a config that is in use: an unused one is soon replaced by this node's.
+        // Report only a config that is in use. An unused config is soon replaced by this node's
+        // config.
         if found.lasts {
             let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
@@ -1071,8 +1084,9 @@ impl<T: TableHost> Node<T> {
         self.leaders.cancel_request(table, id);
     }
 
-    /// Replaces the call of an unanswered request, for all further attempts. An earlier attempt may
-    /// still be executed, so the caller must accept the reply to either call.
+    /// Replaces the call (the encoded operation) of a request that has no reply yet, for all
+    /// further attempts. An earlier attempt may still be executed, so the caller must accept the
+    /// reply to either call.
     pub fn rewrite_request(
         &mut self,
         table: TableId,

@@ -30,8 +30,8 @@ pub struct Settings {
     /// peer is not dialled. Default: none.
     pub reconnect: Option<u64>,
     /// The time for which a starting node tries its known addresses, before it begins its initial
-    /// syncs with the peers that are linked by then. A new table waits as long for each linked peer
-    /// to declare it. Default: 1.5 s.
+    /// syncs with the peers that are linked by then. A new table waits equally long for each linked
+    /// peer to declare the table. Default: 1.5 s.
     pub startup_timeout: u64,
     /// The longest time for which writers skip a flapping peer that has caught up. A link that
     /// lasts this long resets the count of breaks. Default: 1 min.

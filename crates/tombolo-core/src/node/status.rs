@@ -1,5 +1,5 @@
 //! The queries of [`Node`]: its state for status reports, health checks and the driver's decisions.
-//! None of them changes anything.
+//! No query changes anything.
 
 use super::Node;
 use super::catalog::{CatalogEntry, TableHost};
@@ -79,7 +79,8 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Returns true if this node executes no requests of some table until it has merged with a side
-    /// that does. Clients belong on that side, which counts this node for its majority.
+    /// that does execute them. Clients should use that side, which counts this node for its
+    /// majority.
     ///
     /// `in_site` is true if clients stay in their site, so that other sites are of no use to them.
     pub fn defers_to_other_side(&self, in_site: bool) -> bool {
@@ -113,8 +114,8 @@ impl<T: TableHost> Node<T> {
             .name
     }
 
-    /// Milliseconds for which this node has had a write that `node` has not reported, in any table
-    /// that merges. Only a node with a site keeps track of that.
+    /// The milliseconds for which this node has had a write that `node` has not reported, in any
+    /// table that is not strict. Only a node with a site tracks this lag.
     pub fn lag_of(&self, node: Incarnation, now: Millis) -> u64 {
         let lag = |id| self.replication[id].lag_of(&self.cx, id, node, now);
         self.cx.catalog.ids().map(lag).max().unwrap_or(0)

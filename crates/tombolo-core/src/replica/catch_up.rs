@@ -46,7 +46,7 @@ impl HighWaterMark {
         self.ahead.iter().filter(|(origin, seq)| *seq > origins.seen(*origin)).collect()
     }
 
-    /// Returns true from the first inconsistent step until the mark is dropped.
+    /// Returns true from the first raise of the mark until the mark is dropped.
     pub fn is_catching_up(&self) -> bool {
         !self.ahead.is_empty()
     }

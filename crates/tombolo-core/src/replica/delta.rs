@@ -37,7 +37,7 @@ pub struct Delta {
     recorded: Option<(Vec<Entry>, Vec<Entry>)>,
 }
 
-/// What the derived state needs to know about a removed version.
+/// What the replica needs to know about a removed version, to update its counters and indexes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
@@ -223,14 +223,14 @@ impl Delta {
     }
 }
 
-/// Changes one record of an open key, and describes the change in a delta.
+/// Changes one record through a cursor on its client key, and describes the change in a delta.
 pub(super) struct KeyWriter<'w, C> {
     cursor: C,
     record: &'w RecordKey<'w>,
     delta: &'w mut Delta,
 }
 
-/// Opens the key of `record`. The change is added to what `delta` has already.
+/// Opens a writer for `record`. The writer appends to `delta`, and does not clear the delta first.
 #[inline(always)]
 pub(super) fn open<'w, S: Store>(
     store: &'w mut S,
@@ -241,8 +241,8 @@ pub(super) fn open<'w, S: Store>(
     KeyWriter { cursor: store.open_key(record.key), record, delta }
 }
 
-/// Adds the `records` of `page` to their key, if the store can adopt the page. The store loses no
-/// version by that, so there is no delta.
+/// Adds the `records` of `page` to their collection. Returns false if the store cannot take the
+/// page as it is. Adding a page removes no version, so there is no delta.
 pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRecords) -> bool {
     store.open_key(&page.key).adopt(page, records)
 }

@@ -20,9 +20,9 @@
 //! the present, and each key whose deadline is still in the past expires once.
 //!
 //! A key may also have expired at second 5, and have been written again at second 6. Watchers must
-//! get the expiry before that write. So a write advances the [time for its own
-//! key](Deferral::change_time) to the moment at which it was made, provided that no earlier write
-//! of the key can be missing.
+//! get the expiry before that write. So while the write is applied, its key alone uses the time of
+//! the write as its [expiry time](Deferral::change_time), provided that no earlier write of the key
+//! can be missing.
 //!
 //! Invariant: a deferral changes only what watchers get, and when garbage is collected and client
 //! leases end. Readers and writers compare deadlines with the cluster time, as always.
@@ -37,7 +37,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 /// Says which expired values a node may remove. Syncs spread a removal to other nodes, so a node
-/// that cannot trust its clock must not remove their values (rule "Expiry and clocks").
+/// that cannot trust its clock must not remove values that other nodes wrote
+/// (rule "Expiry and clocks").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SweepScope {
     /// No expired value may be removed.
@@ -194,8 +195,8 @@ impl<S: Store> Replica<S> {
         self.deferral.is_some()
     }
 
-    /// Returns the time up to which a deadline is known to have passed without a TTL update.
-    /// Outside of a deferral that is the cluster time.
+    /// Returns the time up to which expiries are certain: no TTL update for an earlier deadline can
+    /// still be waiting. Outside of a deferral, this is the cluster time.
     #[inline]
     pub fn expiry_time(&self) -> Millis {
         self.deferral.map_or(self.time, Deferral::expiry_time)
@@ -234,9 +235,11 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Counts a [skip](Replica::skips) if a sync brings the value `new`, and the current value of
-    /// `key` has a deferred deadline before `new` was written. A sync does not show whether the TTL
-    /// was extended or the key expired in between, so watchers may miss an expiry.
+    /// Counts a [skip](Replica::skips) if watchers may miss an expiry because of a sync.
+    ///
+    /// This happens during a deferral, when the sync brings the value `new`, which was written
+    /// after the deadline of the current value of `key`. The sync does not show whether the key
+    /// expired before that write, or had its TTL extended.
     pub fn note_unproved_expiry(&mut self, key: &[u8], new: &EntryRef<'_>) {
         let Some(deferral) = self.deferral else { return };
         let mut is_unproved = false;
@@ -289,7 +292,8 @@ impl Deferral {
         if follows_known_writes { written } else { written.min(self.since) }
     }
 
-    /// Returns true if the deadline of `old` is deferred, and precedes the write `new`.
+    /// Returns true if the deadline of `old` lies after the start of the deferral, and not after
+    /// the write `new`.
     fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
         let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)

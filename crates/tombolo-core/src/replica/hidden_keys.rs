@@ -23,13 +23,15 @@ use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Returns false if `owner` stands for a lease, or for the grant and the term of a lease.
+/// Returns true if `owner` is a node's process. A client lease has two owner ids that are not
+/// processes: one for its records, and one for its grant and its term.
 pub(super) fn is_process(owner: Incarnation) -> bool {
     LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_none()
 }
 
-/// Returns false for an internal record, such as an element of a collection, which is no key for
-/// readers. All internal records share the first three bytes of their keys with those of leases.
+/// Returns true if the record `key` counts as a key for readers. An internal record, such as an
+/// element of a collection, does not. All internal records, including those of leases, begin with
+/// the same three bytes.
 #[inline]
 pub(super) fn is_counted(key: &[u8]) -> bool {
     !key.starts_with(&LeaseId::RECORDS[..3])
@@ -124,7 +126,8 @@ impl<S: Store> Replica<S> {
         self.key_groups.add(&processes, is_hidden, by);
     }
 
-    /// Adds up the hidden groups again. This must follow each change of the visible processes.
+    /// Recomputes the number of hidden keys from the groups. Call this whenever the set of visible
+    /// processes changes.
     pub(super) fn sum_hidden_groups(&mut self) {
         let groups = self.key_groups.counts.iter();
         let hidden = groups.filter(|(group, _)| group.iter().all(|it| self.owners.hides(*it)));

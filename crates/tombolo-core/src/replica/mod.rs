@@ -59,8 +59,8 @@ use pending::PendingWrites;
 
 /// The records of one table, and the counters and sets that are derived from them.
 ///
-/// Invariant: outside of a direct transaction, a dot is live in `origins` exactly if `store` has
-/// its version, and `keys` is the number of records with a value.
+/// Invariant: outside of a direct transaction (see `pending.rs`), a dot is live in `origins` if and
+/// only if `store` has its version, and `keys` is the number of records with a value.
 pub struct Replica<S> {
     me: Incarnation,
     store: S,
@@ -83,7 +83,8 @@ pub struct Replica<S> {
     dependencies: LeaderDependencies,
     /// The cluster time that was passed to the last step.
     time: Millis,
-    /// `Some` while the effects of expiry are deferred, after a pause of the process.
+    /// `Some` while the effects of expiry are deferred, after a pause of the process. See
+    /// `expiry.rs`.
     deferral: Option<Deferral>,
     /// Number of keys that have a value.
     keys: usize,
@@ -95,8 +96,8 @@ pub struct Replica<S> {
     expired: u64,
     /// Number of times that a sync has advanced `seen`.
     claims: u64,
-    /// The number of times that a sync may have skipped a write, because it was overwritten before
-    /// it got here.
+    /// The number of syncs that may have skipped a write, because the write was overwritten before
+    /// it reached this node.
     skips: u64,
     /// True if records, their owners or `seen` have changed since [`Replica::take_dirty`].
     is_dirty: bool,
@@ -272,7 +273,8 @@ impl<S: Store> Replica<S> {
         self.origins.rewind(origin);
     }
 
-    /// Advances `seen` of `origin` to `seq` at the end of a sync.
+    /// Advances `seen` of `origin` to `seq` at the end of a sync. The replica thereby *claims* to
+    /// have applied all writes of `origin` up to `seq`.
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
         if seq > self.origins.seen(origin) {
             self.claims += 1;
@@ -297,8 +299,8 @@ impl<S: Store> Replica<S> {
         self.skips
     }
 
-    /// Records that the data may already reflect some of `writes`: of each origin, those up to the
-    /// sequence number. Unless `seen` covers them, the table is catching up from now on
+    /// Records that the data may already reflect `writes`, which are the highest sequence number of
+    /// each origin. Unless `seen` covers these writes, the table is catching up from now on
     /// (rule "Catching up").
     pub fn raise_high_water_mark(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
         for (origin, seq) in writes {
@@ -331,8 +333,9 @@ impl<S: Store> Replica<S> {
         self.store.show_catching_up(false);
     }
 
-    /// Ends catching up once `expects_more` has been false for `calm` milliseconds. Returns true if
-    /// this call has ended it.
+    /// Ends catching up if the missing writes seem lost for good: `expects_more`, which says that
+    /// they may still arrive, has been false for `calm` milliseconds. Returns true if this call has
+    /// ended catching up.
     pub fn drop_high_water_mark_when_calm(
         &mut self,
         expects_more: bool,
@@ -375,8 +378,9 @@ impl<S: Store> Replica<S> {
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
         self.batch = Some(kind);
-        // A short batch blocks readers while it edits collections in place. A table without
-        // collections has nothing to clone, so a long batch is just as cheap and blocks nobody.
+        // A short batch edits collections in place and blocks readers meanwhile, whereas a long
+        // batch edits copies. A table without collections has nothing to copy, so there a long
+        // batch is just as cheap, and blocks no reader.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }
@@ -452,8 +456,8 @@ impl<S: Store> Replica<S> {
         beaten
     }
 
-    /// Removes the versions `replaces` from `key`, and adds `new` unless it is stored already or
-    /// dead. Readers see both changes in one step.
+    /// Removes the versions `replaces` from `key`, and adds `new` unless `new` is stored already or
+    /// its dot is dead. Readers see both changes at once.
     ///
     /// `exact` is true if `replaces` are exactly the dots that the writer of `new` had seen, as in
     /// an op. Only then can a resolution be recognised for the conflict log.
@@ -464,8 +468,8 @@ impl<S: Store> Replica<S> {
     /// Does the same as [`Replica::merge`], without checking whether the dot of `new` is dead.
     fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
-        // Refuse the values of a superseded owner, but not its tombstones: older writes may still
-        // be in flight.
+        // Refuse the values of a superseded owner, but accept its tombstones, which must still beat
+        // older writes that are in flight.
         let value = new.filter(|version| version.value.is_some());
         let banned = value.filter(|version| self.owners.refuses(version.owner()));
         if let Some(version) = banned {
@@ -490,7 +494,8 @@ impl<S: Store> Replica<S> {
             let replaced = replaces.contains(&entry.dot);
             let loses = put.is_some_and(|version| precedence.beats(&version, entry));
             if replaced || loses {
-                // The conflict log gets only unseen versions, and those that a resolution replaces.
+                // A normal overwrite is no conflict. So log a version only if the writer of `new`
+                // had not seen that version, or if `new` resolves a conflict.
                 if !replaced || by_resolution {
                     lost.push(entry.to_entry());
                 }
@@ -584,8 +589,8 @@ impl<S: Store> Replica<S> {
 
     /// Updates the derived state for a change of `key` that has replaced the versions `removed` by
     /// `new`, and has left `kept` values.
-    // Inlined, because a direct write replaces at most one version, so most of this code folds
-    // away.
+    // Inlined, because a write in a direct transaction replaces at most one version, so the
+    // compiler can remove most of this code.
     #[inline(always)]
     fn count_change(
         &mut self,
@@ -598,7 +603,8 @@ impl<S: Store> Replica<S> {
         self.owners.count_change(removed, new);
         let mut before = kept;
         for &RemovedVersion { dot, fingerprint, .. } in removed {
-            // A hostile peer can forge a dot of this process, which then stands for two versions.
+            // Dots of this process are exempt: a hostile peer can forge one, so that two versions
+            // have the same dot.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
             if fingerprint.is_none() {
@@ -664,8 +670,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Repairs a version whose content differs between two nodes, which only faulty memory can
-    /// cause. Both nodes keep the greater content, so `theirs` replaces the local version if it is
-    /// greater.
+    /// cause. To converge, both nodes keep the content that sorts higher (see `is_greater`).
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
         self.delta.clear();
         let mut kept = 0;
@@ -686,8 +691,9 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Returns true if `one` wins over `other`, two contents of the same dot. Tombstones are ignored: a
-/// value that has expired on only one node is not damaged.
+/// Compares two contents of the same dot, and returns true if `one` sorts above `other`. Returns
+/// false if either is a tombstone, because a value that has expired on only one node is not
+/// damaged.
 fn is_greater(one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
     one.value.is_some()
         && other.value.is_some()

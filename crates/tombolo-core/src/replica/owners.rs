@@ -31,8 +31,8 @@ pub(super) struct Owners {
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     written_for_others: usize,
-    /// For each process, the number of live records that it owns, minus the number that it wrote.
-    /// Entries of 0 are left out.
+    /// For each process, the number of live records that the process owns, minus the number that
+    /// the process wrote. Differences of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
     pub(super) leases: LeaseIndex,
 }
@@ -97,7 +97,8 @@ impl Owners {
         debug_assert!(by > 0 || self.written_for_others > 0, "a lent record that goes was counted");
         self.written_for_others = self.written_for_others.saturating_add_signed(by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
-        // its owner's. The index of leases counts the records of leases.
+        // its owner's count. Skip an owner that is a lease, because `LeaseIndex` counts those
+        // records.
         let is_lease = LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_some();
         let gain = (!is_lease).then_some((owner, by));
         for (process, by) in gain.into_iter().chain([(dot.origin, -by)]) {
@@ -139,9 +140,10 @@ impl<S: Store> Replica<S> {
         turned.into_iter().collect()
     }
 
-    /// Publishes the visible owners to the store's readers. `turned` are those that have changed.
+    /// Publishes the visible owners to the store's readers. `turned` are the owners that have
+    /// become visible or hidden.
     pub(super) fn show_owners(&mut self, turned: &[Incarnation]) {
-        // This comes first, so that no reader pairs the new owners with the old count.
+        // Publish the count first, so that no reader sees the new owners with the old count.
         self.show_hidden_keys();
         let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
         self.store.show_owners(visible, turned);
@@ -185,8 +187,8 @@ impl<S: Store> Replica<S> {
         self.hidden_processes().values().sum::<u64>() + of_leases as u64
     }
 
-    /// Returns the hidden processes that have versions, each with their number. Takes time in
-    /// proportion to the number of origins.
+    /// Returns the number of versions of each hidden process that has any. Takes time in proportion
+    /// to the number of origins.
     pub fn hidden_processes(&self) -> BTreeMap<Incarnation, u64> {
         if !self.hides_owners() {
             return BTreeMap::new();
@@ -195,7 +197,7 @@ impl<S: Store> Replica<S> {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Takes the superseded owners that have no live records left off the purge list.
+    /// Removes the owners from `purged` that have no live records left.
     pub fn forget_purged(&mut self) {
         let mut purged = core::mem::take(&mut self.owners.purged);
         purged.retain(|owner| self.owned(*owner) > 0);
@@ -208,7 +210,8 @@ impl<S: Store> Replica<S> {
         let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
         let absent: BTreeSet<Incarnation> = known.filter(|owner| !up.contains(owner)).collect();
         let records = |owner: Incarnation| {
-            // A delete outlasts its owner, so hiding does not affect its tombstone.
+            // A delete stays in effect while its writer is down, so tombstones of deletes do not
+            // count.
             let tombstones = self.tombstones.of(owner).map_or(0, |dots| dots.len());
             let expired = self.tombstones.expired_of(owner).map_or(0, |dots| dots.len());
             self.owned(owner).saturating_sub(tombstones - expired)
@@ -234,7 +237,8 @@ impl<S: Store> Replica<S> {
 /// these groups.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
-    /// By the processes of the group, in ascending order. Empty counts are left out.
+    /// The number of keys in each group. A group is a sorted list of processes. Groups without keys
+    /// are left out.
     pub(super) counts: BTreeMap<Vec<Incarnation>, usize>,
     /// Invariant: `hidden` is the sum of the `counts` whose processes are all hidden.
     pub(super) hidden: usize,

@@ -1,25 +1,26 @@
 //! The writes of a direct transaction, between their edits in the store and the commit.
 //!
-//! A direct transaction edits the store at once, and may still roll back. The store undoes its part
-//! with a journal. But a write also changes derived state: the live dots, the fingerprint, the
-//! counts of owners and `seen`. Undoing those would need the inverse of each, so they change only
-//! at the commit.
+//! A *direct* transaction edits the store at once, rather than staging its writes in a buffer, and
+//! may still roll back. The store undoes its edits with a journal. But a write also changes derived
+//! state: the live dots, the fingerprint, the counts of owners and `seen`. Each of these would need
+//! its own undo code, so they change only at the commit.
 //!
 //! For example, node A runs `HSET h f 1 g 2`, and `f` has the dot B.3. The two edits store the rows
 //! A.7 and A.8, and append "A.7 replaces B.3" and "A.8" to the pending list. The commit makes A.7
 //! and A.8 live and B.3 dead. A rollback truncates the list, so the next write gets A.7 again.
 //!
-//! Invariant: the dots of the pending writes follow the last counted write without a gap.
+//! Invariant: the dots of the pending writes follow this process's component of `seen` without a
+//! gap.
 
 use super::delta::RemovedVersion;
 use crate::entry::EntryRef;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-/// Number of writes for which the list keeps its memory after a transaction.
+/// After a transaction, the list is freed if it has capacity for more writes than this.
 const KEPT_WRITES: usize = 64;
 
-/// Bytes of keys and values for which the list keeps its memory after a transaction.
+/// After a transaction, the list is freed if it has capacity for more bytes than this.
 const KEPT_BYTES: usize = 16 << 10;
 
 /// A local write that is in the store, but not in the derived state yet. The replica's delta has
@@ -44,7 +45,8 @@ pub(super) struct PendingWrites {
 /// One of the [`PendingWrites`], without its key and its value.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
-    /// Its value is an empty placeholder. The real value is in `bytes`.
+    /// The version, with an empty placeholder as its value. The real value is in
+    /// `PendingWrites::bytes`.
     pub(super) version: EntryRef<'static>,
     /// False for a delete that leaves no tombstone.
     pub(super) is_stored: bool,
@@ -56,7 +58,8 @@ pub(super) struct PendingWrite {
 }
 
 /// Error for a write that a direct transaction cannot make, because its effects cannot wait for the
-/// commit or cannot be undone. The caller must roll the transaction back.
+/// commit or cannot be undone. The caller must roll the transaction back, and can run it again with
+/// staged (buffered) writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NeedsStaging;
 
@@ -70,9 +73,10 @@ impl PendingWrites {
     ///
     /// # Errors
     ///
-    /// [`NeedsStaging`] if the key had siblings, because the conflict log must follow that at once.
-    /// Also if the version's HLC timestamp is after `now`. An element could then escape a deadline
-    /// that has not passed at `now`.
+    /// [`NeedsStaging`] if the key had siblings, because the conflict log must be updated at once.
+    /// Also if the version's HLC timestamp is after `now`: the element would count as written after
+    /// a deadline of its collection that has not passed yet, and would not expire with the
+    /// collection.
     #[inline(always)]
     pub(super) fn push(
         &mut self,

@@ -5,10 +5,10 @@
 //! the set is dead, and its record can no longer return.
 //!
 //! The set must not grow for ever, so the dots age in generations. For example, node A reclaims
-//! A.7. The dot is `fresh`, becomes `aging` at the next rotation, and is dropped at the one after,
-//! about a minute later. But if node C had A.7 when its link broke, C may still extend the TTL, so
-//! the dot moves to `kept`. When `kept` exceeds its budget, its dots become `retiring`. They are
-//! dropped once a later write was reclaimed and is stable.
+//! A.7. The dot is `fresh`, becomes `aging` at the next rotation, and is dropped at the second
+//! rotation, about a minute later. But if node C had A.7 when its link broke, C may still extend
+//! the TTL, so the dot moves to `kept` instead. When `kept` exceeds its budget, its dots become
+//! `retiring`. The retiring dots are dropped once a later write has been reclaimed and is stable.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::id::Incarnation;
@@ -21,15 +21,15 @@ pub struct ReclaimedDots {
     fresh: Dots,
     /// The dots that were reclaimed in the period before that.
     aging: Dots,
-    /// Older dots that a node without a link may have.
+    /// Older dots whose records a disconnected node may still have.
     kept: Dots,
     /// Dots that were in `kept` when it exceeded its budget.
     retiring: Dots,
     /// `seen` at the time when `retiring` was filled.
     retired_at: VersionVector,
-    /// The writes that a node without a link may have, whether or not that node is forgotten.
+    /// The writes that a disconnected node may have, whether or not that node is forgotten.
     shared: VersionVector,
-    /// True if a node without a link may have any write that this node has now. The next rotation
+    /// True if a disconnected node may have any write that this node has now. The next rotation
     /// then raises `shared`.
     is_possibly_shared: bool,
     /// The dots that this node has reclaimed since [`ReclaimedDots::take_news`].
@@ -97,8 +97,8 @@ impl ReclaimedDots {
         self.change(dot.origin, |dots| dots.remove(dot.seq))
     }
 
-    /// Calls `change` with each generation's dots of `origin`. It may only remove some, and returns
-    /// true if it has. Returns true if any call did.
+    /// Calls `change` with each generation's dots of `origin`. `change` may only remove dots, and
+    /// returns true if it has removed any. Returns true if any of the calls did.
     pub(super) fn change(
         &mut self,
         origin: Incarnation,
@@ -115,15 +115,15 @@ impl ReclaimedDots {
         has_removed
     }
 
-    /// Records that a node without a link may have all writes so far, for example because a link
-    /// has just broken. Those writes stay restorable for long if they are reclaimed.
+    /// Records that a disconnected node may have all writes so far, for example because a link has
+    /// just broken. If those writes are reclaimed, their dots move to `kept` rather than dying.
     pub fn note_possibly_shared(&mut self) {
         self.is_possibly_shared = true;
     }
 
-    /// Ends a period. The dots of the previous period move to `kept` if a node without a link may
-    /// have them, and become dead otherwise. Returns the number of kept dots that were dropped
-    /// because they took more than `budget` bytes.
+    /// Rotates the generations: `fresh` becomes `aging`. The dots that were `aging` move to `kept`
+    /// if a disconnected node may have them, and become dead otherwise. Returns the number of kept
+    /// dots that were dropped because they took more than `budget` bytes.
     pub fn rotate(&mut self, seen: VersionVector, stable: &VersionVector, budget: usize) -> u64 {
         if mem::take(&mut self.is_possibly_shared) {
             self.shared.clone_from(&seen);
@@ -157,7 +157,7 @@ impl ReclaimedDots {
     }
 }
 
-/// The memory of a set, without the small part that each of its containers takes.
+/// Returns the bytes that a set takes, without the small overhead of each Roaring container.
 fn bytes_of(dots: &DotSet) -> u64 {
     let parts = dots.bitmaps().map(|(_, bitmap)| bitmap.statistics());
     let bitsets = |count: u32| u64::from(count) << 13;

@@ -1,4 +1,4 @@
-//! Decides the fate of a record that one node has reclaimed and another still has
+//! Decides what happens to a record that one node has reclaimed and another still has
 //! (rule "Expired collections").
 //!
 //! All elements of a collection expire by one *TTL record*, and `EXPIRE` rewrites only that record.
@@ -7,8 +7,9 @@
 //! leave B with an empty hash.
 //!
 //! So A *reclaims* the fields: it frees them, and lists their dots as neither live nor dead. When
-//! the nodes sync, [`Replica::keeps`] decides for each field. B keeps a field that its TTL record
-//! still shows, and A restores it. Without such a TTL record, B reclaims the field too.
+//! the nodes sync, [`Replica::keeps`] decides for each field. If B has a TTL record under which the
+//! field has not expired, B keeps the field, and A restores the field. Otherwise B reclaims the
+//! field too.
 //!
 //! The hidden records of absent owners, and the entries of client leases, are reclaimed in the same
 //! way.
@@ -78,8 +79,8 @@ impl<S: Store> Replica<S> {
     /// reclaimed it.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if let Some(id) = LeaseId::of_entry(entry) {
-            // Keep the entry while this node has the grant. The term does not matter, because a
-            // lease may time out and be renewed during one sync.
+            // Keep the entry while this node has the grant, even if the term is over: a lease may
+            // time out and be renewed during one sync.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
                 let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Requester(_));
@@ -92,8 +93,8 @@ impl<S: Store> Replica<S> {
             return !self.hides(entry.owner());
         }
         if self.store.may_hide_others(key) {
-            // A TTL record stays while it hides elements. The winner among siblings stays too, or a
-            // losing sibling would take effect.
+            // A TTL record stays while there are expired elements that it hides. The winner among
+            // sibling TTL records stays too, or a losing sibling would take effect.
             return self.store.hides_elements(key, time)
                 || self.store.winner_of(key) == Some(entry.dot);
         }
@@ -138,7 +139,8 @@ impl<S: Store> Replica<S> {
         self.admit(key, &[], Some(entry), false);
     }
 
-    /// Applies the sets of dots at the end of a sync response, whose responder has `seen`.
+    /// Applies the sets of dots at the end of a sync response. `seen` is the responder's version
+    /// vector.
     ///
     /// This adopts the responder's pending removals and reclaimed dots, and drops the dots that are
     /// reclaimed here but dead there. Returns true if one of the responder's reclaimed dots was new
@@ -160,9 +162,9 @@ impl<S: Store> Replica<S> {
             if !dot.is_in(&end.reclaimed) {
                 has_dead |= self.reclaimed.remove(dot);
             }
-            // A value that is still live here was only reclaimed there, and stays. A tombstone
-            // stays too, but is recorded as removed, because a later requester may still have its
-            // value.
+            // A value that is still live here was only reclaimed on the responder, and stays. A
+            // tombstone stays too, but becomes a pending removal: a node that syncs from this node
+            // later may still have the version as a value, and must remove it.
             let is_tombstone =
                 self.tombstones.of(dot.origin).is_some_and(|it| it.contains(dot.seq));
             if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {

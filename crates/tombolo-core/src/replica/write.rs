@@ -177,16 +177,16 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns true if a write can remove each version as it meets it: no version is hidden, and no
-    /// watcher needs the old values.
+    /// Returns true if a write can remove the old versions in a single pass, without inspecting
+    /// them first: no version is hidden, and no watcher needs the old values.
     #[inline]
     fn needs_one_pass(&self) -> bool {
         !self.owners.are_watched() && !self.delta.is_recording()
     }
 
-    /// Returns true if direct transactions are possible. They update derived state only at the
-    /// commit, so nothing may need to see a key right before it changes, as the feed and the index
-    /// of leases do.
+    /// Returns true if direct transactions are possible. Such a transaction updates the derived
+    /// state only at the commit. So the table must have no feature that reads a key right before
+    /// each change, such as the change feed or the index of leases.
     #[inline]
     pub fn allows_direct(&self) -> bool {
         !self.delta.is_recording()
@@ -215,16 +215,17 @@ impl<S: Store> Replica<S> {
         self.pending.truncate(count);
     }
 
-    /// Updates the derived state for each pending write, and then passes its op to `follow`. During
-    /// that call, the delta has the write's numbers of values, but not its removed versions.
+    /// Updates the derived state for each pending write, and then passes the write's op to
+    /// `follow`. During that call, the delta says how many values the key had before and after the
+    /// write, but does not list the removed versions.
     #[inline]
     pub fn count_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
         if self.pending_writes() == 0 {
             return;
         }
-        // Advance `seen` first. Otherwise a write that replaces an earlier write of the same
-        // transaction would record that as a pending removal. Nothing tests for dead dots before
-        // the loop ends.
+        // Advance `seen` first. Otherwise, if a transaction writes a key twice, the dot of the
+        // first write would become a pending removal. This is safe, because nothing tests for dead
+        // dots before the loop ends.
         self.origins.advance(self.me, self.next_dot().seq - 1);
         let mut pending = mem::take(&mut self.pending);
         for (key, value, write) in pending.iter() {
@@ -309,13 +310,15 @@ impl<S: Store> Replica<S> {
                 return false;
             }
             visible |= !stays && entry.is_visible(now);
-            // The write refers to the newest value, and prefers one that has not expired.
+            // Find the value that a TTL update or a delete refers to: the newest value that has not
+            // expired, or else the newest expired value.
             meant = meant.max(Some((entry.is_visible(now), entry.original(), written_in)));
             true
         });
         let newest = meant.map(|(_, original, _)| original);
         let config_version = match (change, meant) {
-            // With a later config version, these would beat the writes that replaced the value.
+            // Keep the config version of the value. With a later config version, these changes
+            // would beat concurrent writes that have replaced the value.
             (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., of_value))) => of_value,
             _ => precedence.config_version(),
         };
@@ -398,9 +401,9 @@ impl<S: Store> Replica<S> {
         self.dependencies.set_leads(leads);
     }
 
-    /// Records that the leader has applied an op which its followers may lack, so that its next op
-    /// names it as a dependency. Such an op comes from another site and was not forwarded
-    /// (rule "Sites"), or has arrived during a merge (rule "Requests to the leader").
+    /// Records that the leader has applied an op which its followers may lack, so that the leader's
+    /// next op names that op as a dependency. Such an op comes from another site and was not
+    /// forwarded (rule "Sites"), or has arrived during a merge (rule "Requests to the leader").
     pub fn note_unrelayed(&mut self) {
         self.dependencies.on_claim();
     }
@@ -422,8 +425,9 @@ impl<S: Store> Replica<S> {
 /// collection.
 ///
 /// Writing a record costs a search and an edit of a page, under the table's lock. An import adds
-/// millions of elements, and should not pay that for each. A row stores its dot and its timestamp
-/// only as distances from those of its page, so the store can build pages without knowing either.
+/// millions of elements, and should not pay that cost for each element. A row of a page stores its
+/// dot and its timestamp only as offsets from those of the page, so the store can build pages
+/// before the dots and timestamps are known.
 ///
 /// For example, node A restores a list, and its last write was A.7. The transaction brings a page
 /// with 150 elements. The core gives the first row the dot A.8, and adopts the page as it would in
@@ -431,7 +435,8 @@ impl<S: Store> Replica<S> {
 /// same as if each record had been written by itself.
 ///
 /// Invariant: no row has an expiry, and the rows of a page have consecutive dots and consecutive
-/// timestamps. Any other row would depend on the millisecond of its page.
+/// timestamps. The encoding of any other row would depend on the page's timestamp, which is not
+/// known yet.
 #[derive(Debug)]
 pub struct PrebuiltPages {
     /// The origin of the dots in the rows.

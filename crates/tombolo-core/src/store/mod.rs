@@ -33,10 +33,11 @@ use visible_owners::VisibleOwners;
 
 pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
-/// The least bytes that a record outside of a collection takes, beside its key and value.
+/// The minimum bytes that a record outside of a collection takes, in addition to its key and value.
 const SINGLE_RECORD_OVERHEAD: usize = 48;
 
-/// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
+/// The minimum bytes that the index of leases takes for a record, a grant or a term, in addition to
+/// the key.
 const LEASE_OVERHEAD: usize = 64;
 
 /// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes one or
@@ -151,9 +152,9 @@ pub trait Store {
     where
         Self: Sized;
 
-    /// Begins a batch. Readers see none of its changes before [`Store::commit`], whereas the other
-    /// functions of this trait see them at once. Until the commit, the calling thread must not use
-    /// the store as a reader, because it might wait for itself.
+    /// Begins a batch. Concurrent readers see none of its changes before [`Store::commit`], whereas
+    /// the other methods of this trait see the changes at once. Until the commit, the calling
+    /// thread must not use the store's interface for readers, because it might deadlock.
     fn begin(&mut self, _kind: BatchKind) {}
 
     /// Returns true if the store supports [`BatchKind::Direct`].
@@ -180,8 +181,8 @@ pub trait Store {
     /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries
     /// of a key in a row. Returns the start of the next step, or `None` at the end.
     ///
-    /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
-    /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
+    /// A key that is in the store throughout the walk is visited exactly once. A step visits a few
+    /// hundred keys at most. During a batch, neither guarantee holds for collections.
     fn walk(
         &self,
         from: &WalkCursor,
@@ -292,8 +293,9 @@ pub trait Store {
         None
     }
 
-    /// Returns the dot and the original of the winning version of `ttl_record`, if that version
-    /// keeps `element` visible at `time`. `None` if it has expired, or hides the element.
+    /// Checks whether the winning version of `ttl_record` keeps an element visible at `time`. If
+    /// so, returns that version's dot and its original write, which is the collection's creation
+    /// time. `None` if the collection has expired, or the version hides the element.
     fn ttl_record_showing(
         &self,
         _ttl_record: &[u8],
@@ -326,9 +328,9 @@ pub trait Store {
 
     /// Stops counting the collection of `ttl_record` as a key, if it has expired at `time`.
     ///
-    /// Returns true if watchers need an event for that. This happens once for each expiry, and only
-    /// if the collection had elements. It does not happen if a string under the same key lasted as
-    /// long, because the string has its own expiry event.
+    /// Returns true if watchers need an event for the expiry. That is the case once for each
+    /// expiry, and only if the collection had elements. There is no event if a string under the
+    /// same key lasted as long as the collection, because the string has its own expiry event.
     fn note_expiry(&mut self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
@@ -357,8 +359,8 @@ pub trait Store {
         Vec::new()
     }
 
-    /// Encodes the keyspace notification that fields of `hash` have expired by `time`, which also
-    /// says whether that has deleted the key.
+    /// Encodes the keyspace notification for the fields `records` of `hash`, which have expired by
+    /// `time`. The notification also says whether their expiry has deleted the key.
     ///
     /// The result is empty if readers did not see these `records` anyway, and `None` if readers
     /// still see all those fields.
@@ -381,8 +383,8 @@ pub trait Store {
     /// Publishes to concurrent readers whether the table is catching up (rule "Catching up").
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 
-    /// Updates the store's own indexes for up to `limit` records whose owners were hidden or shown.
-    /// Returns true if more such records are left.
+    /// Updates the store's own indexes for a limited number of records whose owners were hidden or
+    /// shown. Returns true if more such records are left.
     fn reindex_step(&mut self, _most: usize) -> bool {
         false
     }

@@ -148,7 +148,8 @@ impl PageRecords {
         })
     }
 
-    /// Returns true if no two records have the same dot. Only a faulty peer sends such a page.
+    /// Returns true if no two records have the same dot. Only a faulty peer sends a page with
+    /// duplicate dots.
     pub(crate) fn has_distinct_dots(&self) -> bool {
         let dots = || self.records.iter().map(|record| record.entry.dot);
         if dots().is_sorted_by(|one, next| one < next) {

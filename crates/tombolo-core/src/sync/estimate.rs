@@ -5,10 +5,11 @@
 //! partition. The merged table fits, but an ordinary merge would need 1.6 GB.
 //!
 //! 1. During every merge, [`Growth`] extrapolates the size of the response from the chunks so far.
-//! 2. If that does not fit, the merge becomes a [`SizeEstimate`]. It stores nothing, and adds up
-//!    the new records less the replaced and the dead ones.
-//! 3. If the result fits, the estimate *prunes*: it removes the dead records first. The node then
-//!    requests the merge again.
+//! 2. If that size does not fit, the merge becomes a [`SizeEstimate`]. The estimate stores nothing.
+//!    It adds up the sizes of the new records, and subtracts those of the replaced and the dead
+//!    records.
+//! 3. If the result fits, the estimate *prunes*: it removes the dead records before any are added.
+//!    The node then requests the merge again.
 //!
 //! Otherwise the node evicts keys, or blocks the merge. `Node::on_estimated` makes that decision.
 
@@ -27,14 +28,16 @@ use alloc::vec;
 use alloc::vec::Vec;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Bytes that a record takes at most beside its key and value, with its share of its collection.
+/// An upper bound for the bytes that a record takes in addition to its key and value, including its
+/// share of the collection's structure.
 const MAX_RECORD_OVERHEAD: u64 = 512;
 
-/// Further bytes to allow for a record that turns the page of its collection into a tree.
+/// The extra bytes to allow for a record that makes its collection grow from one page into a tree
+/// of pages.
 const NEW_TREE_BYTES: u64 = 2_048;
 
-/// The bytes that any sync may add without a check, as ops do. Below a memory limit of 128 MiB, a
-/// 128th of the limit applies instead.
+/// The bytes that any sync may add without a memory check, just as ops are applied without one. If
+/// the memory limit is below 128 MiB, a 128th of the limit applies instead.
 const SMALL_SYNC_BYTES: u64 = 1 << 20;
 
 /// The memory of a node that has a limit.
@@ -61,7 +64,8 @@ impl MemoryUse {
         bytes <= self.free_bytes(0)
     }
 
-    /// Returns true if a merge that evicts must do so now. Writes begin to evict at the same level.
+    /// Returns true if a merge into a table with eviction must evict keys now. Client writes begin
+    /// to evict at the same memory use.
     pub(crate) fn is_under_pressure(self) -> bool {
         self.used >= self.limit - self.limit / 32
     }
@@ -82,8 +86,9 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Returns true if there is enough memory to merge `chunk`, after which `later` versions
-    /// follow. The rest of the response must fit too, unless the merge `is_admitted`.
+    /// Returns true if there is enough memory to merge `chunk`. The `later` versions that follow
+    /// the chunk must fit too, unless an earlier size estimate has admitted the merge
+    /// (`is_admitted`).
     pub(super) fn allows<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -119,7 +124,8 @@ impl Growth {
         if surely_fits || is_admitted {
             return surely_fits || of_chunk <= memory.free_bytes(3);
         }
-        // One large value may follow many small ones.
+        // Expect at least the size of this chunk: it may have one large value, which the average of
+        // many small values would hide.
         let rest = self.expected(count).max(of_chunk);
         rest <= free || memory.is_small(before.saturating_add(rest))
     }
@@ -130,9 +136,9 @@ impl Growth {
     }
 }
 
-/// Returns true if a size estimate could free at most a 16th of the memory limit. A responder that
-/// has `seen` can have deleted only the records that it knows. Their sizes are unknown without a
-/// walk, so each counts as much as the largest record.
+/// Returns true if pruning could free at most a 16th of the memory limit. The responder can have
+/// deleted only the records that its `seen` covers. Their sizes are unknown without a walk of the
+/// table, so each counts as large as the largest record.
 pub(super) fn has_little_to_prune<S: Store>(
     replica: &Replica<S>,
     seen: &VersionVector,
@@ -150,7 +156,8 @@ pub(super) fn has_little_to_prune<S: Store>(
 /// The result of a size estimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryNeed {
-    /// Bytes by which the rest of the merge would make the table grow at its peak, at least.
+    /// A lower bound for the bytes by which the rest of the merge would make the table grow at its
+    /// peak.
     pub bytes: u64,
     /// True if this table has records that the peer has not seen.
     pub has_own_records: bool,
@@ -162,20 +169,21 @@ pub struct MemoryNeed {
 #[derive(Default)]
 pub(super) struct SizeEstimate {
     bytes: i64,
-    /// The bytes that the chunks after the peak of the growth free again. The merge needs that
-    /// memory until those chunks arrive.
+    /// The bytes by which the table would shrink again after its peak size, because later chunks
+    /// replace large records. The merge needs this memory until those chunks arrive.
     freed_late: i64,
-    /// The extra bytes for the structure of each collection, such as a tree, by a hash of its key.
-    /// Each chunk is measured as if it were the only one, so only the first chunk of a collection
-    /// counts. None counts if the collection has dead elements, whose space the new ones may take.
+    /// The extra bytes for the structure of each collection, such as a tree of pages, by a hash of
+    /// its key. Each chunk is measured as if it were the only chunk, so only the first chunk of a
+    /// collection adds these bytes. A collection with dead elements adds none, because new elements
+    /// may reuse that space.
     structures: BTreeMap<u64, i64>,
     /// The dots that the chunks have named as reclaimed. No new entry replaces them.
     reclaimed: Dots,
     /// The local versions of the records and small keys for which the response has new versions.
     /// Pruning keeps them, so that readers never find such a key missing.
     protected: Dots,
-    /// The dots that were live at the first chunk. Pruning keeps all others, because another peer
-    /// may have brought them after the chunk of their key.
+    /// The dots that were live here when the first chunk arrived. Pruning keeps all other versions:
+    /// another peer may have sent them after the chunk of their key, so `protected` lacks them.
     present: Option<Dots>,
     /// All writes that the response may reflect.
     high_water_mark: VersionVector,
@@ -185,7 +193,7 @@ pub(super) struct SizeEstimate {
     pass: EstimatePass,
 }
 
-/// What the walk over the dead records does with them.
+/// What the current pass over the dead records does with them.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 enum EstimatePass {
     #[default]
@@ -254,9 +262,10 @@ impl SizeEstimate {
         }
     }
 
-    /// Returns true if the merge would not restore the next record of the response, because no TTL
-    /// record keeps it alive. A peer sends all collections that this node has evicted, until the
-    /// peer has learned that their TTL records are deleted.
+    /// Returns true if the merge would not restore the reclaimed record `chunk_key`, because its
+    /// collection has no TTL record here or in the response. This happens after eviction: a peer
+    /// keeps sending the collections that this node has evicted, until the peer learns that their
+    /// TTL records are deleted.
     fn is_refused<S: Store>(&mut self, replica: &Replica<S>, chunk_key: &ChunkKey) -> bool {
         let store = replica.store();
         if store.may_hide_others(&chunk_key.key) {
@@ -287,8 +296,8 @@ impl SizeEstimate {
         removals.restart();
     }
 
-    /// Counts or removes some dead records. Returns false if there are no more. `seen` is that of
-    /// the responder.
+    /// Counts or removes some dead records. Returns false if there are no more. `seen` is the
+    /// responder's version vector.
     pub(super) fn step<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -356,8 +365,8 @@ impl SizeEstimate {
 
 /// Returns the removals among `found` that pruning may make.
 ///
-/// A TTL record is removed only after its elements, so it counts if some of them are removed. If
-/// other elements stay, the estimate after the pruning corrects the result.
+/// A TTL record is removed only after its elements, so it counts as removable if some of its
+/// elements are. If other elements stay, the estimate that follows the pruning corrects the result.
 fn prunable<'a, S: Store>(
     replica: &Replica<S>,
     found: impl Iterator<Item = &'a DeadVersion>,
@@ -380,8 +389,9 @@ fn prunable<'a, S: Store>(
     counted.map(|(it, _)| Replacement { key: &it.key, gone: vec![it.dot], new: vec![] }).collect()
 }
 
-/// Calls [`Store::growth`] for the `keys` of a responder that has `seen`. A version for which
-/// `stays` is true is not replaced, and the `refused` keys add nothing.
+/// Returns the bytes by which the records `keys` of a response would make the store grow (see
+/// [`Store::growth`]). `seen` is the responder's version vector. A version for which `stays` is
+/// true is not replaced, and the `refused` keys add nothing.
 fn growth<S: Store>(
     replica: &Replica<S>,
     keys: &[ChunkKey],

@@ -62,7 +62,8 @@ pub(super) struct MergeSink {
     grants: Vec<(LeaseId, Entry)>,
     /// The dots that the chunks have named as reclaimed.
     pub(super) reclaimed: Dots,
-    /// True if the responder sent an element that is reclaimed here, and it was not restored.
+    /// True if the responder sent an element that is reclaimed here, and this node did not restore
+    /// the element.
     pub(super) has_refused: bool,
     /// True if the response has brought a new version. Versions that are refused here do not count,
     /// because every response brings those again.
@@ -78,7 +79,8 @@ pub(super) struct MergeSink {
     /// Range tombstones that are dead on the responder, but must stay until `seen` advances,
     /// because their elements may still arrive (rule "Range tombstones").
     range_tombstones: Vec<DeadVersion>,
-    /// True once the response is complete, and waits for ops whose writes it partly reflects.
+    /// True once the entire response is buffered. It may then still wait for ops: the responder
+    /// kept writing during its walk, so the response may contain parts of later transactions.
     has_ended: bool,
     /// The time of the first tick after `has_ended` was set.
     ended_at: Option<Millis>,
@@ -92,8 +94,8 @@ struct BufferedPiece {
 }
 
 enum ResponsePiece {
-    /// The records and the validated pages of a chunk, and what the responder had seen when it read
-    /// them.
+    /// The records and the validated pages of a chunk, with the responder's `seen` at the time when
+    /// it read them.
     Records(Box<Chunk>, VersionVector),
     Dead(Vec<DeadVersion>),
 }
@@ -114,8 +116,8 @@ impl MergeSink {
         &self.high_water_mark
     }
 
-    /// Returns the size estimate that replaces this merge. It has measured the buffered chunks
-    /// already.
+    /// Returns the size estimate that replaces this merge. The estimate includes the buffered
+    /// chunks.
     pub(super) fn estimate<S: Store>(&self, replica: &Replica<S>) -> SizeEstimate {
         let mut estimate = SizeEstimate::after(
             self.high_water_mark.clone(),
@@ -225,8 +227,8 @@ impl MergeSink {
         });
     }
 
-    /// Merges the buffered pieces whose writes `seen` covers anyway. If the buffer exceeds
-    /// `buffer_bytes`, merges all pieces.
+    /// Merges the buffered pieces that reflect only writes which `seen` covers, and so cannot
+    /// expose part of a transaction. If the buffer exceeds `buffer_bytes`, merges all pieces.
     pub(super) fn release<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -353,7 +355,8 @@ impl MergeSink {
         }
     }
 
-    /// Merges the keys of `chunk`. Then adopts each page, or else merges its records one by one.
+    /// Merges the single records of `chunk`, and then its pages. A page is stored as it is if
+    /// possible, and otherwise merged record by record.
     fn merge_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -412,8 +415,8 @@ impl MergeSink {
         }
     }
 
-    /// Restores some grants if there are too many for the last step, and returns true then. Call
-    /// this only after all pieces have arrived.
+    /// If more grants of leases wait than one step may restore, restores some of them and returns
+    /// true. Call this only after all pieces have arrived.
     ///
     /// A heal may bring back 100,000 leases. Such a response is not merged in one step: the sink
     /// switches to streaming, and the table is catching up.
@@ -432,11 +435,12 @@ impl MergeSink {
         true
     }
 
-    /// Restores the grants of at most `limit` leases that are complete again. All pieces must be
-    /// merged. The responder has `seen`.
+    /// Restores the grants of at most `limit` leases whose other entries are all back. All pieces
+    /// must be merged. `seen` is the responder's version vector.
     ///
-    /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. Had
-    /// the grant come back with its chunk too, a broken sync would leave half of a live lease.
+    /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. If
+    /// the grant came back with its chunk too, a sync that breaks off would leave a live lease with
+    /// only some of its records.
     pub(super) fn restore_grants<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -455,9 +459,9 @@ impl MergeSink {
             let had_grant = if seen.covers(grant.dot) {
                 !grant.dot.is_in(&end.reclaimed)
             } else {
-                // A grant stays beyond a gap for ever if an earlier write of its origin is lost. If
-                // the responder reclaims such a grant, it names the dot in a chunk, and not in the
-                // end.
+                // The responder's `seen` never covers the grant if an earlier write of the grant's
+                // origin is lost. If the responder reclaims such a grant, it names the dot in a
+                // chunk, and not in `end.reclaimed`.
                 end.is_live(grant.dot) && !grant.dot.is_in(&self.reclaimed)
             };
             if had_grant && !replica.may_have_reclaimed_since(id, self.lease_reclaims) {
@@ -488,7 +492,8 @@ pub(super) fn claim<S: Store>(
     peers.advance_seen_for_all(replica);
 }
 
-/// Removes a version that is dead or reclaimed on the responder, which has `seen`.
+/// Removes a version that is dead or reclaimed on the responder. `seen` is the responder's version
+/// vector.
 pub(super) fn remove<S: Store>(
     content: &mut TableContent<S>,
     dead: &DeadVersion,
@@ -509,10 +514,10 @@ pub(super) fn remove<S: Store>(
 
 /// Finds damaged records: both nodes have the same write, but its content differs.
 ///
-/// The protocol cannot cause that, and checksums guard the messages, so the cause is faulty memory.
-/// Both nodes have seen the same writes, so an ordinary sync brings nothing. But the end of the
-/// response names the origins whose checksum differs. The next request to that peer fetches all
-/// records of those origins again, and the greater of two contents wins on both nodes.
+/// The protocol cannot cause such a difference, and checksums guard the messages, so the cause is
+/// faulty memory. Both nodes have seen the same writes, so an ordinary sync brings nothing. But the
+/// end of the response names the origins whose checksum differs. The next request to that peer
+/// fetches all records of those origins again, and both nodes keep the content that sorts higher.
 #[derive(Default, Debug)]
 pub(super) struct DamagedOrigins {
     found: BTreeMap<Incarnation, BTreeSet<Incarnation>>,

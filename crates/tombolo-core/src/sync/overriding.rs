@@ -36,8 +36,8 @@ pub struct ExclusiveWrite {
 pub(super) struct Overriding {
     /// The exclusive writes that were found, kept for the conflict log.
     exclusive: BTreeMap<Dot, Entry>,
-    /// The peers that are being overridden. Each has the last of its ops that this node had seen
-    /// when the override began.
+    /// The peers that are being overridden, each with the sequence number up to which this node had
+    /// seen its writes when the override began.
     peers: BTreeMap<Incarnation, u64>,
 }
 
@@ -94,8 +94,9 @@ impl Overriding {
         (!writes.is_empty()).then(|| ExclusiveWrite { key: chunk_key.key.clone(), writes })
     }
 
-    /// Writes the value of `key` again, or a delete if there is none, to override the other side's
-    /// writes `exclusive` or its delete. Returns the write, and the version that it has copied.
+    /// Overrides the other side's change of `key`: its writes `exclusive`, or its delete. To do so,
+    /// writes the local value again, or a delete if there is no value. Returns the write, and the
+    /// version that the write has copied.
     pub(super) fn write<'c, S: Store>(
         &mut self,
         content: &'c mut TableContent<S>,

@@ -24,12 +24,13 @@
 //! - A key that has only lost records is in no chunk. The end of the sync finds all its [dead
 //!   records](find_dead) together, and removes them in one batch.
 //!
-//! Invariant: if a key is small on both nodes, readers see all that one response changes in it, or
-//! nothing.
+//! Invariant: if a key is small on both nodes, readers see either all or none of the changes that
+//! one response makes to the key.
 //!
-//! There are two exceptions. A range tombstone goes at the end, because its elements may still
-//! arrive. So does a TTL record that has expired on the responder, or whose key is in no chunk: it
-//! may have to hide an element that a third node is still sending.
+//! There are two exceptions. A range tombstone is removed only at the end of the sync, because its
+//! elements may still arrive. The same goes for a TTL record that has expired on the responder, or
+//! whose key is in no chunk: the TTL record may have to hide an element that a third node is still
+//! sending.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
@@ -43,12 +44,14 @@ use core::ops::ControlFlow;
 /// The number of TTL records that one step returns, after all other dead versions.
 const LAST_REMOVALS_PER_STEP: usize = 1_024;
 
-/// Number of entries up to which a key is small. The docs promise 128 elements. The rest is for the
-/// records that clients do not see, such as counter shards and the TTL record.
+/// The number of versions up to which a client key is small. The docs promise atomicity for 128
+/// elements. The margin is for records that clients do not see, such as counter shards and the TTL
+/// record.
 pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 
-/// Bytes up to which a key is small: those of the key itself, and the names and values of its
-/// records. The docs promise half of that, for the same reason.
+/// The bytes up to which a client key is small, counting the key itself and the names and values of
+/// its records. The docs promise half of this size, to leave a margin for records that clients do
+/// not see.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
 /// The search for versions that are live here and dead on the responder, in steps of a walk.
@@ -288,7 +291,8 @@ fn find_dead<S: Store>(
     if is_small { found } else { Vec::new() }
 }
 
-/// The values that a small key loses in the step in which it gets the records of a chunk.
+/// The values that must be removed from a small key, in the same step that adds the key's records
+/// from a chunk.
 #[derive(Default)]
 pub(super) struct KeyRemovals {
     /// The values that the responder has seen, and does not list. TTL records come last.

@@ -36,7 +36,7 @@ use alloc::vec::Vec;
 /// The number of origins up to which a request lists all of them, rather than a digest.
 const MAX_NAMED_ORIGINS: usize = 256;
 
-/// Number of responses, running or broken off, whose [`PartialKeys`] are remembered.
+/// The maximum number of responses, running or broken off, whose [`PartialKeys`] are remembered.
 const MAX_REMEMBERED_RESPONSES: usize = 64;
 
 /// The reason for which this node requests a sync.
@@ -146,9 +146,9 @@ pub struct Syncs {
 /// The collections of which one response may have brought only a part. Eviction must skip them.
 ///
 /// The responder walks one key after the other. Each step of that walk sends a chunk with the pages
-/// that it has met, and then chunks with the other records. So a collection is incomplete only if
-/// the last chunk of records has ended with it, or one of the last two chunks of pages had a part
-/// of it.
+/// that the step has read, and then chunks with the other records. So a collection can be
+/// incomplete only if it was the last key in the latest chunk of records, or if one of the last two
+/// chunks of pages had only a part of the collection.
 #[derive(Default)]
 struct PartialKeys {
     of_records: Option<Box<[u8]>>,
@@ -200,9 +200,9 @@ impl OpenSync {
         self.progress.expected.saturating_sub(self.progress.received)
     }
 
-    /// Returns true if the sync `other` makes this one redundant: it brings at least three quarters
-    /// of the same writes, has at most twice as many versions left, and arrives at least half as
-    /// fast.
+    /// Returns true if the sync `other` makes this sync redundant: `other` brings at least three
+    /// quarters of the same writes, has at most twice as many versions left, and arrives at least
+    /// half as fast.
     fn is_duplicate_of(&self, other: &OpenSync, now: Millis) -> bool {
         let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
         else {
@@ -306,8 +306,8 @@ impl Syncs {
         (self.last_session, SyncBody::Request(request))
     }
 
-    /// Records that `peer` may have reclaimed records to restore. A new sync is due, even if one is
-    /// open (rule "Expired collections").
+    /// Records that `peer` has *offered* a sync: it may have records that this node has reclaimed
+    /// and should restore. A new sync is due, even if a sync is open (rule "Expired collections").
     pub fn on_offer(&mut self, peer: Incarnation) {
         self.offers.insert(peer);
     }
@@ -369,8 +369,8 @@ impl Syncs {
         open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
     }
 
-    /// Returns another peer whose running sync makes the sync `session` with `peer` redundant, if
-    /// at least `min_entries` versions of that sync are still to come.
+    /// Returns another peer whose running sync makes the sync `session` with `peer` redundant.
+    /// Returns `None` if `session` has fewer than `min_entries` versions left to receive.
     pub(crate) fn find_source(
         &self,
         (peer, session): (Incarnation, u64),
@@ -713,8 +713,8 @@ impl Syncs {
                 if content.replica().is_consistent() && self.open.is_empty() {
                     self.partial_keys.clear();
                 }
-                // Repeat the sync once after a refusal: this very sync may have removed the TTL
-                // record that hid the element.
+                // If a reclaimed element was not restored, repeat the sync once: this very sync may
+                // have removed the TTL record that hid the element.
                 if !sink_merge.has_refused {
                     self.refused.remove(&peer);
                 } else if self.refused.insert(peer) {
@@ -792,8 +792,8 @@ fn build_request<S: Store>(
     };
     let seen: VersionVector =
         requested_seen.iter().filter(|(origin, _)| is_named(*origin)).collect();
-    // An origin with the sequence number 0 is absent from `seen`, so the responder treats it as
-    // omitted.
+    // An origin with the sequence number 0 is absent from `seen`, so the responder treats that
+    // origin as omitted. The digest must therefore include it.
     let digest = origins.digest(|origin| origin == peer || seen.seq_of(origin) > 0);
     // The responder fills in the checksums of the omitted origins itself, once the digests match.
     let mut named_checksums = checksums;

@@ -10,9 +10,9 @@
 //! - If it happens afterwards, the chunk has A.5, and the copied dots list A.5 as live. The
 //!   requester keeps A.5 until the op A.9 arrives.
 //!
-//! Invariant: every version that was live at the start of the response reaches the requester,
-//! unless the requester has it, or it was replaced, deleted or reclaimed before the walk reached
-//! it.
+//! Invariant: every version that was live at the start of the response reaches the requester, with
+//! two exceptions: the requester has the version already, or the version was replaced, deleted or
+//! reclaimed before the walk reached its key.
 
 use super::removals;
 use crate::causality::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
@@ -59,13 +59,13 @@ struct Response {
     todo: Vec<Box<[u8]>>,
     /// The last client key that was found not to be small.
     large_key: Option<Box<[u8]>>,
-    /// The writes after the start of the response that it may reflect. The last chunk must name
-    /// them (rule "Catching up").
+    /// The writes that the response may reflect, although they came after its start. The last chunk
+    /// must name them (rule "Catching up").
     ahead: VersionVector,
     /// The reclaimed dots of this table that chunks have named.
     named: Dots,
-    /// The dots beyond `seen` that were reclaimed since the response began. A last chunk names
-    /// them.
+    /// The dots that were reclaimed since the response began, and that `seen` does not cover. They
+    /// are sent in an extra chunk before the end.
     reclaimed_beyond: Dots,
 }
 
@@ -107,18 +107,20 @@ impl Responses {
 
     /// Adds the newly reclaimed dots to the end of each running response that lists them as live.
     ///
-    /// The walk may miss such an element, and the requester would then take it for dead. That is so
-    /// even if the element is restored or replaced behind the walk.
+    /// The walk may miss an element that was reclaimed meanwhile, and the requester would then take
+    /// the element for deleted. That holds even if the element is restored or replaced after the
+    /// walk has passed its key.
     pub fn note_reclaimed<S: Store>(&mut self, content: &mut TableContent<S>) {
         let news = content.replica_mut().reclaimed_mut().take_news();
         for response in self.0.values_mut().filter(|_| !news.is_empty()) {
             let Response { end, seen, reclaimed_beyond, .. } = response;
             for LiveSet { origin, live } in &end.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // The requester stores a dot beyond `seen` when it arrives. If the end of the
-                // response named that dot, it would be both live and reclaimed there. So only a
-                // chunk names such a dot: the requester does not add a chunk's dots to its own
-                // reclaimed dots.
+                // A dot that `seen` does not cover needs special care. The requester stores the
+                // version of such a dot whenever it arrives. If the end of the response named the
+                // dot as reclaimed, the dot would be both live and reclaimed on the requester. So
+                // such a dot is named only in a chunk, whose dots the requester does not add to its
+                // own reclaimed dots.
                 let mut beyond = since.clone();
                 beyond.remove_range(..=seen.seq_of(*origin));
                 if !beyond.is_empty() {
@@ -153,7 +155,7 @@ impl Responses {
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
-                // The next request replaces this one, so it must list these parts again.
+                // The next request replaces this request, so it must list the earlier parts again.
                 parts.extend(&rest.named_parts);
                 return SyncBody::NeedOrigins { parts };
             }
@@ -161,8 +163,9 @@ impl Responses {
         }
         let mine = replica.origins().seen_vector();
         let mut requester = RequesterContext { seen, live_beyond, reclaimed };
-        // The end is prepared together with `seen`, though sent last. Otherwise the requester would
-        // remove a value that was overwritten behind the walk, and lack the newer one.
+        // Prepare the end now, together with `seen`, although it is sent last. With later live
+        // dots, a value that is overwritten after the walk has passed its key would look deleted:
+        // the requester would remove the old value without having the new one.
         let end = match purpose {
             // A part of an initial sync removes nothing, so it needs no live dots.
             SyncPurpose::InitialSync { .. } => SyncEnd::default(),
@@ -219,7 +222,8 @@ impl Responses {
             return ResponseStep::Nothing;
         };
         // Executed requests go first, including new ones: the requester must know a request before
-        // it has its write. Keys that the walk found are sent before the walk continues.
+        // it gets the write that executed the request. Keys that the walk has found are sent before
+        // the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
         } else if !response.range_tombstones.is_empty() {
@@ -286,8 +290,9 @@ impl Response {
     /// Does the step of the walk that begins at `from`, and queues the records with versions that
     /// the requester lacks.
     ///
-    /// If the step meets pages that the requester lacks entirely, it returns them at once, in a
-    /// chunk of about `max_bytes`. Pages have no keys, so they cannot be queued and read later.
+    /// If the step meets pages of which the requester lacks every record, it returns those pages at
+    /// once, in a chunk of about `max_bytes`. A page has no record key under which it could be
+    /// queued and read later.
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -306,7 +311,8 @@ impl Response {
             if !is_wanted(page.key()) || page.all_dots(&mut |dot| requester.has(dot)) {
                 return PageChoice::Skip;
             }
-            // A small key must arrive in one step, so a page with only a part of it will not do.
+            // A small key must arrive in one step, so do not send a page that has only a part of
+            // such a key.
             let may_be_small = page.elements_of_key() <= replica.small_key_entries();
             if may_be_small && !page.is_entire_key()
                 || !page.all_dots(&mut |dot| requester.never_had(dot))
@@ -337,8 +343,8 @@ impl Response {
     /// Returns a chunk with the current versions of the next queued records. `None` if the
     /// requester lacks none of them.
     ///
-    /// Versions that are newer than the response are included. The version that the walk found may
-    /// have been overwritten since, and then only the newer one can replace it.
+    /// Versions that were written after the response began are included. The version that the walk
+    /// found may have been overwritten since, and then the newer version must take its place.
     fn keys_chunk<S: Store>(&mut self, content: &TableContent<S>, limit: usize) -> Option<Chunk> {
         let replica = content.replica();
         let mut chunk = Chunk::default();
@@ -380,8 +386,8 @@ impl Response {
         chunk
     }
 
-    /// Adds all records that the requester lacks of the client key to which `record` belongs, and
-    /// returns their bytes. Returns `None`, and adds nothing, if that key is not small.
+    /// If `record` belongs to a small client key, adds all records of that key which the requester
+    /// lacks, and returns their bytes. Otherwise returns `None`, and adds nothing.
     fn add_small_key<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -446,9 +452,9 @@ impl Response {
         (!ttl_record.entries.is_empty()).then_some(ttl_record)
     }
 
-    /// Records the table's latest writes in `ahead`, if the last record has just been read. A value
-    /// that was deleted before the walk reached it is in no chunk, so the response reflects that
-    /// delete too.
+    /// Records the table's latest writes in `ahead`, if the last record has just been read. The
+    /// response may reflect those writes even if no chunk has them: a value that was deleted before
+    /// the walk reached its key is simply missing.
     fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
         if self.next.is_none() && self.todo.is_empty() {
             self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
@@ -501,9 +507,10 @@ impl RequesterContext {
     }
 }
 
-/// Returns the range tombstones that the requester lacks. They are sent first, because the response
-/// lists the elements that they hide as live. A range tombstone may be dropped before the walk
-/// reaches it, and no write would then tell the requester.
+/// Returns the range tombstones that the requester lacks. They are sent before the walk, because
+/// the response lists the elements that they hide as live. Garbage collection may drop a range
+/// tombstone before the walk reaches its key, and the requester would then never learn of the
+/// delete.
 fn range_tombstones_for<S: Store>(
     replica: &Replica<S>,
     requester: &mut RequesterContext,
@@ -571,8 +578,9 @@ fn complete<S: Store>(
     }
 }
 
-/// The live dots of each origin whose `seen` or checksum differs from the requester's. The
-/// requester must also learn which of its reclaimed dots are dead.
+/// Returns the live dots of each origin whose `seen` or checksum differs from the requester's. Also
+/// includes the origins of which the requester has reclaimed dots, so that the requester learns
+/// which of those dots are dead.
 fn live_sets<S: Store>(
     replica: &Replica<S>,
     mine: &VersionVector,
@@ -591,8 +599,8 @@ fn live_sets<S: Store>(
 }
 
 /// Returns the live dots of `origin`, without the tombstones of values that have expired here. A
-/// requester that still has such a value must remove it, because a newer version that is also gone
-/// may have replaced it.
+/// requester that still has such a value must remove the value, which may have been replaced by a
+/// newer version that is gone too.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
     let mut live = replica.origins().live(origin).unwrap_or_default();
     if let Some(expired) = replica.tombstones().expired_of(origin) {

@@ -5,8 +5,9 @@
 //! (rule "Range tombstones"), and sweeps a part of the table for expired values. Every node does
 //! that by itself, and sends no ops.
 //!
-//! Several steps *reclaim* records: they free the records locally, but a sync can restore them,
-//! because the nodes that could keep them alive may only be cut off.
+//! Several steps *reclaim* records: they free the records locally, but a sync can restore them.
+//! That is necessary because a node that keeps a record alive, for example by renewing its lease,
+//! may be cut off rather than dead.
 //!
 //! # Client leases
 //!
@@ -20,19 +21,20 @@
 //! The hidden records of a process that may never return must be freed too.
 //!
 //! In a table with `owner_down=hide`, the records of node A are removed when a new process named A
-//! starts. If the names of pods change with each deployment, that never happens. And while A is
-//! dead, its hidden records can fill a table that shows no key at all.
+//! starts. If node names change with each deployment, as pod names in Kubernetes do, that never
+//! happens. And while A is down, its hidden records can fill the memory of a table that shows no
+//! key at all.
 //!
 //! So a node frees the records of a hidden process a minute after that process has left or was
 //! forgotten, and at once if memory is under pressure. A may only be cut off, so the records are
 //! *reclaimed* and not deleted, like those of a lease that has timed out. A still has them, and the
 //! first sync after the heal brings them back (see `Replica::keeps`).
 //!
-//! A may lack a value that another node wrote for it. For example, B runs `EXPIRE` on a key of A
-//! just after the network has failed. That write replaces A's value at the heal, so the key would
-//! be lost if B reclaimed it. Such a value stays until A has reported it, or until
-//! [`TableLimits::forgotten_wait`](crate::table::TableLimits::forgotten_wait) after A has left or
-//! was forgotten.
+//! A may lack a value that another node wrote for A. For example, B runs `EXPIRE` on a key of A
+//! just after the network has failed. B's write replaces A's value after the heal, so the key would
+//! be lost if B had reclaimed its write. Such a value stays until A has reported the write, or
+//! until [`TableLimits::forgotten_wait`](crate::table::TableLimits::forgotten_wait) after A has
+//! left or was forgotten.
 //!
 //! The table has no index of the records of a process. One walk in short steps finds them.
 
@@ -82,9 +84,9 @@ pub(super) struct GcState {
     dropped_items: VecDeque<DroppedItems>,
 }
 
-/// Garbage that a round has dropped for its budget. A burst of deletes exceeds a budget in a
-/// healthy cluster too, so the items count as an overrun only if a node fails to confirm the
-/// deletes.
+/// Garbage that a round has dropped early, because the garbage exceeded its budget. A burst of
+/// deletes exceeds a budget in a healthy cluster too. So the items count as an overrun only if some
+/// node then fails to confirm the deletes.
 #[derive(Debug)]
 struct DroppedItems {
     budget: Budget,
@@ -102,14 +104,16 @@ pub(super) struct HiddenSweep {
     former_nodes: BTreeMap<Incarnation, Millis>,
     /// The `seen` that former nodes reported last, while the values that they lack are kept.
     last_reports: BTreeMap<Incarnation, VersionVector>,
-    /// The time of the last count, and true if memory was under pressure then.
+    /// The time at which the hidden records were last counted, and whether memory was under
+    /// pressure then.
     last_count: (Millis, bool),
     /// The processes whose records the current walk frees.
     targets: BTreeSet<Incarnation>,
     /// The start of the next step, while a walk is under way.
     next: Option<WalkCursor>,
-    /// The number of entries that the last walk for a process has left: its tombstones, and the
-    /// values that it may lack. No further walk begins until the number changes.
+    /// For each process, the number of its versions that the last walk could not free: its
+    /// tombstones, and the values that the process may lack. No further walk begins for the process
+    /// until the number changes.
     left: BTreeMap<Incarnation, u64>,
 }
 
@@ -216,7 +220,7 @@ impl<S: Store> Table<S> {
 
     /// Begins a round of garbage collection, and does its cheap tasks.
     fn begin_round(&mut self, now: Millis) {
-        // The next three statements release state that no node needs any more.
+        // The next three statements free state that no node needs any more.
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.deactivate_origins();
@@ -228,8 +232,8 @@ impl<S: Store> Table<S> {
         self.gc.left = records.div_ceil(ROUNDS_PER_SWEEP).min(MAX_EXAMINED_PER_ROUND);
     }
 
-    /// Once in `reclaimed_rounds` rounds, compacts the live dots and ages the reclaimed ones. It
-    /// waits while a sync may restore reclaimed records.
+    /// Every `reclaimed_rounds` rounds, compacts the live dots and rotates the generations of the
+    /// reclaimed dots. This is postponed while a sync may restore reclaimed records.
     fn age_dots(&mut self) {
         self.gc.rounds += 1;
         if self.gc.rounds < self.limits.reclaimed_rounds || self.may_restore() {
@@ -260,16 +264,16 @@ impl<S: Store> Table<S> {
     /// Does one step of publishing the values that have expired by `time`, which watchers would
     /// otherwise get only from the sweep. Returns true if there is more to do.
     ///
-    /// The put and the delete of the record `bracket` enclose a transaction. Between them, only the
-    /// expiries of the written keys are published, each right after a
-    /// [`Shown`](crate::ChangeKind::Shown) change of `bracket`.
+    /// A transaction with keyspace notifications begins with a put of the record `bracket`, and
+    /// ends with its delete. Between the two, only the expiries of the written keys are published,
+    /// each right after a [`Shown`](crate::ChangeKind::Shown) change of `bracket`.
     pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.publish_expiries(bracket)
     }
 
-    /// Begins or ends a time in which TTL updates may be missing, as after a pause of the process.
-    /// Call this before each step that passes the cluster time.
+    /// Begins or ends a period in which this node may lack TTL updates, as after a pause of the
+    /// process. Call this before each method that takes the cluster time.
     ///
     /// Meanwhile no expiry is published, no expired value is swept, and no client lease times out.
     /// If a key expired before a later write of it, that expiry is still published before the
@@ -284,7 +288,8 @@ impl<S: Store> Table<S> {
         self.content.replica().defers_expiries()
     }
 
-    /// The time of the next expiry that [`Table::publish_expiries`] will publish, if that is near.
+    /// The time of the next expiry that [`Table::publish_expiries`] will publish. `None` if no
+    /// expiry is due soon.
     pub fn next_expiry(&self) -> Option<Millis> {
         self.content.feed().next_expiry()
     }
@@ -307,8 +312,9 @@ impl<S: Store> Table<S> {
     /// version. Drops at most [`TableLimits::step`](crate::table::TableLimits::step), and returns
     /// their number.
     ///
-    /// Tombstones beyond [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes)
-    /// wait only for the nodes that are linked.
+    /// If the tombstones exceed
+    /// [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes), the surplus is
+    /// dropped as soon as all linked nodes have it, without waiting for absent nodes.
     pub fn drop_stable(&mut self, now: Millis) -> usize {
         if self.paused {
             return 0;
@@ -397,9 +403,9 @@ impl<S: Store> Table<S> {
         !self.paused && self.free(self.limits.step)
     }
 
-    /// Frees more records that range tombstones have deleted than `ops` ops of `peer` can add. Ops
-    /// cannot be refused, so a node that is too busy for garbage collection would otherwise run out
-    /// of memory.
+    /// Before `ops` ops of `peer` are applied, frees up to twice as many records that range
+    /// tombstones have deleted. Ops cannot be refused, so a node that is too busy for garbage
+    /// collection would otherwise run out of memory.
     ///
     /// [`Table::apply_op`] calls this itself. Before a batch, the driver calls it in short steps
     /// until it returns false. The ops of a peer that is not attached are ignored, so nothing is
@@ -409,7 +415,7 @@ impl<S: Store> Table<S> {
         self.can_free() && self.is_attached(peer) && self.free_cleared_for(ops)
     }
 
-    /// Frees up to twice as many records that range tombstones have deleted as there are `writes`.
+    /// Frees up to `2 * writes` records that range tombstones have deleted.
     pub(super) fn free_cleared_for(&mut self, writes: usize) -> bool {
         self.can_free() && self.free(2 * writes)
     }
@@ -423,10 +429,10 @@ impl<S: Store> Table<S> {
         (0..limit).take_while(|_| self.content.free_next()).count() > 0
     }
 
-    /// Drops the range tombstones that are stable, and those beyond
-    /// [`TableLimits::waiting_bytes`](crate::TableLimits::waiting_bytes). Each node keeps the same
-    /// ones, so that the fingerprints agree. Returns the number of dropped ones that were not
-    /// stable.
+    /// Drops the range tombstones that are stable, and those that exceed
+    /// [`TableLimits::waiting_bytes`](crate::TableLimits::waiting_bytes). All nodes choose the same
+    /// tombstones to keep, so that their fingerprints agree. Returns the number of dropped
+    /// tombstones that were not stable.
     fn drop_range_tombstones(&mut self) -> u64 {
         let replica = self.content.replica();
         let may_wait = self.limits.waiting_bytes / RANGE_TOMBSTONE_BYTES;
@@ -484,7 +490,8 @@ impl<S: Store> Table<S> {
         true
     }
 
-    /// Saves the reports of the nodes that are not in `remaining`, before stability drops them.
+    /// Saves the reports of the nodes that are not in `remaining`, before
+    /// [`Stability`](crate::stability::Stability) forgets those nodes.
     pub(super) fn save_last_reports(&mut self, remaining: &BTreeSet<Incarnation>) {
         if !self.content.replica().hides_owners() {
             return;
@@ -547,8 +554,9 @@ impl<S: Store> Table<S> {
 
     /// Returns true while the table needs regular calls of [`Table::free_leases`].
     ///
-    /// A table that allows leases also needs them while a node is down, even before its first
-    /// lease. Otherwise it would not know that the node cannot have received that lease.
+    /// A table that allows leases also needs those calls while a node is down, even before its
+    /// first lease. Otherwise the table would not know that the node went down before a lease was
+    /// granted, and would keep the lease's records for that node.
     pub fn needs_lease_gc(&self) -> bool {
         let replica = self.content.replica();
         let is_node_down = || self.nodes().iter().any(|node| replica.hides(*node));
@@ -641,8 +649,8 @@ impl<S: Store> Table<S> {
         work > 0
     }
 
-    /// Returns a lease that the caller must revoke, because it has returned after a partition
-    /// without a record that no node has any more.
+    /// Returns a lease that the caller must revoke: the lease is live again after a partition, but
+    /// one of its records no longer exists on any node.
     pub fn take_lease_with_lost_record(&mut self) -> Option<LeaseId> {
         if self.paused || self.may_restore() {
             return None;

@@ -149,8 +149,8 @@ fn early_result<S: Store>(
         return Some(ServeResult::Stale);
     }
     if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
-        // The election has brought this leader every write of its side. So the missing write is on
-        // another side, or is lost.
+        // During the election, this leader got every write of its side. So the write that executed
+        // the request is on another side, or is lost.
         if !peers.has_applied(*dot, content.replica()) {
             return Some(ServeResult::Reply(Reply::Uncertain));
         }
@@ -164,7 +164,8 @@ fn early_result<S: Store>(
         return Some(ServeResult::Reply(Reply::Uncertain));
     }
     let lacks_earlier = content.replica().origins().seen(requester) < request.after;
-    // A requester in another site has its own leader, now that the table is zonal.
+    // Refuse the request if this node lacks an earlier write of the requester. Also refuse a
+    // requester in another site, which has its own leader now that the table is zonal.
     (lacks_earlier || peers.remote().contains(&requester))
         .then_some(ServeResult::Reply(Reply::Retry))
 }

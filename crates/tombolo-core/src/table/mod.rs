@@ -83,8 +83,8 @@ pub struct Table<S> {
     hidden_sweep: HiddenSweep,
     overruns: Overruns,
     limits: TableLimits,
-    /// The cluster time of the last [`Table::set_wall`]. The replica's time also follows writes,
-    /// and so may be ahead.
+    /// The cluster time of the last [`Table::set_wall`]. Writes also set the replica's time, which
+    /// may therefore be ahead of this time.
     wall: Millis,
     is_strict: bool,
     is_ordered: bool,
@@ -112,13 +112,13 @@ pub struct TableLimits {
     /// The memory limit for tombstones and other garbage that is kept for an absent node, in bytes.
     /// Default: 2 MiB.
     pub waiting_bytes: usize,
-    /// The milliseconds after the last contact with a forgotten node for which records that it
-    /// lacks are kept for it: those of timed-out leases, and its own hidden records. Default: one
-    /// day.
+    /// For how long, in milliseconds after the last contact, records are kept for a forgotten node
+    /// that lacks them. This applies to the records of timed-out leases, and to the hidden records
+    /// that the node owns. Default: one day.
     pub forgotten_wait: u64,
-    /// The least number of garbage collection rounds for which a reclaimed dot stays restorable
-    /// (rule "Expired collections"). It counts rounds, because those do not pass while the process
-    /// is frozen. Default: 300.
+    /// The minimum number of garbage collection rounds for which a reclaimed dot stays restorable
+    /// (rule "Expired collections"). The unit is rounds rather than time, because no rounds pass
+    /// while the process is suspended. Default: 300.
     pub reclaimed_rounds: usize,
     /// The bytes of waiting ops, and of each sync response, that the table buffers in order to
     /// apply them in one step. Beyond that, the table is catching up (rule "Catching up"). Default:
@@ -203,8 +203,8 @@ impl<S: Store> Table<S> {
         self.is_ordered = config.consistency != Consistency::Eventual;
         self.content.track_remote_writes(self.is_ordered && self.role.serves);
         if !self.paused {
-            // Recheck the siblings: they may date from a concurrent alteration on another side,
-            // which has lost against this one.
+            // Recheck the siblings. They may have arisen under a config that another side set
+            // concurrently, and that has lost against this config.
             self.content.reapply_policy();
         }
         // Readers follow the new policy also while the table is paused.
@@ -216,8 +216,8 @@ impl<S: Store> Table<S> {
         let replica = self.content.replica();
         let is_set_back = self.wall.since(wall) > self.limits.max_drift;
         self.wall = wall;
-        // Expired values may be visible again, and no write tells the watchers so. Make them start
-        // over (rule "Expiry and clocks").
+        // After the clock was set back, expired values may be visible again, and no write tells the
+        // watchers so. Make the watchers start over (rule "Expiry and clocks").
         if is_set_back && replica.needs_sweep() && !self.is_strict {
             self.content.feed_mut().reset();
         }
@@ -276,7 +276,8 @@ impl<S: Store> Table<S> {
 
     /// Ends a pause. The caller must then request a sync from each peer.
     pub fn unpause(&mut self) {
-        // An alteration during the pause changed only the rules, so apply them to the records now.
+        // An alteration during the pause has changed only the config, so apply the new policy to
+        // the records now.
         if core::mem::take(&mut self.paused) {
             self.content.reapply_policy();
             self.content.publish_siblings();
@@ -308,8 +309,8 @@ impl<S: Store> Table<S> {
 
     /// Begins a batch that cannot be rolled back. [`BatchKind::of`] gives its `kind`.
     ///
-    /// Readers of a collection wait for a short batch. So until the commit, the caller must not use
-    /// the store as a reader, or it would wait for itself.
+    /// Readers of a collection wait for a short batch. So until the commit, the caller must not
+    /// read through the store's interface for readers, or the caller would deadlock.
     pub fn begin_batch(&mut self, kind: BatchKind) {
         debug_assert_ne!(kind, BatchKind::Direct, "`begin_direct` checks that it is possible");
         self.content.replica_mut().begin(kind);
@@ -340,8 +341,8 @@ impl<S: Store> Table<S> {
     /// with the op of each record.
     ///
     /// Returns the number of records that were written. The caller must pass the others to
-    /// [`Table::write_record`]. The writes end at the first page in whose range the collection has
-    /// elements. Nothing is written if the table has watchers or leases.
+    /// [`Table::write_record`]. Writing stops at the first page whose range overlaps existing
+    /// elements of the collection. Nothing is written if the table has watchers or leases.
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,
@@ -436,8 +437,8 @@ impl<S: Store> Table<S> {
         self.content.replica().last_timestamp()
     }
 
-    /// Number of times that a sync has advanced `seen`. A sync does not bring the writes that were
-    /// replaced or deleted before it.
+    /// The number of times that a sync has advanced `seen`. `seen` may then cover writes that this
+    /// node never got, because they were replaced or deleted before the sync.
     pub fn claims(&self) -> u64 {
         self.content.replica().claims()
     }
@@ -546,9 +547,9 @@ impl<S: Store> Table<S> {
         self.content.feed().since(number, limit)
     }
 
-    /// Keeps the changes after the number `read` for a watcher that needs no values, until it has
-    /// read them. Changes that no longer fit into the feed pass through `shrink`, which must be the
-    /// same for all readers. Call [`Table::watch`] first.
+    /// Registers a watcher that needs no values, and has read up to the number `read`. Its unread
+    /// changes are kept even if they no longer fit into the feed. They then pass through `shrink`,
+    /// which must be the same for all readers. Call [`Table::watch`] first.
     pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
         self.content.feed_mut().add_backlog_reader(read, shrink)
     }
@@ -679,13 +680,13 @@ impl<S: Store> Table<S> {
         self.content.end_alarms();
     }
 
-    /// Returns the resolution that keeps `sibling`. The sibling is normally not written again: a
-    /// concurrent delete would miss the new write, and the value would come back.
+    /// Returns the resolution that keeps `sibling`. The sibling is normally not written again,
+    /// because a concurrent delete would not remove the new write, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolution<'e> {
         match &sibling.value {
             // A table that was once `last_writer_wins` still writes tombstones. The tombstone for
-            // the other siblings could remove the chosen one too, so the chosen one is written
-            // again, like a TTL update.
+            // the other siblings could remove the chosen sibling too, so the chosen sibling is
+            // written again, like a TTL update.
             Some(value)
                 if self.content.replica().remembers_deletes_of(sibling.meta.config_version) =>
             {
@@ -706,7 +707,8 @@ impl<S: Store> Table<S> {
         if self.paused {
             return None;
         }
-        // A sibling that a range tombstone has deleted must not be chosen over one that stays.
+        // First remove the siblings that a range tombstone has deleted, so that none of them can
+        // win against a live sibling.
         self.content.free(&resolvable.key);
         // The policy ran without the lock. If the key has changed meanwhile, the resolution is
         // dropped.

@@ -19,9 +19,9 @@
 //!
 //! The methods for syncs pass the messages on to the module `sync`, which explains the protocol.
 //!
-//! A snapshot has the form of a sync response to a peer that has nothing, but all of it is from one
-//! moment. A restarting node replays it with the code of a sync. A value that was deleted after
-//! that moment is removed by the first real sync, as on a node that was cut off.
+//! A snapshot has the form of a sync response to an empty peer, except that all its records are
+//! from one moment. A restarting node replays the snapshot with the code of a sync. A value that
+//! was deleted after that moment is removed by the first real sync, as on a node that was cut off.
 
 use super::Table;
 use super::waiting_ops::{OpFrame, is_in_turn};
@@ -105,8 +105,8 @@ impl<S: Store> Table<S> {
         if self.waiting_ops.has_dropped(from) && dot.seq > self.seen_of(dot.origin) {
             return self.divert_after_pause(from, ops);
         }
-        // Ops also wait behind earlier ops of the same link. Only the link orders the ops that a
-        // leader forwards with the leader's own.
+        // Ops also wait behind earlier ops of the same link. A leader sends both its own ops and
+        // forwarded ops, and only their order on the link says which came first.
         if is_in_turn(ops.first()?, |origin| self.seen_of(origin))
             && !self.waiting_ops.has_from(from)
         {
@@ -116,9 +116,9 @@ impl<S: Store> Table<S> {
         Some(OpArrival::Gap)
     }
 
-    /// Makes the first ops of a link after a pause depend on the ops that the pause has dropped. If
-    /// those were forwarded for other origins, no gap in the sequence numbers would show that they
-    /// are missing.
+    /// Handles the first ops of a link after a pause, by making them depend on the ops that the
+    /// pause has dropped. If the dropped ops were forwarded for other origins, no gap in the
+    /// sequence numbers would show that they are missing.
     #[cold]
     fn divert_after_pause(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
         let after = [ops[0].after, self.waiting_ops.take_dropped(from).as_slice()].concat();
@@ -157,9 +157,9 @@ impl<S: Store> Table<S> {
             return OpArrival::Gap;
         };
         if is_new {
-            // The op may come from the leader of another side, or from another site without being
-            // forwarded to a merging peer. So this node's next op must name it as a dependency
-            // (rule "Catching up").
+            // While a merge is under way, some followers may lack this op: it may come from the
+            // leader of another side, or from another site without being forwarded to a merging
+            // peer. So this node's next op must name this op as a dependency (rule "Catching up").
             if self.peers.has_merging_peers() {
                 self.content.replica_mut().note_unrelayed();
             }
@@ -173,9 +173,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Advances `seen` over an op that is the next of its origin, although it is outside of its
-    /// link's received range. That happens when a blocked merge ends: the new `Attach` overtakes
-    /// ops that were queued before the merge was blocked.
+    /// Advances `seen` over an op that is the next of its origin, although the op is outside of its
+    /// link's received range. That happens when a blocked merge ends: the new `Attach` message
+    /// overtakes ops that were queued before the merge was blocked.
     #[cold]
     fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> OpArrival {
         if dot.seq - seen > 1 {
@@ -231,8 +231,9 @@ impl<S: Store> Table<S> {
         finished
     }
 
-    /// Returns the bytes that waiting ops, and each sync, may buffer. A table that is closed or
-    /// already inconsistent gains nothing by buffering.
+    /// Returns the bytes that waiting ops, and each sync, may buffer. That is 0 for a table that is
+    /// not open yet or is already inconsistent, because buffering only serves to hide partial
+    /// transactions from readers.
     fn buffer_limit(&self) -> usize {
         if self.is_open && self.is_consistent() { self.limits.one_step_bytes } else { 0 }
     }
@@ -329,8 +330,8 @@ impl<S: Store> Table<S> {
 
 /// Attached peers, their acknowledgements, and reports.
 impl<S: Store> Table<S> {
-    /// Starts sending this node's ops to `peer`. Returns the number for the `Attach` message: the
-    /// last op that the peer does not get on this link.
+    /// Starts sending this node's ops to `peer`. Returns the sequence number for the `Attach`
+    /// message: the peer gets the ops after this number on the link.
     pub fn attach(&mut self, peer: Incarnation) -> u64 {
         let base = self.resume();
         self.peers.attach(peer, base);
@@ -340,9 +341,9 @@ impl<S: Store> Table<S> {
     /// Records that ops are sent again to a peer that may have missed some. Returns the number for
     /// the `Attach` message.
     pub fn resume(&mut self) -> u64 {
-        // That number reveals no gap among the ops that a leader has forwarded, such as those of
-        // other sites, whose origins may have lost their links since. So the next op must name them
-        // as dependencies.
+        // The sequence number reveals only a gap in this node's own ops. The peer may also have
+        // missed ops that a leader forwarded, such as those of other sites, whose origins may have
+        // lost their links since. So the next op must name those ops as dependencies.
         if self.is_ordered {
             self.content.replica_mut().note_unrelayed();
         }
@@ -357,7 +358,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if a linked peer may apply this node's next op long before the write `dot`.
-    /// That is possible if `dot` is still crossing between two other sites, or reaches the peer
+    /// That is possible if `dot` is still in flight between two other sites, or reaches the peer
     /// only by a sync.
     pub fn may_overtake(&self, dot: Dot) -> bool {
         let is_crossing =
@@ -429,7 +430,8 @@ impl<S: Store> Table<S> {
         self.peers.set_skipped(peers);
     }
 
-    /// Keeps writers from waiting for `peer` until it has all that this node has written so far.
+    /// Keeps writers from waiting for `peer` until the peer has acknowledged everything that this
+    /// node has written so far.
     pub(crate) fn skip_until_caught_up(&mut self, peer: Incarnation) {
         let last = self.last_written();
         if let Some(progress) = self.peers.get_mut(peer) {
@@ -496,8 +498,9 @@ impl<S: Store> Table<S> {
         self.stability.nodes()
     }
 
-    /// Returns true if a counted report of `node` covers `writes`. This node then also has
-    /// everything that `node` wrote before it got those writes (rule "Stability").
+    /// Returns true if a report of `node` covers `writes`, and that report counts for stability.
+    /// This node then also has everything that `node` wrote before `node` got `writes`
+    /// (rule "Stability").
     pub fn is_confirmed_by(&self, node: Incarnation, writes: &VersionVector) -> bool {
         let replica = self.content.replica();
         writes.iter().all(|(origin, seq)| {
@@ -558,8 +561,9 @@ impl<S: Store> Table<S> {
         let reported_seq = changes.seq_of(me).min(self.last_written());
         match self.peers.get_mut(about) {
             Some(progress) => progress.on_reported(reported_seq),
-            // That node gets writes through other nodes. No link here breaks when it is cut off, so
-            // assume that it may be cut off with any write.
+            // The node `about` has no link here, and gets writes through other nodes. This node
+            // would not notice if `about` were cut off, so assume that it may be cut off with any
+            // write.
             None => self.content.replica_mut().reclaimed_mut().note_possibly_shared(),
         }
         let is_news = |(origin, seq)| seq > self.stability.seq_of(about, origin);
@@ -569,7 +573,7 @@ impl<S: Store> Table<S> {
         self.stability.on_report(about, changes, fingerprint, self.content.replica(), now);
         self.forget_closed_gap();
         let replica = self.content.replica();
-        // The ops of a linked origin come by its own link, where a gap among them is noticed.
+        // Ignore origins whose ops arrive here, because a gap in their ops triggers a sync anyway.
         let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
         changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.gets_ops(origin))
     }
@@ -667,8 +671,8 @@ impl<S: Store> Table<S> {
         self.syncs.may_have_cut(key)
     }
 
-    /// Returns true if the write `dot` may have arrived as an op ahead of a sync, which then still
-    /// has to bring the older records of its key.
+    /// Returns true if the write `dot` may have arrived as an op ahead of a sync. The sync may then
+    /// still have to bring older records of the same client key.
     pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
         dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
     }
@@ -803,8 +807,8 @@ impl<S: Store> Table<S> {
         kept != RestoreSyncs::Nothing
     }
 
-    /// Records that `peer` offers a sync. Even a table without reclaimed dots accepts, because it
-    /// may be about to adopt those of a third node.
+    /// Records that `peer` offers a sync. Even a table without reclaimed dots accepts the offer,
+    /// because a sync with a third node may soon add reclaimed dots.
     pub(crate) fn on_offer(&mut self, peer: Incarnation) {
         if self.is_attached(peer) {
             self.syncs.on_offer(peer);

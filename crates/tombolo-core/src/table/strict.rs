@@ -47,8 +47,8 @@ impl<S: Store> Table<S> {
         }
         for (key, change) in changes {
             let dot = Dot { origin: Incarnation::LOG, seq: self.last_log_seq() + 1 };
-            // A TTL record hides elements by their timestamps, so the counter must not overflow
-            // into the next millisecond.
+            // A TTL record decides by their timestamps which elements have expired, so the counter
+            // must not overflow into the next millisecond.
             let timestamp = Timestamp(
                 (self.last_timestamp().0 + 1).clamp(now.0 << 16, now.0 << 16 | TIMESTAMP_COUNTER),
             );
@@ -59,8 +59,8 @@ impl<S: Store> Table<S> {
                 Change::UpdateTtl { expires, .. } => {
                     self.store()
                         .entries(key, &mut |stored| meta.original = Some(stored.original()));
-                    // Many writes may share the last timestamp of a millisecond, so it does not
-                    // identify the original.
+                    // If the counter is at its maximum, many writes may share this timestamp. It
+                    // then does not identify the original write.
                     meta.original.take_if(|original| {
                         original.timestamp.0 & TIMESTAMP_COUNTER == TIMESTAMP_COUNTER
                     });
@@ -87,8 +87,8 @@ impl<S: Store> Table<S> {
 
     /// Makes `entry` the only version of `key`. `None` deletes the key.
     fn replace_from_log(&mut self, key: &[u8], entry: Option<EntryRef<'_>>) {
-        // Free an element that a range tombstone has deleted first, so that watchers do not take it
-        // for the old value.
+        // If a range tombstone has deleted the old element, free the element first, so that
+        // watchers do not take it for the old value.
         if !self.content.replica().range_tombstones().is_empty() {
             self.content.free(key);
         }

@@ -103,8 +103,8 @@ impl WaitingOps {
         true
     }
 
-    /// Returns true if ops from `peer` wait for which no sync was repeated yet, and marks them as
-    /// repeated.
+    /// Returns true if the latest waiting ops from `peer` have not caused a repeated sync yet, and
+    /// records that they now have.
     pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
         let last = self.frames.iter_mut().rfind(|frame| frame.from == peer);
         last.is_some_and(|frame| !mem::replace(&mut frame.has_repeated, true))
@@ -132,7 +132,7 @@ impl WaitingOps {
                 }
                 !goes
             });
-            // Repeat until nothing changes: a frame may depend on one that arrived later, on
+            // Repeat until nothing changes: a frame may depend on a frame that arrived later on
             // another link.
             if left.len() == before {
                 return order;

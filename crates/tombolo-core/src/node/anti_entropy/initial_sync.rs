@@ -135,10 +135,9 @@ impl Replication {
     /// Suppose that a client creates a table, and node C is suspended just after it has declared
     /// that table. The other nodes would wait for the records of C until their links time out. But
     /// C has nothing that they need, if one of these is true:
-    ///
     /// - A responsive peer has an open copy, which has the content of the entire cluster.
-    /// - C lacked the table when its link came up, and has not opened its copy since. An older copy
-    ///   may be open although this node has not been told yet.
+    /// - C lacked the table when its link came up, and has not opened its copy since. (If C had the
+    ///   table before, its copy may be open although this node has not been told yet.)
     ///
     /// Invariant: the table still opens only after a sync with at least one peer.
     pub(crate) fn skip_unresponsive(
@@ -192,8 +191,8 @@ impl Replication {
         }
         let mut sources = if open.is_empty() { closed } else { open };
         // Only an ordinary sync is checked against the memory limit, and parts are not. The table
-        // fits on each peer, so it fits here too, unless other tables already use much memory
-        // (rule "Memory for a sync").
+        // fits on each peer, so it fits here too, unless other tables already use much memory. In
+        // that case, use a single source and so an ordinary sync (rule "Memory for a sync").
         let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
         if sources.len() > 1
             && self.has_content(cx, id)
@@ -264,9 +263,10 @@ impl Replication {
     }
 }
 
-/// Returns true if this node and a node of its site with a lower id are both new. That node copies
-/// the table from the other site, and this node then copies it from that node. So the table crosses
-/// between the sites once (rule "Sites").
+/// Returns true if this node should wait for a neighbour: a node of the same site that has a lower
+/// id, and has not joined either. The neighbour copies the table from the other site, and this node
+/// then copies the table from the neighbour. So the table crosses between the sites only once
+/// (rule "Sites").
 fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
     let goes_first = |link: &Link| match link.join {
         Some(JoinState::Joining) => true,

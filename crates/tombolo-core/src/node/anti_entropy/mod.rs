@@ -34,17 +34,17 @@
 //! writes of B, C and D, which wait for A's acknowledgements.
 //!
 //! So A cancels a large first sync if another running merge brings nearly the same writes, and is
-//! not much slower. That merge is the *source* of the cancelled one. A requests the cancelled sync
-//! again once the source has delivered all entries, has broken off, or is unresponsive. The second
-//! response lacks all that A has received meanwhile, so it is usually tiny.
+//! not much slower. The other merge is the *source* of the cancelled sync. A requests the cancelled
+//! sync again once the source has delivered all entries, has broken off, or is unresponsive. The
+//! second response leaves out everything that A has received meanwhile, so it is usually tiny.
 //!
 //! Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
 //!
 //! # Sites
 //!
-//! In a zonal table, a difference should cross the line between two sites only once. So only the
-//! leader of a site syncs with the peers of other sites, one after the other (rule "Sites"). For
-//! its followers, it is the *gateway* to those peers.
+//! In a zonal table, the missing writes should cross the network between two sites only once. So
+//! only the leader of a site syncs with the peers of other sites, one after the other
+//! (rule "Sites"). For its followers, the leader is the *gateway* to those peers.
 
 pub(crate) mod initial_sync;
 pub(crate) mod reports;
@@ -106,7 +106,7 @@ pub(super) struct Replication {
 /// The anti-entropy state of one table.
 #[derive(Default, Debug)]
 pub(super) struct TableReplication {
-    /// The linked peers that replicate the table, each with true once a sync with the peer has
+    /// The linked peers that replicate the table. The value is true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
     /// The peers that began to replicate the table while this copy was open.
@@ -120,14 +120,14 @@ pub(super) struct TableReplication {
     /// which that was noticed, the difference of the fingerprints, and the number of values that
     /// had expired here.
     differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
-    /// For each peer in another site that has reported: the writes of its first report, or `None`
-    /// once this copy has them.
+    /// For each peer in another site that has sent a report: the writes of its first report, or
+    /// `None` once this node has those writes.
     caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
     /// The peer in another site from which the last sync was requested.
     last_remote: Option<Incarnation>,
 }
 
-/// The terms on which a merge may go ahead that did not fit into memory at first
+/// The way in which a merge may go ahead although it did not fit into memory at first
 /// (rule "Memory for a sync").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
@@ -273,8 +273,7 @@ impl Replication {
         }
     }
 
-    /// Returns true if ticks have nothing to do for the table in this part, until another event
-    /// arrives.
+    /// Returns true if anti-entropy has no work for the table until another event arrives.
     pub(super) fn is_at_rest(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let state = &self[id];
         !state.initial_sync.awaits_parts()
@@ -325,8 +324,8 @@ impl Replication {
         cx.start_sync(now, peer, id, SyncGoal::Merge);
     }
 
-    /// Abandons the sync with `peer`, and lets a later tick request it again, because a lease may
-    /// depend on it.
+    /// Abandons the sync with `peer`, and lets a later tick request the sync again, because a
+    /// leader lease may depend on it.
     pub(super) fn postpone(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -338,8 +337,8 @@ impl Replication {
     }
 
     /// Repeats the syncs whose response has stalled, and requests a sync from the peers that have
-    /// been ahead for too long. `rivals` are left out: they have the writes of another side whose
-    /// merge is blocked.
+    /// been ahead for too long. `rivals` are left out: they have the writes of another side, whose
+    /// merge with this side is blocked (see `blocked_merge/adoption.rs`).
     pub(super) fn tick(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -476,7 +475,8 @@ impl Replication {
         }
     }
 
-    /// Adds a chunk to the bytes of a small response, which may then be small no longer.
+    /// Adds a chunk to the bytes of a small response. At [`SMALL_RESPONSE_BYTES`], the response
+    /// stops counting as small.
     fn count_chunk(&mut self, response: (Incarnation, TableId), chunk: &Chunk) {
         let Some(sent) = self.small_responses.get_mut(&response) else { return };
         *sent += chunk.size();
@@ -610,7 +610,8 @@ impl Replication {
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
-        // The admission has taken the reservations into account already.
+        // An admitted merge ignores the reservations of other tables, because its admission has
+        // taken them into account already.
         let available = memory.and_then(|memory| match admission {
             Some(_) => Some(memory),
             None => self.memory_for(cx, table),
@@ -633,8 +634,9 @@ impl Replication {
         }
     }
 
-    /// Lets an open table that can evict do so from `chunk` on, if its merge does not fit and has
-    /// hardly anything to prune.
+    /// Skips the size estimate if the merge does not fit and there is hardly anything to prune. The
+    /// merge is admitted at once, and evicts keys from `chunk` on. This applies only to an open
+    /// table that can evict.
     fn admit_without_estimate(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -700,7 +702,8 @@ impl Replication {
             return;
         }
         for id in awake.iter().copied() {
-            // Most peers in other sites request no sync, whose response would be the first report.
+            // A peer normally gets its first report in a sync response, but most peers in other
+            // sites request no sync.
             let lacks_full_report = |peer: &Incarnation| {
                 cx.is_remote(id, *peer) && !self[id].has_sent_full_report(*peer)
             };
@@ -715,8 +718,8 @@ impl Replication {
             }
             reports.send_news(cx, now, id, peers.keys().copied());
         }
-        // Forward reports that were themselves forwarded, so that the two ends of a chain of nodes
-        // learn of each other.
+        // Also forward reports that were themselves forwarded, so that the two ends of a chain of
+        // nodes learn of each other.
         let awaited = cx.nodes.awaited();
         let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
         for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
@@ -908,8 +911,8 @@ impl TableReplication {
         may_have.then(|| cx.catalog.with(id, |table| table.gateway_to(peer))).flatten()
     }
 
-    /// Returns true if the table has what `peer` had when they linked, by a sync or through the
-    /// leader.
+    /// Returns true if the table has the writes that `peer` had when the two nodes linked, either
+    /// by a sync or through the leader.
     pub(super) fn has_content_of(
         &self,
         cx: &Context<impl TableHost>,
@@ -947,8 +950,9 @@ impl TableReplication {
             return true;
         }
         if let Some(leader) = self.gateway_to(cx, id, peer) {
-            // A follower syncs with another site itself only if its leader has no link there. Links
-            // come up one by one after a partition, so the leader gets some time for its own.
+            // A follower syncs with another site itself only if its leader has no link to the peer.
+            // Links come up one by one after a partition, so give the leader some time to establish
+            // that link.
             let is_cut = cx.nodes.find(leader).is_none_or(|it| !it.node.linked_to.contains(&peer));
             let behind = cx.catalog.with(id, |table| table.behind(peer, now));
             let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
@@ -1009,8 +1013,8 @@ pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
 }
 
 /// Applies the ops and syncs that have waited too long, and ends catching up if no missing write
-/// can arrive (rule "Catching up"). No write arrives from a peer whose merge is blocked because one
-/// of the two nodes `lacks_memory`.
+/// can arrive (rule "Catching up"). `lacks_memory` is true for a peer whose merge is blocked for
+/// lack of memory. No write can arrive from such a peer.
 pub(super) fn tick(
     cx: &mut Context<impl TableHost>,
     now: Millis,

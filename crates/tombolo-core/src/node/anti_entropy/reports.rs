@@ -23,14 +23,15 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::mem;
 
-/// The number of points in time that a [`LagHistory`] keeps. A lag of an hour is then known to
-/// about a fifth.
+/// The number of samples that a [`LagHistory`] keeps. A lag of an hour is then accurate to about 20
+/// %.
 const MAX_LAG_SAMPLES: usize = 64;
 
 /// The reports of one table that were sent.
 #[derive(Default, Debug)]
 pub(crate) struct Reports {
-    /// The peers that were sent this node's complete `seen`. Only they can use the changes of it.
+    /// The peers that were sent this node's complete `seen`. Only these peers can use a report that
+    /// has just the changes.
     sent: BTreeMap<Incarnation, SentReport>,
     /// The `seen` and the fingerprint of other nodes, as last relayed to each peer.
     relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
@@ -42,9 +43,9 @@ pub(crate) struct Reports {
 struct SentReport {
     /// The last fingerprint sent.
     fingerprint: u64,
-    /// The components of `seen` that the next report repeats. A report may overtake the sync
-    /// response that has them. Without them, it would count for stability although the peer lacks
-    /// those writes.
+    /// The components of `seen` that were sent in a sync response, and that the next report must
+    /// repeat. The report may overtake the response. Without these components, the peer would count
+    /// the report for stability although the peer lacks those writes.
     repeated: VersionVector,
 }
 
@@ -81,15 +82,15 @@ impl Reports {
         peers: impl Iterator<Item = Incarnation>,
     ) {
         let about = cx.me();
-        // Take the changes once for all peers, because each has everything up to the last report.
+        // Take the changes once for all peers, because every peer has got all earlier changes.
         let (news, fingerprint, has_kept) = cx
             .catalog
             .with(table, |it| (it.take_news(), it.fingerprint(), it.take_restore_syncs()));
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
-        // Send the offer first. The report tells the node that reclaimed the records that none of
-        // them will come back.
+        // Send the offer before the report. Once the report counts, the node that reclaimed the
+        // records assumes that none of them will come back.
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
@@ -105,7 +106,8 @@ impl Reports {
         }
     }
 
-    /// Forwards to the peer `to` the news in the reports of the nodes that are `unlinked` from it.
+    /// Forwards to the peer `to` the changes in the reports of the nodes `unlinked`, which have no
+    /// link to that peer.
     pub(crate) fn relay(
         &mut self,
         cx: &mut Context<impl TableHost>,

@@ -4,9 +4,9 @@
 //! A served one table after the other, the clients of `locks` could wait for a minute. So the syncs
 //! take turns, and a small sync ends after a few rounds.
 //!
-//! Plain round robin would not do for hundreds of large syncs on a thin link. A round would outlast
-//! the requester's timeout, and all syncs would start again and again. Every second step therefore
-//! goes to the first sync, so that one sync always comes to its end.
+//! Plain round robin is not enough for hundreds of large syncs on a slow link. A round would
+//! outlast the requester's timeout, and all syncs would start again and again. Every second step
+//! therefore goes to the first sync, so that at least one sync always completes.
 
 use crate::id::{Incarnation, TableId};
 use alloc::collections::BTreeSet;

@@ -6,13 +6,13 @@
 //! sides behind the operator's back. Two such nodes that replicate with each other would do the
 //! same.
 //!
-//! So C takes a side. It *adopts* the writes that it begins to receive from outside: when it
-//! unblocks a peer, or second hand in a sync. From then on, it unblocks only peers that have those
-//! writes. If C has adopted A's writes, B stays blocked.
+//! So C takes a side. When C unblocks a peer, or a sync brings it writes of another side second
+//! hand, C *adopts* those writes. From then on, C unblocks only peers that have the adopted writes.
+//! If C has adopted A's writes, B stays blocked.
 //!
 //! A peer that already replicates the table is a *rival* if it lacks adopted writes, and has other
-//! writes from outside. No sync is accepted from a rival. Two nodes that are rivals of each other
-//! block their merge.
+//! writes from outside this side. No sync is accepted from a rival. Two nodes that are rivals of
+//! each other block their merge.
 
 use super::{BlockStage, BlockedMerges, MergeControl, PeerEnd};
 use crate::causality::VersionVector;
@@ -55,9 +55,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Adopts the `writes` that `peer` has got from origins outside of this side, once for each
-    /// origin. Otherwise a peer that only lags would never have all adopted writes while clients
-    /// keep writing.
+    /// Adopts the `writes` that `peer` has got from origins outside of this side. Each origin is
+    /// adopted only once. Otherwise the adopted writes would grow while clients keep writing, and a
+    /// peer that merely lags would never have all of them.
     fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let is_new =
             |origin| self.blocked_merges.adopted.get(&id).is_none_or(|it| it.seq_of(origin) == 0);
@@ -65,7 +65,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.adopt(peer, id, &news);
     }
 
-    /// Adopts the writes that this side has, and that no sync has brought here yet.
+    /// Adopts the writes from outside that peers of this side have reported, and that no sync has
+    /// brought here yet.
     pub(super) fn adopt_from_side(&mut self, id: TableId) {
         for peer in self.replication[id].peers().collect::<Vec<_>>() {
             if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
@@ -80,7 +81,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     /// Returns true if the table cannot represent a side yet, because it lacks adopted writes. An
-    /// open table waits only for those that a peer can send.
+    /// open table waits only for adopted writes that a peer can send.
     pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
         let is_coming = || {
             let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return false };
@@ -175,8 +176,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         nodes.all(|node| has_reported(node) || cx.liveness.has_ended(node))
     }
 
-    /// Returns true if a closed table has lost the source of its initial sync, and no blocked peer
-    /// can continue it. A node without a link may still be able to: see `has_all_reports`.
+    /// Returns true if a table that is not open yet has lost the source of its initial sync, and no
+    /// blocked peer can continue that sync. A node without a link might still continue the sync:
+    /// see `has_all_reports`.
     fn is_stranded(&self, id: TableId) -> bool {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();

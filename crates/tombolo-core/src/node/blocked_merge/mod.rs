@@ -48,8 +48,8 @@ pub(super) struct BlockedMerges {
     /// The writes that each table has adopted (see `adoption.rs`), until every linked peer has
     /// them.
     adopted: BTreeMap<TableId, VersionVector>,
-    /// The peers that cannot be rivals, by table: the last peer whose writes were adopted, and
-    /// those for which a merge was decided since.
+    /// The peers that cannot be rivals (see `adoption.rs`), by table: the last peer whose writes
+    /// were adopted, and the peers for which a merge was decided since.
     sources: BTreeSet<(TableId, Incarnation)>,
     /// True during a rehearsal: every table blocks its merges, so that operators can preview them.
     is_rehearsal: bool,
@@ -71,8 +71,8 @@ struct BlockedPeer {
     /// The size of this node's side, as last sent to the peer.
     last_sent_side: Option<SideSize>,
     /// The nodes of other sides that have merged with this node since this merge was blocked. They
-    /// do not count for its side. Otherwise a losing side would grow by the winner's nodes, and
-    /// override the remaining ones.
+    /// do not count for the size of this node's side. Otherwise a losing side would grow by the
+    /// winner's nodes, and could then override the rest of the winning side.
     newcomers: BTreeSet<Incarnation>,
     /// Set if this node lacks the memory to merge.
     need: Option<UnmetNeed>,
@@ -142,8 +142,8 @@ impl BlockedPeer {
         self.stage != BlockStage::Comparing
     }
 
-    /// Returns true if a preview of the merge is due. Previews are repeated because both sides keep
-    /// writing, unless so many keys differ that this is too expensive.
+    /// Returns true if a preview of the merge is due. Both sides keep writing, so previews are
+    /// repeated, unless so many keys differ that a preview is too expensive.
     fn wants_preview(&self, now: Millis, sync_interval: u64) -> bool {
         self.preview.as_ref().is_none_or(|(preview, previewed_at)| {
             preview.keys() <= MAX_KEYS_FOR_REPEATED_PREVIEW
@@ -299,8 +299,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.replication.send_full_report(self.cx, peer, id);
     }
 
-    /// Blocks a peer with which the table was shared before. Its report may have overtaken the
-    /// message that blocks the merge, so the last known report counts.
+    /// Blocks a peer with which the table was shared before. The peer's report may have overtaken
+    /// its `MergeBlocked` message, so use the last known report rather than wait for another.
     pub(super) fn block_again(&mut self, peer: Incarnation, id: TableId) {
         self.block(peer, id);
         let theirs = self.reported(peer, id);
@@ -326,8 +326,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         // A preview may be under way, and a table has only one sync with a peer at a time.
         self.cx.catalog.with(id, |table| table.abandon(peer));
         for ((table, _), other) in &mut self.blocked_merges.blocked {
-            // After the first node of another side, its other nodes may be unblocked without a
-            // decision.
+            // Record the peer as a newcomer. Once one node of another side has merged, the other
+            // nodes of that side may be unblocked before they count as diverged, and are newcomers
+            // too.
             if *table == id && (blocked.is_diverged() || !other.newcomers.is_empty()) {
                 other.newcomers.insert(peer);
             }
@@ -366,8 +367,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.on_merge_wish(from, id);
     }
 
-    /// Handles the peer's request for a sync. It too shows that the peer does not block the merge,
-    /// unless it has crossed this node's demand to block it.
+    /// Handles the peer's request for a sync. Like an `Attach`, the request shows that the peer
+    /// does not block the merge, unless the peer sent it before receiving this node's
+    /// `MergeBlocked`.
     pub(super) fn on_sync_request(&mut self, from: Incarnation, id: TableId) {
         let counts = |blocked: &BlockedPeer| {
             blocked.peer_end != PeerEnd::Notified && blocked.shortfall().is_none()
@@ -377,8 +379,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Handles a blocked peer that wants to merge, after a decision or because this node has all
-    /// its writes.
+    /// Handles a blocked peer that wants to merge, either after a decision, or because this node
+    /// has all writes of the peer.
     ///
     /// During its initial sync from one side, this node refuses peers that may bring other records.
     /// Accepting them would connect two sides.
@@ -414,16 +416,16 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.reported(peer, id).is_some_and(|seen| self.unseen(id, &seen).is_empty())
     }
 
-    /// Returns true if this copy has all writes that `peer` and its own sources have reported.
-    /// Without this case, restored copies that request syncs from each other in a ring would wait
-    /// for ever.
+    /// Returns true if this copy has all writes that `peer`, and the peers that replicate the
+    /// table, have reported. Without this case, restored copies that request syncs from each other
+    /// in a ring would wait for ever.
     fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
         let mut peers = self.replication[id].peers().chain([peer]);
         peers.all(|peer| self.has_reported_writes(peer, id))
     }
 
-    /// Handles the end of a table's first sync. Towards blocked peers, the table now represents the
-    /// side that it was copied from.
+    /// Handles the end of a table's first sync. From now on, the table belongs to the side that it
+    /// was copied from, so the comparisons with the blocked peers start from its new content.
     pub(super) fn on_first_sync(&mut self, id: TableId) {
         for (peer, id) in self.blocked_merges.within(&[id]) {
             let seen = self.cx.catalog.with(id, |table| table.seen());
@@ -517,8 +519,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if the merge has been blocked for so long that no message in flight could still
-    /// unblock it. A peer without writes of its own is not another side, unless it says so.
+    /// Returns true if the two nodes are on different sides: the merge has been blocked for so long
+    /// that no message in flight could still unblock it. A peer that has no writes which this node
+    /// lacks counts only if the peer has itself reported a blocked merge.
     fn has_diverged(&self, peer: Incarnation, id: TableId) -> bool {
         // Three intervals leave time for the reports that may unblock the merge.
         let long = 3 * self.cx.settings.sync_interval;
@@ -531,7 +534,8 @@ impl<T: TableHost> MergeControl<'_, T> {
                 || !self.has_reported_writes(peer, id))
     }
 
-    /// The size of this node's side for the table, in its contest with the peer `other`.
+    /// Returns the size of this node's side for the table, to be compared with the side of the peer
+    /// `other`.
     fn side(&self, other: Incarnation, id: TableId) -> SideSize {
         let blocked = self.blocked_merges.get(other, id);
         let counts =
@@ -689,8 +693,8 @@ impl<T: TableHost> MergeControl<'_, T> {
     pub(super) fn on_need(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
         let missing = self.missing(id, bytes).max(1);
         let earlier = self.blocked_merges.get(peer, id).and_then(|blocked| blocked.need);
-        // An estimate transfers the entire difference, so estimates may take at most a tenth of the
-        // time.
+        // An estimate transfers the entire difference. So wait ten times as long as the last
+        // estimate took before the next estimate.
         let took = earlier.map_or(0, |need| self.now.since(need.due));
         let due = self.now.plus(10 * took.max(self.cx.settings.sync_interval));
         self.note_shortfall(peer, id, |blocked| {
@@ -709,7 +713,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Handles that this node now has enough memory to merge with `peer`.
+    /// Continues the merge with `peer`, for which this node now has enough memory.
     pub(super) fn on_enough_memory(&mut self, peer: Incarnation, id: TableId) {
         if !self.cx.catalog[id].config.holds() {
             return self.release(peer, id);

@@ -24,14 +24,15 @@ const MAX_FORGOTTEN_ADDRESSES: usize = 16;
 /// Maximum number of concurrent dial attempts. Nodes may advertise addresses where nobody listens.
 const MAX_CONCURRENT_DIALS: usize = 64;
 
-/// Factor by which the longest dial backoff grows for the address of a forgotten node.
+/// The longest pause between dials is multiplied by this factor for the address of a forgotten
+/// node.
 const FORGOTTEN_BACKOFF_FACTOR: u64 = 20;
 
 /// The addresses that this node wants to link to.
 ///
-/// An address is retried for as long as discovery or any node knows it, however long its node has
-/// been gone. A forgotten node's address is retried less often, but still: after a long partition
-/// that node may be alive, and unknown to every other node.
+/// An address is retried for as long as discovery or any node knows the address, however long its
+/// node has been gone. Even a forgotten node's address is retried, though less often: after a long
+/// partition that node may be alive, and unknown to every other node.
 #[derive(Debug)]
 pub(crate) struct Dials {
     me: NodeId,
@@ -102,8 +103,8 @@ impl AddressState {
     }
 
     /// Returns true if a link to `peer` counts as a link to this address. The address's owner may
-    /// be an earlier process of the peer. If it is a later one, that process still has to be
-    /// dialled.
+    /// be an earlier process of the peer. If the owner is a later process, the address still has to
+    /// be dialled.
     fn leads_to(&self, peer: &NodeId) -> bool {
         self.owner.as_ref().is_some_and(|owner| owner.name == peer.name && !owner.supersedes(peer))
     }

@@ -13,10 +13,10 @@
 //!
 //! # Restarting a site
 //!
-//! That caution would stop a site for as long as a network partition lasts. Suppose that the nodes
-//! `eu1` and `eu2` lose their power, and return before the line to the site `us` does. `expect`
-//! counts the nodes of `us`, and a proxy in front of `us` accepts connections, so neither node may
-//! bootstrap. Yet a zonal table must accept writes whatever the other sites do.
+//! This caution would keep a site down for as long as a network partition lasts. Suppose that the
+//! nodes `eu1` and `eu2` lose their power, and return while the site `us` is still unreachable. The
+//! setting `expect` counts the nodes of `us`, and a proxy in front of `us` accepts connections, so
+//! neither node may bootstrap. Yet a zonal table must accept writes whatever the other sites do.
 //!
 //! `eu1` does not need to bootstrap a cluster, because its snapshots prove that it already has one.
 //! So a node with a site and the snapshot of a zonal table *restarts its site*: it counts as joined
@@ -54,8 +54,8 @@ pub(super) struct JoinProgress {
     started: bool,
     /// True once the node has every table of its cluster, or has bootstrapped the cluster.
     joined: bool,
-    /// True if peers refuse this process because its name is in use. It must take no writes then:
-    /// they would be lost when it stops.
+    /// True if peers refuse this process because its name is in use. The process must then accept
+    /// no writes, because they would be lost when it stops.
     name_taken: bool,
     /// The table that last kept the node from joining.
     lacking: TableId,
@@ -178,7 +178,7 @@ impl JoinProgress {
         self.cluster_reached = Some(now);
     }
 
-    /// Returns the bootstrap timeout, if waiting that long can let this node restart its site.
+    /// Returns the bootstrap timeout, if this node could restart its site after waiting that long.
     pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
         let is_entitled = self.has_zonal_snapshot && !settings.site.is_empty();
         settings.begin.after.filter(|_| is_entitled && self.is_pending() && !dials.is_refused())

@@ -1,5 +1,5 @@
-//! The election of a table's leader, and the leases that let it execute requests
-//! (rule "Requests to the leader").
+//! The election of a table's leader, and the leases that let the leader execute requests
+//! (rule "Choosing a leader", rule "Leader leases").
 //!
 //! # Routes
 //!
@@ -11,8 +11,9 @@
 //! # Leases
 //!
 //! Knowing the leader is not enough: the previous leader may still be executing, and may have
-//! writes that the new one lacks. So *leases* climb the tree. They are not timed, and end when a
-//! route changes or a link breaks.
+//! writes that the new leader lacks. So the leader needs the permission of its followers. Such a
+//! permission is called a *lease*, and is passed up the tree from child to parent. A lease has no
+//! timer, and ends when a route changes or a link breaks.
 //!
 //! For example, A is linked with B, and B with C, and A becomes the leader:
 //!
@@ -20,8 +21,9 @@
 //! 2. B syncs with C, and then grants its lease to A.
 //! 3. A syncs with B, and starts to execute requests.
 //!
-//! A peer of the leader that follows it through another node is a *newcomer*. The leader also waits
-//! for its lease and syncs with it, once for each of its routes.
+//! A *newcomer* is a node that is linked with the leader, but has begun to follow the leader
+//! through another node. The leader also waits for a newcomer's lease and syncs with the newcomer,
+//! once for each new route.
 //!
 //! Invariant: when a leader executes, every earlier leader in its tree has stopped, and that
 //! leader's writes have arrived. The exceptions are a flapping peer, for which a leader waits only
@@ -75,8 +77,9 @@ pub(crate) struct Election {
     peer_routes: BTreeMap<Incarnation, PeerRoute>,
     /// The latest known route of each other node.
     requesters: BTreeMap<Incarnation, RequesterRoute>,
-    /// The leader in another site that this node followed before the table became zonal, and true
-    /// once a sync with it has begun. This node grants no lease until that sync is complete.
+    /// The leader in another site that this node followed before the table became zonal. The flag
+    /// is true once a sync with that leader has begun. This node grants no lease until the sync is
+    /// complete.
     former: Option<(Incarnation, bool)>,
 }
 
@@ -100,11 +103,11 @@ struct RequesterRoute {
     serial: u64,
     /// The path from this node back to the requester, as taken by its last forwarded request.
     way_back: Vec<Incarnation>,
-    /// The serial of the node's route for which this leader has stopped treating it as a newcomer,
-    /// in the current term.
+    /// The serial of the node's route for which this leader has completed the newcomer handling, in
+    /// the current term. On that route, the node is no longer a newcomer.
     welcomed: Option<u64>,
-    /// The serial of the route with which the node is a newcomer, and the start of the wait for it.
-    /// Both outlast a broken link.
+    /// While the node is a newcomer: the serial of its route, and the time since which this leader
+    /// has waited for its lease. Both are kept if the link breaks.
     awaited: Option<(u64, Millis)>,
 }
 
@@ -165,8 +168,9 @@ impl Election {
         self.former.map(|(leader, _)| leader)
     }
 
-    /// Records that a sync with [`Election::former`] begins. The new config precedes the request on
-    /// the link, so that node executes nothing for this site once its response has begun.
+    /// Records that a sync with [`Election::former`] begins. On the link, the zonal config precedes
+    /// the sync request. So once the former leader's response has begun, that leader executes no
+    /// more requests for this site.
     pub(crate) fn on_former_sync_begun(&mut self) {
         self.former = self.former.map(|(leader, _)| (leader, true));
     }
@@ -248,9 +252,9 @@ impl Election {
         let me = input.me.incarnation();
         // A node whose copy is not open cannot sync with children, so no route leads through it.
         let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
-        // What a peer on the path has announced itself is newer than this offer. Without this
-        // check, nodes would try every path to a leader that has ended (the "count to infinity"
-        // problem).
+        // If a peer on the offered path has itself announced another leader or term, the offer is
+        // outdated. Without this check, nodes would try every path to a leader that has ended (the
+        // "count to infinity" problem).
         let is_outdated = |node: &Incarnation| {
             let says = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
             says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
@@ -282,8 +286,9 @@ impl Election {
         self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
     }
 
-    /// Returns true if this node leads, and `peer` has begun to follow it through another node. The
-    /// lease of the child on that route may be older, and then does not cover the peer's writes.
+    /// Returns true if this node leads, and `peer` has begun to follow this node through another
+    /// node. The lease that this node has from the child on that route may be older than the peer's
+    /// route, and then does not cover the peer's writes.
     fn is_newcomer(&self, peer: Incarnation) -> bool {
         let Some(PeerRoute { following, .. }) = self.peer_routes.get(&peer) else { return false };
         self.leads()
@@ -295,8 +300,8 @@ impl Election {
                 .is_none_or(|requester| requester.welcomed != Some(following.serial))
     }
 
-    /// Returns true if this node has the lease of `peer`, and has synced with the peer since it
-    /// arrived.
+    /// Returns true if this node has the lease of `peer`, and has synced with the peer since the
+    /// lease arrived.
     fn holds_lease(&self, peer: Incarnation) -> bool {
         self.lease_sync(peer) == Some(LeaseSync::Done)
     }
@@ -332,7 +337,8 @@ impl Election {
 
     /// Grants or withdraws this node's lease.
     ///
-    /// The lease needs the consent of all `peers`, and no merging peer may be `awaited`.
+    /// This node grants its lease only if all `peers` follow the same leader, it has the leases of
+    /// its children, and `awaited`, the list of merging peers to wait for, is empty.
     /// `sync_activity` returns when a peer last sent a message of a running sync. A node that has
     /// granted its lease before does not wait for the stalled sync of a `flapping` peer.
     pub(crate) fn update_lease(
@@ -373,8 +379,8 @@ impl Election {
         }
     }
 
-    /// Stops treating `peer` as a newcomer once this node has its lease, or if `is_stuck` is true
-    /// for the start of the wait.
+    /// Stops treating `peer` as a newcomer once this node has the peer's lease, or has waited too
+    /// long. `is_stuck` decides the latter from the time at which the wait began.
     fn welcome(&mut self, peer: Incarnation, now: Millis, is_stuck: impl Fn(Millis) -> bool) {
         if !self.is_newcomer(peer) {
             return;

@@ -1,5 +1,5 @@
 //! Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
-//! (rule "Requests to the leader").
+//! (rule "Choosing a leader").
 //!
 //! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
 //! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
@@ -15,16 +15,17 @@
 //! Until then, a side goes on executing requests, with two exceptions. In both, the side would only
 //! add a second leader, and serve data that it knows to be outdated:
 //!
-//! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
-//!   such as A in the example, unless a client wrote to A. If it has more nodes than the other
-//!   side, it waits for half a second at most, which is enough for a small merge.
+//! - **A side that is merely behind waits.** Such a side has no write that the peer lacks, like A
+//!   in the example, unless a client wrote to A. If the side that is behind has more nodes than the
+//!   other side, it waits for half a second at most, which is enough for a small merge.
 //! - **A copy that was not open when the link came up waits,** because it has never had a leader.
 //!
-//! Both waits end once the node has merged with a side that serves. The node may even lead that
-//! side, so a slow merge with a third node must not stop the node.
+//! Both waits end once the node has merged with any side that executes requests. The node may even
+//! lead that side, so a slow merge with a third node must not stop the node.
 //!
-//! A node that waits for a peer which does not wait in turn *defers* to the peer, and says so with
-//! [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node for its majority.
+//! If a node waits for the merge while the peer goes on executing, the node *defers* to the peer,
+//! and says so with [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node
+//! for its majority.
 //!
 //! Invariant: a leader never waits for the transfer to a node that is merely behind it.
 
@@ -58,8 +59,9 @@ pub(crate) struct PeerMerges {
     deferring: BTreeSet<Incarnation>,
     /// True once this node has merged with a peer whose copy opened before its own.
     has_joined_side: bool,
-    /// True if the table has had a write. An empty table merges at once, so its first leader waits
-    /// even for peers that defer. The first write then goes to the final leader.
+    /// True if the table has had a write. An empty table merges in no time, so its first leader
+    /// waits even for peers that defer. The first write then goes to the leader that all nodes will
+    /// keep.
     has_writes: bool,
 }
 
@@ -67,16 +69,18 @@ pub(crate) struct PeerMerges {
 struct MergingPeer {
     stage: MergeStage,
     role: MergeRole,
-    /// The end of the wait for the peer, if this node's side has been the larger one.
+    /// The time at which this node stops waiting for the peer. Set once this node's side has been
+    /// the larger side.
     wait_ends: Option<Millis>,
     /// True if the last `Defer` message to the peer said that this node defers.
     is_deferred_to: bool,
-    /// This node's writes after its latest merge with a third side, if one has ended since the two
-    /// nodes met. The peer's `CaughtUp` may be older, and then says nothing about these writes.
+    /// This node's `seen` after its latest merge with a third side, if such a merge has ended since
+    /// this node met the peer. The peer's `CaughtUp` may be older, and then does not show that the
+    /// peer has these writes.
     writes_of_third_side: Option<VersionVector>,
 }
 
-/// How far this node's side has got with the writes of a merging peer.
+/// The progress of this node's side in getting the writes of a merging peer.
 #[derive(PartialEq, Debug)]
 enum MergeStage {
     /// The first sync with the peer is not complete.
@@ -98,7 +102,8 @@ enum MergeRole {
     OpenedLater,
     /// This copy was open, and the peer has not yet said which writes it has.
     Unresolved,
-    /// This copy was open, and had no write that the peer lacked. It lacked these writes.
+    /// This copy was open, and had no write that the peer lacked. The field has the peer's writes
+    /// that this copy lacked.
     Behind(VersionVector),
     /// This copy was open, and had writes that the peer lacked, or that another merging peer had
     /// lacked before. Its side keeps serving with its own leader.
@@ -125,8 +130,8 @@ impl PeerMerges {
         self.merging.keys().copied()
     }
 
-    /// Returns true if `peer` is merging, and this node must wait for that: it must not grant its
-    /// lease, or execute requests if it leads.
+    /// Returns true if `peer` is merging, and this node must wait for the end of that merge.
+    /// Meanwhile this node must not grant its lease, or execute requests if it leads.
     pub(crate) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
@@ -149,12 +154,13 @@ impl PeerMerges {
             && !self.deferring.contains(&peer)
     }
 
-    /// The peers that keep serving while this node waits for its merge with them.
+    /// The peers to which this node defers: they keep executing requests while this node waits for
+    /// its merge with them.
     pub(crate) fn deferred_to(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
     }
 
-    /// Returns true if `peer` is merging, and waits for that merge.
+    /// Returns true if `peer` is merging, and defers to this node.
     pub(crate) fn is_deferred_to_by(&self, peer: Incarnation) -> bool {
         self.merging.contains_key(&peer) && self.deferring.contains(&peer)
     }
@@ -211,7 +217,8 @@ impl PeerMerges {
         }
     }
 
-    /// Records that `peer` executes no request before the merge has ended, or takes that back.
+    /// Records whether `peer` defers to this node, which means that the peer executes no request
+    /// before the merge has ended.
     pub(crate) fn on_defer(&mut self, peer: Incarnation, defers: bool) {
         if defers {
             self.deferring.insert(peer);
@@ -234,7 +241,8 @@ impl PeerMerges {
         for peer in self.merging().collect::<Vec<_>>() {
             let it = self.merging.get_mut(&peer).expect("the peer is merging");
             if it.advance_stage(peer, node) {
-                // An earlier `CaughtUp` of the peer is lost if a blocked merge has come between.
+                // Ask for a reply if the peer's `CaughtUp` is missing: it may have been sent
+                // earlier, and forgotten here when the merge was blocked.
                 let wants_reply = !self.caught_up.contains(&peer);
                 outbox.push((peer, AtomicMessage::CaughtUp { wants_reply }));
             }
@@ -356,8 +364,9 @@ impl<S: Store> MergingNode<'_, S> {
     /// Returns true if this node's leader, and each peer of its side with an open copy, has
     /// reported `writes`.
     ///
-    /// The leader would stop to fetch them otherwise. A follower needs them too, because it hands a
-    /// reply to its client only when it has all earlier writes of the leader that replied.
+    /// Otherwise the leader would have to stop executing in order to fetch these writes. A follower
+    /// needs the writes too, because it passes a reply to its client only when it has all earlier
+    /// writes of the leader that replied.
     fn has_spread(&self, writes: &VersionVector) -> bool {
         let leader = self.election.following().route.as_ref().map(|route| route.path[0]);
         let open = self.side.iter().copied().filter(|peer| self.election.is_ready(*peer));

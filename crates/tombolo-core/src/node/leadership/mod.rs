@@ -1,13 +1,14 @@
 //! Leadership: who executes the requests of each table, and how requests get there
-//! (rule "Requests to the leader").
+//! (rule "Choosing a leader", rule "Requests to the leader").
 //!
 //! Atomic operations, and all writes of an `ordered` table, need one node that executes them in
 //! order. Unlike Raft, this needs no majority: each side of a partition has its own leader, and the
 //! sides merge later. But nodes that are connected at all, even indirectly, agree on one leader.
 //!
-//! For example, nodes A, B and C are linked, and A has the lowest id. B and C sync with A and grant
-//! it their *leases*, and A starts to execute. If A crashes, B takes over once it has C's lease,
-//! and has synced with C. So B has every write of A that reached either of them.
+//! For example, nodes A, B and C are linked, and A has the lowest id. B and C grant A their
+//! *leases*, which are their permission to lead. A syncs with both, and starts to execute. If A
+//! crashes, B takes over once it has C's lease, and has synced with C. So B has every write of A
+//! that reached either of them.
 //!
 //! Each table has a [`TableLeadership`], which connects three state machines with the links and the
 //! table:
@@ -249,8 +250,8 @@ impl Leaders {
         self.of(table).election.on_synced(peer);
     }
 
-    /// Schedules the requests for a retry that were sent through `peer`, because its link is gone
-    /// or has dropped messages.
+    /// Schedules a retry of the requests that were sent through `peer`, because the link to that
+    /// peer is gone or has dropped messages.
     pub(super) fn resend_requests(&mut self, now: Millis, peer: Incarnation, table: TableId) {
         self.of(table).requests.interrupt(now, peer);
     }
@@ -266,10 +267,11 @@ impl Leaders {
         self.tables[&table].merges.merging()
     }
 
-    /// Returns true if `peer` may serve a table without this node, or may be about to join a side
-    /// that does.
+    /// Returns true if `peer` may execute the requests of some table independently of this node, or
+    /// may be about to merge with a side that does.
     pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
-        // A peer that defers in one table accepts no clients, whatever it does in the other tables.
+        // A peer that defers (waits for its merge, see `merging.rs`) in one table accepts no
+        // clients, whatever it does in the other tables.
         let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
         self.tables.values().any(|state| {
             // A deferring peer counts for this side's majority, unless this node is merging with a
@@ -286,8 +288,8 @@ impl Leaders {
         self.tables.values().filter(has_two_sides).any(|state| cx.is_remote(state.table, peer))
     }
 
-    /// Returns true if this node waits for a merge, while another side serves the table. With
-    /// `in_site`, only the peers in this node's site count.
+    /// Returns true if this node waits for a merge of some table, while another side executes that
+    /// table's requests. With `in_site`, only the peers in this node's site count.
     pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
         self.tables.values().any(|TableLeadership { table, merges, .. }| {
             // A table that is created while the node runs opens a little later on some nodes. Those
@@ -334,8 +336,8 @@ impl Leaders {
         self.tables.values().any(|state| state.election.serves())
     }
 
-    /// Returns true if an election of `table` may be waiting for a peer, or follows a merge that is
-    /// under way.
+    /// Returns true if the election of `table` may be waiting for a peer, or if a merge is under
+    /// way after which an election will follow.
     pub(super) fn is_electing(&self, cx: &Context<impl TableHost>, table: TableId) -> bool {
         let Some(state @ TableLeadership { election, .. }) = self.tables.get(&table) else {
             return false;
@@ -344,8 +346,7 @@ impl Leaders {
             || election.is_wanted() && !election.following().lease && !state.side(cx).is_empty()
     }
 
-    /// Returns true if ticks have nothing to do for the table in this part, until another event
-    /// arrives.
+    /// Returns true if leadership has no work for the table until another event arrives.
     pub(super) fn is_at_rest(
         &self,
         cx: &Context<impl TableHost>,
@@ -452,7 +453,8 @@ impl TableLeadership {
                     &mut cx.effects,
                 );
             }
-            // The reply comes back as `Event::Replied`, like that to a request of this node.
+            // The driver returns the reply as `Event::Replied`, as it does for a request of this
+            // node.
             AtomicMessage::Request(request) => {
                 cx.effects.push(Effect::Serve { table: self.table, to: cx.me(), request });
             }
@@ -564,7 +566,8 @@ impl TableLeadership {
         // The table's lock may be busy, so take it only while there is a merging peer.
         if self.merges.merging().next().is_some() {
             let is_open = cx.catalog[self.table].writable;
-            // A merge does not wait for a follower that the election after it will skip.
+            // A merge does not wait for an unresponsive follower, if the election after the merge
+            // will skip that follower.
             let mut side = self.side(cx);
             let electors = side.iter().copied().chain(self.merges.merging()).collect();
             let skipped = skippable_peers(cx, self.table, &self.election, &electors);
@@ -597,7 +600,8 @@ impl TableLeadership {
                 continue;
             }
             // A sync that is under way may have begun before the lease was granted, so it does not
-            // count. After a heal it may be a large one, whose writes another peer has sent first.
+            // count, and has to end first. After a heal it may be large, so abandon it if another
+            // peer has already sent all its writes.
             let is_idle = cx.catalog.with(self.table, |table| {
                 table.abandon_if_redundant(peer);
                 table.sync_activity(peer).is_none()
@@ -616,7 +620,7 @@ impl TableLeadership {
     }
 
     /// Grants or withdraws this node's lease. Passes the resulting role to the table first, and
-    /// then announces it to the peers.
+    /// then announces the route and the lease to the peers.
     fn apply_lease(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -676,7 +680,7 @@ fn is_in_other_site(cx: &Context<impl TableHost>, table: TableId, node: Incarnat
 }
 
 /// Returns true if this node and the responsive `electors` are a majority of the nodes that may
-/// still be running. A node that has left counts for neither part.
+/// still be running. A node that has left is not counted at all.
 fn is_responsive_majority(
     cx: &Context<impl TableHost>,
     table: TableId,

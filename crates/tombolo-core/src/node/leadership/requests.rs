@@ -1,11 +1,12 @@
 //! This node's requests to the leader of one table, from the call to the reply
-//! (rule "Requests to the leader").
+//! (rule "Requests to the leader", rule "At most once").
 //!
 //! # Probes
 //!
-//! A request that is in flight when its leader is lost has an uncertain result. To keep those few,
-//! requests are sent only while the leader is known to reply on the current route. A *probe* checks
-//! that: on a new route, after a refusal, and when replies are late.
+//! A request that is in flight when its leader is lost has an uncertain result. To keep such
+//! requests rare, requests are sent only while the leader is known to reply on the current route. A
+//! *probe* checks whether the leader replies. It is sent on a new route, after a refusal, and when
+//! replies are late.
 //!
 //! # Retries
 //!
@@ -44,8 +45,9 @@ const REQUEST_WINDOW_BYTES: usize = 4 << 20;
 
 /// This node's requests to one table that have no reply yet.
 ///
-/// Invariant: every request in `open` has a lower number than those in `queue`, so the first one in
-/// `open` is the floor. `open_bytes` is the size of the calls in `open`.
+/// Invariant: every request in `open` has a lower number than the requests in `queue`. So the first
+/// request in `open` gives the [floor](Request::floor). `open_bytes` is the size of the calls in
+/// `open`.
 #[derive(Debug)]
 pub(crate) struct Requests {
     table: TableId,
@@ -72,7 +74,8 @@ struct LeaderPath {
 /// Whether the leader is known to reply on the current route.
 #[derive(Clone, Copy, Debug)]
 enum LeaderContact {
-    /// Requests are sent. If any is in flight, the node has waited for a reply since this time.
+    /// The leader replies, so requests are sent. If any request is in flight, the node has waited
+    /// for a reply since this time.
     Open { since: Millis },
     /// Replies are late, so the leader is busy or lost. New requests wait, but their timeouts do
     /// not run.
@@ -154,8 +157,8 @@ impl LeaderPath {
 }
 
 impl PendingRequest {
-    /// Records that the last attempt may get no reply, so that the request is due again and that
-    /// attempt is in doubt.
+    /// Records that the last attempt may get no reply. That attempt is now in doubt, and the
+    /// request must be sent again.
     fn interrupt(&mut self, now: Millis) {
         let RequestStage::Sent { leader, .. } = self.stage else { return };
         self.stage = RequestStage::Unsent;
@@ -173,11 +176,12 @@ impl PendingRequest {
         }
     }
 
-    /// Returns true if the next attempt at `leader` must be lookup-only, because an attempt at
-    /// another leader is in doubt. `None` while it is better to wait for that other leader.
+    /// Returns `Some(true)` if the next attempt at `leader` must be lookup-only, because an attempt
+    /// at another leader is in doubt. Returns `None` while the request should wait for that other
+    /// leader to return.
     ///
-    /// Nothing proves that the write of another leader is gone. A firewall can make a process seem
-    /// to have ended, and the write of a process that has ended may return with its snapshot.
+    /// An attempt stays in doubt even if its leader seems to have ended. A firewall can make a
+    /// running process look dead, and the write of a dead process may return with its snapshot.
     fn is_lookup_only(
         &self,
         now: Millis,
@@ -361,7 +365,7 @@ impl Requests {
     }
 
     /// Switches to a new route. A request that was sent directly to its leader still gets its reply
-    /// on that link. A forwarded request may not, and is in doubt.
+    /// on that link. The reply to a forwarded request may be lost, so such a request is in doubt.
     pub(crate) fn reroute(&mut self, now: Millis, following: &Following) {
         let path = following.route.as_ref().map(|it| it.path.iter().rev().copied().collect());
         self.leader_path = path.map(|path| LeaderPath { path, serial: following.serial });
@@ -404,8 +408,8 @@ impl Requests {
         out: &mut Effects,
     ) {
         let Some(pending) = self.open.get_mut(&id.number) else { return };
-        // Ignore "nothing was done" for an earlier attempt, because the last attempt may still be
-        // executed.
+        // Ignore a reply to an earlier attempt unless it reports a write, because the latest
+        // attempt may still be executed.
         if attempt != pending.request.attempt && !reply.has_written() {
             return;
         }

@@ -26,11 +26,13 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Changes of links are batched for one report interval for each this many peers.
+/// The interval for batching changes of links grows by one report interval for each group of this
+/// many peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
-/// The number of different nodes that one link may report after the membership list is full. An
-/// honest peer stays far below, because its own list has the same limit as this node's.
+/// The number of different unknown nodes that one link may report after the membership list is
+/// full, before that counts as a flood. An honest peer stays far below this number, because its own
+/// list has the same size limit.
 const MAX_REJECTED_NODES: usize = 4_096;
 
 /// For each link, the entries that were sent on it.
@@ -153,7 +155,7 @@ pub(crate) struct FloodGuard(BTreeMap<Incarnation, ReportedNames>);
 
 #[derive(Default, Debug)]
 struct ReportedNames {
-    /// Names of the nodes that the link reported first, at most [`MAX_REJECTED_NODES`].
+    /// The names that this node first learned from the link, at most [`MAX_REJECTED_NODES`].
     introduced: BTreeSet<String>,
     /// The reported nodes that were rejected since the membership list became full.
     turned_down: BTreeSet<Incarnation>,
@@ -205,7 +207,7 @@ impl FloodGuard {
         let Some((reported, link)) = reported.zip(cx.links.get(from)) else { return false };
         let peer = link.peer.clone();
         for name in core::mem::take(reported).introduced {
-            // This fails for a node that is up, which therefore is real.
+            // Forgetting fails for a node that is up. Such a node is real, and must stay.
             let _ = cx.forget_node(&name);
         }
         cx.effects.notify(Notice::Flood { peer });

@@ -279,7 +279,7 @@ impl ClusterEncounters {
         peer: &NodeId,
         nodes: &[NodeInfo],
     ) {
-        // Names count, not processes: a node that restarts is a new process of a known name.
+        // Compare names, not processes: a restarted node is a new process with a known name.
         let is_shared = |node: &NodeInfo| cx.nodes.knows_name(&node.id.name);
         let has_data = |id| cx.catalog.with(id, |table| !table.is_empty());
         if cx.join.has_joined() && !nodes.iter().any(is_shared) && cx.catalog.ids().any(has_data) {

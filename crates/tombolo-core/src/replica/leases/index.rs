@@ -2,7 +2,8 @@
 //!
 //! A record names its lease, but the store cannot find the records of a lease without scanning the
 //! table. For example, a worker writes `job:7` with lease L into a table of 200,000 sessions, and
-//! then revokes L. The node must publish the end of and free `job:7` without visiting the sessions.
+//! then revokes L. The node must notify the watchers of `job:7` and free that record, without
+//! visiting the sessions.
 //!
 //! [`LeaseIndex`] is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
 //! one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
@@ -31,13 +32,14 @@ pub enum LeasePhase {
     Live,
     /// The term is over. The node still has all entries, so a renewal makes the lease live again.
     TimedOut,
-    /// An entry has arrived, but the grant or the term is missing. A sync may still bring it.
+    /// An entry of the lease has arrived, but the grant or the term is missing. A sync may still
+    /// bring the missing entry.
     #[default]
     Incomplete,
     /// The node has reclaimed the grant, and is reclaiming the records.
     Freeing,
-    /// Only records are left that an absent node lacks. That node may be renewing the lease, so
-    /// they are kept.
+    /// The only entries left are records that an absent node lacks. A client may be renewing the
+    /// lease on that node, so the records are kept.
     Waiting,
     /// The grant was deleted, and the node is removing the other entries.
     Revoked,
@@ -71,8 +73,8 @@ pub(crate) struct LeaseIndex {
     pub(super) by_user: BTreeSet<(u64, LeaseId)>,
     /// The leases whose phase has to be computed again.
     pub(super) changed: Vec<LeaseId>,
-    /// The leases that have ended or returned, and whose keys are not all settled. Each has the
-    /// first key that was not visited.
+    /// The leases that have ended or become live again, and whose keys are not all settled. The
+    /// value is the next key to settle.
     pub(super) unsettled: BTreeMap<LeaseId, Box<[u8]>>,
     /// Invariant: a lease is visible if and only if its phase is `Live`.
     pub(crate) visible: VisibleOwners,
@@ -97,7 +99,8 @@ pub(super) struct LeaseState {
     /// - `Waiting`: `LeaseReclaiming::generation` at the last pass.
     pub(super) order: u64,
     pub(super) granted: Option<ClientLease>,
-    /// The dot of the grant and the time at which it was written. They outlast the grant.
+    /// The dot of the grant, and the time at which the grant was written. Both are kept after the
+    /// grant is removed.
     pub(super) grant: Option<(Dot, Millis)>,
     /// The end of the latest term that is stored, or 0.
     pub(super) until: Millis,
@@ -114,8 +117,8 @@ pub(super) struct LeaseState {
     pub(super) has_requested_grant: bool,
     /// The time until which unstable records are not reclaimed.
     pub(super) grace_end: Millis,
-    /// At least the value of `LeaseReclaiming::reclaims` after the last reclaim of one of the
-    /// lease's entries.
+    /// An upper bound for the value that `LeaseReclaiming::reclaims` had when an entry of this
+    /// lease was last reclaimed.
     pub(super) last_reclaim: u64,
 }
 
@@ -180,8 +183,9 @@ impl LeaseIndex {
         }
     }
 
-    /// Makes all waiting leases due for another pass. Call this when a reclaimed grant becomes
-    /// dead, because such a revocation changes no stored entry of its lease.
+    /// Makes all leases in the phase `Waiting` due for another pass over their records. Call this
+    /// when a reclaimed grant becomes dead: the lease is then revoked, but no stored entry changes,
+    /// so the index would not notice.
     pub(crate) fn revisit_waiting(&mut self) {
         self.reclaiming.begin_generation();
     }
@@ -253,8 +257,8 @@ impl LeaseIndex {
 
 /// Returns the lease that a value of `key` with this `owner` belongs to.
 pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
-    // Only a faulty peer sends a record that a keeper owns under any other key. The index could
-    // never free such an entry.
+    // The *keeper* is the owner id of a lease's grant and term. Only a faulty peer uses that id for
+    // any other key. Ignore such an entry, because the index could never free it.
     let is_bookkeeping = |id: &LeaseId| id.records().iter().any(|record| record == key);
     LeaseId::of_owner(owner).or_else(|| LeaseId::of_keeper(owner).filter(is_bookkeeping))
 }
@@ -263,7 +267,7 @@ pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
 /// and the loss notes. `reclaiming.rs` has the rules.
 #[derive(Default, Debug)]
 pub(super) struct LeaseReclaiming {
-    /// The time of the last contact with the absent nodes. None of them knows a lease that was
+    /// The time of the last contact with the absent nodes, which cannot know a lease that was
     /// granted later. `None` if no node is absent.
     pub(super) absent_since: Option<Millis>,
     /// The stable writes. Empty if no node is absent.
@@ -278,7 +282,7 @@ pub(super) struct LeaseReclaiming {
     pub(super) pass: Option<(LeaseId, Box<[u8]>)>,
     /// Number of the entries of leases that were reclaimed so far.
     pub(super) reclaims: u64,
-    /// The highest `last_reclaim` of the leases that the index has dropped.
+    /// The highest `last_reclaim` of all leases that were dropped from the index.
     pub(super) forgotten_reclaims: u64,
     /// The latest write time among the records that were reclaimed before their grant arrived. A
     /// record is written after its grant, so a lease that was granted later has lost no such
@@ -288,8 +292,8 @@ pub(super) struct LeaseReclaiming {
     pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
     /// The live leases that have a loss note, each with the time at which that was noticed.
     pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
-    /// The number of records that may be lost, and that the table has not counted as an overrun
-    /// yet.
+    /// The number of records that may be lost, and that the table has not yet added to its
+    /// [`Overruns`](crate::Overruns).
     pub(super) dropped_count: u64,
 }
 

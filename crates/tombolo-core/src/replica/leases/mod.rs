@@ -2,12 +2,14 @@
 //!
 //! # Phases
 //!
-//! Each lease is in one [`LeasePhase`].
+//! A client lease consists of three kinds of *entries*: the *grant*, which creates the lease; the
+//! *term*, which says when the lease ends, and is replaced by each renewal; and the *records* that
+//! the client has written with the lease. On each node, each lease is in one [`LeasePhase`].
 //!
-//! A table may have 100,000 leases and millions of other records. Work for one lease must depend on
-//! neither number. So the index lists the keys of each lease, and keeps each lease in one queue,
-//! which is ordered by the time of its next step. An idle table looks only at the heads of the
-//! queues.
+//! A table may have 100,000 leases and millions of other records. The cost of handling one lease
+//! must depend on neither number. So the index lists the keys of each lease, and keeps each lease
+//! in the queue of its phase, which is ordered by the time at which the lease is next due. An idle
+//! table reads only the heads of the queues.
 //!
 //! ```text
 //! Live <--> TimedOut --> Freeing --> Waiting
@@ -27,8 +29,9 @@
 //!
 //! A lease *turns* when it ends, or becomes live again. Readers see a turn at once, because the
 //! store gets a new snapshot of the visible owners. But watchers need one event for each key, and
-//! `DBSIZE` needs the number of hidden keys. A lease may have a million keys, so these follow key
-//! by key, in short steps. A key for which that has happened is *settled*.
+//! `DBSIZE` needs the number of hidden keys. A lease may have a million keys, so the events and the
+//! count are updated key by key, in short steps. A key is *settled* once its event is published and
+//! the count includes the turn.
 //!
 //! Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
 //! must get `expired` and then `set`, although the steps may not have reached `k`. So every change
@@ -76,7 +79,7 @@ impl LeaseIndex {
 
     #[inline(never)]
     fn replace(&mut self, key: &[u8], removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
-        // Adding comes first, so that an overwrite keeps the key's item in the index.
+        // Add before removing, so that an overwrite keeps the key's item in the index.
         if let Some(entry) = new {
             self.add(key, entry);
         }
@@ -101,8 +104,8 @@ impl<S: Store> Replica<S> {
         changed
     }
 
-    /// Hides at most `limit` leases whose term is over. Shows those again whose term is running
-    /// because the clock was set back. Returns true if more leases may be due.
+    /// Hides the leases whose term is over, and shows timed-out leases again if the clock was set
+    /// back into their term. Handles at most `limit` leases, and returns true if more may be due.
     pub fn time_out_leases(&mut self, limit: usize) -> bool {
         let time = self.lease_time().0;
         let index = &self.owners.leases;
@@ -115,10 +118,10 @@ impl<S: Store> Replica<S> {
         is_full
     }
 
-    /// The time that terms are compared with.
+    /// The time with which the terms of leases are compared.
     ///
-    /// A table without `owner_down=hide` can have leases if the alteration was concurrent with
-    /// their grants. Nobody can renew those leases, so all their terms count as over.
+    /// A table without `owner_down=hide` can have leases, if they were granted while another node
+    /// turned that setting off. Nobody can renew those leases, so all their terms count as over.
     fn lease_time(&self) -> Millis {
         if self.allows_leases { self.expiry_time() } else { Millis(u64::MAX) }
     }
@@ -152,8 +155,9 @@ impl<S: Store> Replica<S> {
             _ if state.records + state.bookkeeping == 0 => (LeasePhase::Freed, now.0),
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),
             (None, LeasePhase::Freeing | LeasePhase::Waiting) if !has_arrival => unchanged,
-            // A new lease is `Incomplete` too, but has no queue position yet. A lease that was put
-            // off until the end of its term becomes due again after a change.
+            // A lease that is new to the index is `Incomplete` too, but has no position in the
+            // queue yet (`order` is 0). A lease that `wait_for_end_of_term` has postponed becomes
+            // due again when one of its entries changes.
             (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
@@ -183,7 +187,8 @@ impl<S: Store> Replica<S> {
         self.owners.leases.entries > 0
     }
 
-    /// Returns true if the index has any state that a later step has to drop.
+    /// Returns true if the index still has leases or loss notes, which garbage collection must drop
+    /// later.
     pub fn remembers_leases(&self) -> bool {
         !self.owners.leases.leases.is_empty() || !self.owners.leases.reclaiming.losses.is_empty()
     }

@@ -1,19 +1,23 @@
-//! Frees the entries of leases that have ended, without a write and without waiting for a node.
+//! Frees the entries of client leases that have ended, without a write and without waiting for
+//! other nodes.
 //!
-//! Node A cannot tell a dead node B from one that is cut off and still gets the renewals. If A
-//! deleted a lease that has timed out, the heal would end that lease on B too. If A waited for B,
-//! ended leases would fill A's memory. So A *reclaims* the entries, like those of an expired
-//! collection: their dots are neither live nor dead, and a sync can bring them back.
+//! Node A cannot tell whether node B has crashed, or is cut off and still gets the renewals. If A
+//! deleted a lease that has timed out, the merge after the partition would end that lease on B too.
+//! If A waited for B, ended leases would fill A's memory. So A *reclaims* the entries, like those
+//! of an expired collection: their dots are neither live nor dead, and a sync can bring them back.
 //!
-//! 1. **Revoked leases go at once.** If the grant's dot is dead, each node removes the other
-//!    entries as dead.
-//! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after its term.
-//!    Without its grant the lease is neither shown nor renewed, whatever term arrives. A grant
-//!    whose op arrives after records of its lease were reclaimed is reclaimed at once.
-//! 3. **Records that only this side has wait.** An unstable record waits for a grace period, in
-//!    case a partition is not noticed yet. After that it waits only if the lease is *exposed*: it
-//!    was granted before the last contact with a node that is absent. Memory pressure ends both
-//!    waits. A forgotten node is awaited too, but for a limited time and number of records.
+//! 1. **Revoked leases are removed at once.** If the grant's dot is dead, each node removes the
+//!    other entries as dead.
+//! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after the end of
+//!    its term. Without its grant the lease is neither shown nor renewed, even if a later term
+//!    arrives. If the op of a grant arrives after records of its lease were reclaimed, the grant is
+//!    reclaimed at once.
+//! 3. **Records that other nodes may lack are kept longer.** A record that is not stable is kept
+//!    for a grace period, in case a partition has begun but is not noticed yet. After the grace
+//!    period, the record is kept only if the lease is *exposed*: an absent node may know the lease,
+//!    because the grant is older than the last contact with that node. Under memory pressure, the
+//!    record is reclaimed in both cases. Records are kept for a forgotten node too, but only for a
+//!    limited time and up to a limited number.
 //! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/merge.rs`.
 //! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was under
 //!    pressure or a limit was reached, the node notes the record's dot. If the lease returns
@@ -27,19 +31,20 @@
 //! A lease that has lost a record must end, so that its client writes the records again.
 //!
 //! Suppose that a client writes `ada` through node A during a partition, and then renews only
-//! through node B. A runs short of memory, and frees `ada`. After the heal, B's lease would go on
-//! without `ada`, and the client would never learn of it.
+//! through node B. A runs short of memory, and frees `ada`. After the heal, the lease would go on
+//! without `ada`, and the client would never learn that the record is lost.
 //!
 //! A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
 //! so an idle node that is cut off would end leases which are complete on the other side.
 //!
 //! Instead, each node that frees a record which another side may lack keeps a *loss note*: the
-//! lease and the dot of the record. The notes travel with the reclaimed dots, at the end of every
-//! snapshot and sync response. So they outlast the process that made them, and reach B with the
-//! heal. If a lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable
-//! node has that record. Any node that finds this revokes the lease.
+//! lease and the dot of the record. The notes are sent with the reclaimed dots, at the end of every
+//! snapshot and sync response. So they survive a restart of A, and reach B after the heal. If a
+//! lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable node has
+//! that record. Any node that finds such a lease revokes the lease.
 //!
-//! Notes must not take the place of the records that were freed, so three rules limit them:
+//! The notes must not use up the memory that freeing the records has gained, so three rules limit
+//! them:
 //!
 //! - A note that was made only because a partition might not be noticed yet is *provisional*. It is
 //!   dropped after the grace period, unless an absent or forgotten node may then know the lease.
@@ -62,7 +67,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// Number of waiting records beyond which none waits for a forgotten node.
+/// If more records than this are waiting, no record is kept for a forgotten node.
 const MAX_WAITING_RECORDS: usize = 32_768;
 
 /// The number of loss notes beyond which a new note names only its lease, and no record.
@@ -155,9 +160,9 @@ impl<S: Store> Replica<S> {
             .or_else(|| index.first_due(LeasePhase::Waiting, generation?))
     }
 
-    /// Returns true if this node should request a sync for the grant of an incomplete lease: a
+    /// Returns true if this node should request a sync to get the grant of an incomplete lease: a
     /// client is renewing the lease, and this node may have reclaimed the grant. The lease then
-    /// waits again.
+    /// moves to the end of its queue, to give the sync time.
     pub fn begin_requesting_grant(&mut self, id: LeaseId) -> bool {
         let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
         let now = self.expiry_time();
@@ -230,15 +235,15 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.get(&id).is_some_and(is_in_grace) || self.is_exposed(id)
     }
 
-    /// Returns true if an absent node may know the lease.
+    /// Returns true if the lease is *exposed*: it is old enough that an absent node may know it.
     fn is_exposed(&self, id: LeaseId) -> bool {
         let index = &self.owners.leases;
         let found = index.leases.get(&id).zip(index.reclaiming.absent_since);
         found.is_some_and(|(state, since)| state.is_exposed(since))
     }
 
-    /// Returns true if the record `dot` of a lease has to wait for a forgotten node, unless memory
-    /// is under pressure. That node no longer counts for stability.
+    /// Returns true if the record `dot` of a lease must be kept for a forgotten node, unless memory
+    /// is under pressure. This needs its own check, because stability ignores forgotten nodes.
     pub fn waits_for_forgotten_node(&self, id: LeaseId, dot: Dot) -> bool {
         self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
             && self.awaited_nodes(id).any(|node| !node.confirmed.covers(dot))
@@ -263,8 +268,8 @@ impl<S: Store> Replica<S> {
         let exceeds_limit = state.phase == LeasePhase::Freeing
             && index.waiting_values + state.records > MAX_WAITING_RECORDS;
         let (phase, order) = match is_exposed {
-            // Too many records would wait. The lease is due again at once, and that pass frees
-            // those that wait only for a forgotten node.
+            // Too many records would be kept. Position 0 makes the lease due again at once, and the
+            // next pass frees the records that are kept only for a forgotten node.
             true if is_awaited && exceeds_limit => (LeasePhase::Waiting, 0),
             true => (LeasePhase::Waiting, index.reclaiming.generation),
             false => (LeasePhase::Freeing, state.grace_end.0),
@@ -323,11 +328,12 @@ impl<S: Store> Replica<S> {
         lease
     }
 
-    /// Returns the lease whose grant is the new `entry` of `key`, if this node may have reclaimed
-    /// records of that lease while the grant was in flight.
+    /// Checks whether the new `entry` of `key` is a *late grant*: this node may have reclaimed
+    /// records of the lease while the grant was in flight. If so, returns the lease.
     ///
-    /// The index may have dropped the lease since, so this compares write times. The result can
-    /// therefore be a false positive, but only for a grant that is equally late.
+    /// The index may have dropped the lease since, so this compares write times. A false positive
+    /// is therefore possible, but only for a grant that is as old as a record of another lease that
+    /// was reclaimed without its grant.
     #[inline]
     pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
         let id = LeaseId::of_keeper(entry.meta.owner?)?;
@@ -340,7 +346,7 @@ impl<S: Store> Replica<S> {
     /// Records that the entry `dot` of a lease is about to be reclaimed.
     ///
     /// `is_stable` is true if the caller knows that every node has the entry. The replica's own
-    /// knowledge of that is up to a second old.
+    /// copy of the stable writes is up to a second old.
     pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         let index = &mut self.owners.leases;
         let reclaiming = &mut index.reclaiming;
@@ -393,8 +399,8 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Returns the dot that stands for any record of a lease. No write has this dot, because a lease is
-/// no process.
+/// Returns the placeholder dot of a loss note that stands for all records of a lease. No write has
+/// this dot, because its origin is a lease and not a process.
 fn any_record(id: LeaseId) -> Dot {
     Dot { origin: id.owner(), seq: 1 }
 }
@@ -462,7 +468,8 @@ impl<S: Store> Replica<S> {
         self.owners.leases.reclaiming.add_loss(id, dot, NoteAge::Provisional);
     }
 
-    /// Returns the state that a snapshot or a sync response has to carry.
+    /// Returns the loss notes and the forgotten nodes, to be sent with a snapshot or a sync
+    /// response.
     pub fn lease_notes(&self) -> LeaseNotes {
         if !self.remembers_leases() {
             return LeaseNotes::default();
