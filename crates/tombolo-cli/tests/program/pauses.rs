@@ -1,4 +1,4 @@
-//! A process that is suspended harms nobody (rule 13).
+//! A process that is suspended harms nobody (rule "Slow peers").
 
 use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;

@@ -558,15 +558,15 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Does the same as [`Node::respond_step`], but only for a response that the link's `window`
-    /// admits, and for whose table `has_free_memory` is true. Returns [`ResponseProgress::Idle`] if
+    /// admits, and for whose table `has_queue_space` is true. Returns [`ResponseProgress::Idle`] if
     /// there is no such response.
     pub fn respond_step_within(
         &mut self,
         to: Incarnation,
         window: SyncWindow,
-        has_free_memory: impl Fn(TableId) -> bool,
+        has_queue_space: impl Fn(TableId) -> bool,
     ) -> ResponseProgress {
-        self.replication.response_step(&self.cx, to, window, has_free_memory)
+        self.replication.response_step(&self.cx, to, window, has_queue_space)
     }
 
     /// Does a bounded step of the syncs whose responses are complete. `None` when no work is left.

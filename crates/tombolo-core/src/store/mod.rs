@@ -114,8 +114,8 @@ impl BatchKind {
     /// with values of so many `bytes`.
     #[inline]
     pub fn of(records: usize, bytes: usize) -> BatchKind {
-        let is_under_pressure = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
-        if is_under_pressure { BatchKind::Short } else { BatchKind::Long }
+        let is_short = records <= MAX_SHORT_BATCH && bytes <= MAX_SHORT_BATCH_BYTES;
+        if is_short { BatchKind::Short } else { BatchKind::Long }
     }
 
     /// Returns the kind for a batch that writes these values. `None` is a delete.
@@ -299,7 +299,7 @@ pub trait Store {
     fn ttl_record_showing(
         &self,
         _ttl_record: &[u8],
-        _node: &EntryRef<'_>,
+        _element: &EntryRef<'_>,
         _time: Millis,
     ) -> Option<(Dot, OriginalWrite)> {
         None

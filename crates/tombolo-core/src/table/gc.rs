@@ -186,11 +186,11 @@ impl<S: Store> Table<S> {
     fn count_overruns(&mut self, now: Millis) {
         while let Some(oldest) = self.gc.dropped_items.front() {
             let nodes = || self.nodes().iter().copied();
-            let is_consistent = nodes().all(|node| {
+            let is_unbroken = nodes().all(|node| {
                 self.peers.get(node).is_some_and(|it| it.continues(oldest.seen.seq_of(node)))
             });
             let is_confirmed = nodes().all(|node| self.is_confirmed_by(node, &oldest.seen));
-            if !is_consistent || !is_confirmed && now.since(oldest.at) > CONFIRMATION_TIMEOUT {
+            if !is_unbroken || !is_confirmed && now.since(oldest.at) > CONFIRMATION_TIMEOUT {
                 self.overruns.add(oldest.budget, oldest.items);
             } else if !is_confirmed {
                 return;
@@ -331,8 +331,8 @@ impl<S: Store> Table<S> {
             let is_linked = |node| peers.get(node).is_some();
             let shared = |origin| stability.stable_among(is_linked, origin, replica);
             found = tombstones.stable(shared, surplus.min(limits.step));
-            let waiting_ops = found.iter().filter(|(_, dot)| dot.seq > stable(dot.origin));
-            overruns.add(Budget::Tombstones, waiting_ops.count() as u64);
+            let unstable = found.iter().filter(|(_, dot)| dot.seq > stable(dot.origin));
+            overruns.add(Budget::Tombstones, unstable.count() as u64);
         }
         for (key, dot) in &found {
             content.merge(key, &[*dot], None);
@@ -450,12 +450,12 @@ impl<S: Store> Table<S> {
                 }
             });
         }
-        let waiting_ops =
+        let unstable =
             droppable.iter().filter(|(_, dot)| dot.seq > self.stable(dot.origin)).count();
         for (key, dot) in droppable {
             self.content.merge(&key, &[dot], None);
         }
-        waiting_ops as u64
+        unstable as u64
     }
 }
 

@@ -1,4 +1,4 @@
-//! Leaders during a merge that takes long (rule "Requests to the leader", "Merging peers").
+//! Leaders during a merge that takes long (rule "Choosing a leader").
 //!
 //! Node 0 has the lowest name, so it leads in the end. A scenario makes a merge long by blocking
 //! the connection that carries the sync response, once that response has begun.

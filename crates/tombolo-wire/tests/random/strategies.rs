@@ -473,7 +473,8 @@ fn config_versions() -> impl Strategy<Value = ConfigHistory> {
         config: declaration,
         last_writer_wins,
     });
-    let past = prop_oneof![9 => vec(past.clone(), 0..4), 1 => vec(past, 250..=ConfigHistory::MAX_ALTERATIONS)];
+    let long = vec(past.clone(), 250..=ConfigHistory::MAX_ALTERATIONS);
+    let past = prop_oneof![9 => vec(past, 0..4), 1 => long];
     (past, any::<bool>())
         .prop_map(|(past, settled)| ConfigHistory::from_past(past, settled).unwrap())
 }

@@ -721,14 +721,16 @@ impl Replication {
         // Also forward reports that were themselves forwarded, so that the two ends of a chain of
         // nodes learn of each other.
         let awaited = cx.nodes.awaited();
-        let mut is_diverged: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
+        let mut unlinked_by_peer: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
         for entry in cx.nodes.others().filter(|entry| cx.liveness.is_linked(&entry.node.id)) {
             let to = entry.node.id.incarnation();
             let is_unlinked =
                 |about: &Incarnation| *about != to && !entry.node.linked_to.contains(about);
-            is_diverged.insert(to, awaited.iter().copied().filter(is_unlinked).collect());
+            unlinked_by_peer.insert(to, awaited.iter().copied().filter(is_unlinked).collect());
         }
-        for (to, unlinked) in is_diverged.into_iter().filter(|(_, unlinked)| !unlinked.is_empty()) {
+        for (to, unlinked) in
+            unlinked_by_peer.into_iter().filter(|(_, unlinked)| !unlinked.is_empty())
+        {
             for id in awake.iter().copied() {
                 if self[id].has_peer(to) {
                     self.of(id).reports.relay(cx, id, to, &unlinked);

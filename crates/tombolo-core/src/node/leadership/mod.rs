@@ -632,10 +632,10 @@ impl TableLeadership {
         let electors = peers - skipped;
         let election = &mut self.election;
         election.keep_requesters(|requester| cx.nodes.find(requester).is_some());
-        let new_request = |peer| cx.catalog.with(self.table, |table| table.sync_activity(peer));
+        let sync_activity = |peer| cx.catalog.with(self.table, |table| table.sync_activity(peer));
         let merging = self.merges.merging();
         let awaited: Vec<_> = merging.filter(|it| self.merges.is_awaited(*it, election)).collect();
-        election.update_lease(now, &electors, flapping, &awaited, new_request);
+        election.update_lease(now, &electors, flapping, &awaited, sync_activity);
         let route = election.following().route.as_ref();
         let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
         let children = peers.iter().copied().filter(|peer| election.is_child(*peer)).collect();

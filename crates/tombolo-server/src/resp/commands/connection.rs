@@ -21,9 +21,11 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     later(boxed!(auth), Spec::server("auth", -2, FAST | NO_AUTH | WHILE_JOINING,
         Group::Connection, "[username] password", "Authenticates the connection."))
         .secret_from(|_| Some(1)),
-    now(quit, Spec::server("quit", -1, FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
+    now(quit, Spec::server("quit", -1,
+        FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
         Group::Connection, "", "Closes the connection.")),
-    now(reset, Spec::server("reset", 1, FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
+    now(reset, Spec::server("reset", 1,
+        FAST | NO_AUTH | WHILE_SUBSCRIBED | NOT_QUEUED | WHILE_JOINING,
         Group::Connection, "", "Resets the connection to its initial state.")),
     now(role, Spec::server("role", 1, FAST | ADMIN | WHILE_JOINING, Group::Server, "",
         "Always returns master, because every node accepts writes.")),
