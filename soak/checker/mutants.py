@@ -40,9 +40,9 @@ MUTANTS = [
            "table.barrier(timeout).await", "Ok(())"),
     Mutant("a node without a leader answers reads", "cut-leader,cut-leader",
            "tombolo-node/src/strict/requests.rs",
-           "self.group.want();\n                tokio::select!",
-           "if call.is_none() { return Ok(super::state::answered(&[])); } "
-           "self.group.want(); tokio::select!"),
+           "self.group().want();\n                tokio::select!",
+           "if call.is_none() { return Ok(super::state::executed_reply(&[])); } "
+           "self.group().want(); tokio::select!"),
     Mutant("an uncertain write is repeated or refused", "deaf,deaf,cut-leader",
            "tombolo-node/src/strict/requests.rs",
            "Reply::Uncertain if call.is_some()", "Reply::Uncertain if false"),

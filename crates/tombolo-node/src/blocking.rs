@@ -4,6 +4,7 @@
 //! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
 //! first hands them over to another thread (`docs/internals/decisions/work-is-metered.md`).
 
+use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;
 use std::io;
@@ -15,12 +16,9 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
-/// Time for which a task waits for a lock before it hands the other tasks over.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(2);
-
 thread_local! {
     /// True on the threads of a [`runtime`]. On others, tokio may panic at a handover.
-    static CAN_HAND_OVER: Cell<bool> = const { Cell::new(false) };
+    static CAN_BLOCK_IN_PLACE: Cell<bool> = const { Cell::new(false) };
     /// True if [`has_stayed_busy`] was called since this thread last ran out of tasks.
     static IS_BUSY: Cell<bool> = const { Cell::new(false) };
 }
@@ -35,115 +33,47 @@ thread_local! {
 pub fn runtime(threads: NonZeroUsize) -> io::Result<Runtime> {
     Builder::new_multi_thread()
         .worker_threads(threads.get())
-        .on_thread_start(|| CAN_HAND_OVER.set(true))
+        .on_thread_start(|| CAN_BLOCK_IN_PLACE.set(true))
         .on_thread_unpark(|| IS_BUSY.set(false))
         .enable_all()
         .build()
 }
 
 /// Runs a step that may take long. On a [`runtime`], another thread runs the other tasks meanwhile.
-pub fn aside<R>(step: impl FnOnce() -> R) -> R {
-    if CAN_HAND_OVER.get() { tokio::task::block_in_place(step) } else { step() }
+pub fn block_in_place<R>(step: impl FnOnce() -> R) -> R {
+    if CAN_BLOCK_IN_PLACE.get() { tokio::task::block_in_place(step) } else { step() }
 }
 
 /// Returns true if this is a thread of a [`runtime`], and has not been idle since the last call on
 /// it. Other tasks are probably ready to run then.
 pub fn has_stayed_busy() -> bool {
-    CAN_HAND_OVER.get() && IS_BUSY.replace(true)
+    CAN_BLOCK_IN_PLACE.get() && IS_BUSY.replace(true)
 }
 
-/// A mutex that may be held for long. A long wait for it is made [`aside`].
-pub(crate) struct PatientMutex<T> {
+/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
+/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
+/// may take 10 ms.
+pub(crate) async fn yield_cpu() {
+    std::thread::yield_now();
+    tokio::task::yield_now().await;
+}
+
+/// A mutex that may be held for long. A long wait for it is made [`block_in_place`].
+pub(crate) struct LongHeldMutex<T> {
     inner: Mutex<T>,
-    pub(crate) congestion: Congestion,
+    pub(crate) congestion: LockContention,
 }
 
-/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no
-/// thread each.
-#[derive(Default)]
-pub(crate) struct Congestion {
-    threads: AtomicUsize,
-    /// The part of `threads` that runs a large transaction.
-    large_steps: AtomicUsize,
-    eased: Notify,
-}
-
-impl Congestion {
-    #[inline]
-    pub(crate) fn is_there(&self) -> bool {
-        self.threads.load(SeqCst) > 0
-    }
-
-    /// Waits until one of the threads has had the mutex, if there are any.
-    pub(crate) async fn eased(&self) {
-        let eased = self.eased.notified();
-        if self.is_there() {
-            eased.await;
-        }
-    }
-
-    #[cold]
-    fn join<R>(&self, step: impl FnOnce() -> R) -> R {
-        self.threads.fetch_add(1, SeqCst);
-        let _leaving = Leaving(&self.threads, Some(&self.eased));
-        aside(step)
-    }
-}
-
-/// Takes a thread out of a count and tells those who wait for that, also if the thread panics.
-struct Leaving<'a>(&'a AtomicUsize, Option<&'a Notify>);
-
-impl Drop for Leaving<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, SeqCst);
-        self.1.inspect(|eased| eased.notify_waiters());
-    }
-}
-
-/// The steps of a node that hold a table's lock for long. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct Holds {
-    steps: Arc<AtomicUsize>,
-    /// Each step reads this lock while it runs.
-    running: Arc<RwLock<()>>,
-}
-
-impl Holds {
-    /// Runs such a step, on the table that has `congestion`. The caller must hold no lock.
-    pub(crate) fn run<R>(&self, congestion: &Congestion, step: impl FnOnce() -> R) -> R {
-        self.steps.fetch_add(1, SeqCst);
-        let _leaving = Leaving(&self.steps, None);
-        congestion.large_steps.fetch_add(1, SeqCst);
-        let _large_step = Leaving(&congestion.large_steps, None);
-        congestion.join(|| {
-            let _running = self.running.read();
-            step()
-        })
-    }
-
-    #[inline]
-    pub(crate) fn are_there(&self) -> bool {
-        self.steps.load(SeqCst) > 0
-    }
-
-    /// Waits for the end of the present steps. Later ones wait until the guard is dropped.
-    #[inline]
-    pub(crate) fn wait(&self) -> Option<RwLockWriteGuard<'_, ()>> {
-        let long = || aside(|| self.running.write());
-        self.are_there().then(|| self.running.try_write_for(PATIENCE).unwrap_or_else(long))
-    }
-}
-
-impl<T> PatientMutex<T> {
-    pub(crate) fn new(inner: T) -> PatientMutex<T> {
-        PatientMutex { inner: Mutex::new(inner), congestion: Congestion::default() }
+impl<T> LongHeldMutex<T> {
+    pub(crate) fn new(inner: T) -> LongHeldMutex<T> {
+        LongHeldMutex { inner: Mutex::new(inner), congestion: LockContention::default() }
     }
 
     #[inline]
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
         self.inner
-            .try_lock_for(PATIENCE)
-            .unwrap_or_else(|| self.congestion.join(|| self.inner.lock()))
+            .try_lock_for(BLOCK_IN_PLACE_THRESHOLD)
+            .unwrap_or_else(|| self.congestion.run_counted(|| self.inner.lock()))
     }
 
     /// Waits until the present holder has released the mutex, unless a large transaction has it or
@@ -156,18 +86,87 @@ impl<T> PatientMutex<T> {
         std::sync::atomic::fence(SeqCst);
     }
 
-    /// Locks the mutex, unless that takes longer than `patience`.
-    pub(crate) fn try_lock_for(&self, patience: Duration) -> Option<MutexGuard<'_, T>> {
-        self.inner.try_lock_for(patience)
+    /// Locks the mutex, unless that takes longer than `timeout`.
+    pub(crate) fn try_lock_for(&self, timeout: Duration) -> Option<MutexGuard<'_, T>> {
+        self.inner.try_lock_for(timeout)
     }
 }
 
-/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
-/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
-/// may take 10 ms.
-pub(crate) async fn give_way() {
-    std::thread::yield_now();
-    tokio::task::yield_now().await;
+/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no
+/// thread each.
+#[derive(Default)]
+pub(crate) struct LockContention {
+    threads: AtomicUsize,
+    /// The part of `threads` that runs a large transaction.
+    large_steps: AtomicUsize,
+    released: Notify,
+}
+
+impl LockContention {
+    #[inline]
+    pub(crate) fn is_contended(&self) -> bool {
+        self.threads.load(SeqCst) > 0
+    }
+
+    /// Waits until one of the threads has had the mutex, if there are any.
+    pub(crate) async fn released(&self) {
+        let released = self.released.notified();
+        if self.is_contended() {
+            released.await;
+        }
+    }
+
+    #[cold]
+    fn run_counted<R>(&self, step: impl FnOnce() -> R) -> R {
+        self.threads.fetch_add(1, SeqCst);
+        let _counted = CountGuard(&self.threads, Some(&self.released));
+        block_in_place(step)
+    }
+}
+
+/// The steps of a node that hold a table's lock for long. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct LongSteps {
+    steps: Arc<AtomicUsize>,
+    /// Each step reads this lock while it runs.
+    running: Arc<RwLock<()>>,
+}
+
+impl LongSteps {
+    /// Runs such a step, on the table that has `congestion`. The caller must hold no lock.
+    pub(crate) fn run<R>(&self, congestion: &LockContention, step: impl FnOnce() -> R) -> R {
+        self.steps.fetch_add(1, SeqCst);
+        let _counted = CountGuard(&self.steps, None);
+        congestion.large_steps.fetch_add(1, SeqCst);
+        let _large_step = CountGuard(&congestion.large_steps, None);
+        congestion.run_counted(|| {
+            let _running = self.running.read();
+            step()
+        })
+    }
+
+    #[inline]
+    pub(crate) fn any_running(&self) -> bool {
+        self.steps.load(SeqCst) > 0
+    }
+
+    /// Waits for the end of the present steps. Later ones wait until the guard is dropped.
+    #[inline]
+    pub(crate) fn wait(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        let long = || block_in_place(|| self.running.write());
+        self.any_running()
+            .then(|| self.running.try_write_for(BLOCK_IN_PLACE_THRESHOLD).unwrap_or_else(long))
+    }
+}
+
+/// Takes a thread out of a count and tells those who wait for that, also if the thread panics.
+struct CountGuard<'a>(&'a AtomicUsize, Option<&'a Notify>);
+
+impl Drop for CountGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+        self.1.inspect(|released| released.notify_waiters());
+    }
 }
 
 #[cfg(test)]
@@ -176,9 +175,9 @@ mod tests {
     use std::sync::mpsc;
 
     #[test]
-    fn a_task_that_waits_for_a_lock_holds_up_no_other() {
+    fn a_task_that_waits_for_a_lock_blocks_no_other_task() {
         let runtime = runtime(NonZeroUsize::MIN).unwrap();
-        let mutex = Arc::new(PatientMutex::new(()));
+        let mutex = Arc::new(LongHeldMutex::new(()));
         let held = mutex.lock();
         let (begins, has_begun) = mpsc::channel();
         let wanted = Arc::clone(&mutex);

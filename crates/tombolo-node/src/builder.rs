@@ -2,24 +2,25 @@
 
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::functions::{Functions, Resolver};
-use crate::clock::{now, steady, unix_micros};
+use crate::clock::{monotonic, now, unix_micros};
 use crate::debug_as;
-use crate::engine::{Engine, Setup, tasks};
+use crate::engine::{Engine, EngineSetup, tasks};
 use crate::error::StartError;
 use crate::handle::Handle;
-use crate::membership::{Expected, Past};
+use crate::membership::{ExpectedSize, PriorKnowledge};
 use crate::node::down_hooks::NodeDownEvent;
 use crate::node::{Node, shutdown};
 use crate::persistence::data_dir;
-use crate::persistence::snapshot::{Found, Keeper};
+use crate::persistence::snapshot::{CheckedSnapshots, SnapshotManager};
 use crate::receipt::Ack;
-use crate::registry::{Host, Registry};
+use crate::registry::{RegistryHost, TableIndex};
 use crate::strict;
-use crate::table::Common;
+use crate::table::NodeResources;
+use crate::timeouts::PORT_RELEASE_TIMEOUT;
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
-use crate::transport::handshake::{Local, Profile};
-use crate::transport::heartbeat::Pulse;
+use crate::transport::handshake::{HandshakeConfig, NodeProfile};
+use crate::transport::heartbeat::HeartbeatThread;
 use std::io;
 use std::mem::take;
 use std::net::SocketAddr;
@@ -60,7 +61,7 @@ pub struct NodeBuilder {
     max_drift: Duration,
     forget_after: Duration,
     started_after: u64,
-    begin: BootstrapRule,
+    bootstrap: BootstrapRule,
     reconnect: Option<u64>,
     timeouts: LivenessTimeouts,
     sync_rate: Option<u64>,
@@ -115,7 +116,7 @@ impl Default for NodeBuilder {
             max_drift: Duration::from_secs(1),
             forget_after: Duration::from_secs(3_600),
             started_after: 0,
-            begin: BootstrapRule::default(),
+            bootstrap: BootstrapRule::default(),
             reconnect: None,
             timeouts: LivenessTimeouts::default(),
             sync_rate: None,
@@ -199,7 +200,7 @@ impl NodeBuilder {
     /// starts a new cluster. With `None`, the node never bootstraps because of this timeout.
     #[must_use]
     pub fn bootstrap_timeout(mut self, time: impl Into<Option<Duration>>) -> Self {
-        self.begin.after = time.into().map(|time| time.as_millis() as u64);
+        self.bootstrap.after = time.into().map(|time| time.as_millis() as u64);
         self
     }
 
@@ -207,7 +208,7 @@ impl NodeBuilder {
     /// bootstrap a new cluster.
     #[must_use]
     pub fn expect(mut self, nodes: usize) -> Self {
-        self.begin.expect = Some(nodes);
+        self.bootstrap.expect = Some(nodes);
         self
     }
 
@@ -216,7 +217,7 @@ impl NodeBuilder {
     /// joins a running cluster if it finds one.
     #[must_use]
     pub fn bootstrap(mut self) -> Self {
-        self.begin.at_once = true;
+        self.bootstrap.at_once = true;
         self
     }
 
@@ -457,14 +458,9 @@ impl NodeBuilder {
         self.on_current_runtime = true;
         self
     }
-}
 
-// MERGED: Starting a node from its builder.
+    // Starting the node
 
-/// Time that a start which has failed waits at most until its port is free.
-const PORT_FREED: Duration = Duration::from_secs(2);
-
-impl NodeBuilder {
     /// Starts the node.
     ///
     /// # Cancel safety
@@ -493,7 +489,7 @@ impl NodeBuilder {
             () = started => {}
             reason = node.stopped() => {
                 // The caller may start again at once. The runtime of the port may be blocked.
-                let _ = timer::timeout(PORT_FREED, node.engine().life().port_freed()).await;
+                let _ = timer::timeout(PORT_RELEASE_TIMEOUT, node.engine().life().port_freed()).await;
                 return Err(StartError::Stopped(reason));
             }
         }
@@ -520,11 +516,12 @@ impl NodeBuilder {
             return Err(StartError::Detector);
         }
         let (listener, address) = self.bind(runtime)?;
-        if self.is_open() {
+        if self.accepts_anyone() {
             return Err(StartError::Open(self.listen));
         }
-        let lacks_expect =
-            !self.discovery.is_empty() && self.begin.expect.is_none() && self.begin.after.is_some();
+        let lacks_expect = !self.discovery.is_empty()
+            && self.bootstrap.expect.is_none()
+            && self.bootstrap.after.is_some();
         let (backends, expected) = self.backends()?;
         let name = self.name.take().unwrap_or_else(|| default_name(&address));
         check_name(&name)?;
@@ -532,44 +529,44 @@ impl NodeBuilder {
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
         let dir = self.data_dir.clone();
-        let level = self.starting_level(runtime).await?;
+        let level = self.initial_protocol_version(runtime).await?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
-        let past = match found.as_ref().is_some_and(Found::is_empty) {
-            _ if self.begin.at_once => Past::None,
-            true => Past::Lost,
-            false => Past::Outdated,
+        let past = match found.as_ref().is_some_and(CheckedSnapshots::is_empty) {
+            _ if self.bootstrap.at_once => PriorKnowledge::None,
+            true => PriorKnowledge::Lost,
+            false => PriorKnowledge::Outdated,
         };
-        let logged_names = found.as_ref().map(Found::logged_names).unwrap_or_default();
-        let (predecessor, id) = next_process(name, found.as_ref(), self.started_after);
+        let strict_names = found.as_ref().map(CheckedSnapshots::strict_names).unwrap_or_default();
+        let (predecessor, id) = predecessor_and_id(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address, level, lacks_expect).await?;
         let setup = self.setup(local, predecessor, expected, past);
-        let (engine, orders) = Engine::new(setup, runtime.clone());
+        let (engine, dial_requests) = Engine::new(setup, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
-        if let (Some(keeper), Some(found)) = (&snapshots, found) {
-            let loader = Arc::clone(keeper);
+        if let (Some(manager), Some(found)) = (&snapshots, found) {
+            let loader = Arc::clone(manager);
             let into = Arc::clone(&engine);
             blocking(runtime, move || loader.load(&into, found)).await??;
-            engine.spawn_vital(Arc::clone(keeper).run(Arc::clone(&engine)));
+            engine.spawn_vital(Arc::clone(manager).run(Arc::clone(&engine)));
         }
-        let strict = strict::start(&engine, dir.clone().zip(snapshots.clone()), logged_names);
+        let strict = strict::start(&engine, dir.clone().zip(snapshots.clone()), strict_names);
         let handle = Handle::new(Arc::clone(&engine), Arc::clone(&strict), thread);
         // Before any link: a peer that hears of no strict table may give its number to another.
         strict.loaded().await;
-        engine.driver().lock().begin_search(steady());
+        engine.driver().lock().begin_search(monotonic());
         engine.spawn_vital(crate::node::garbage_collection::run(Arc::clone(&engine), strict));
-        let pulse =
-            Pulse::start(Arc::clone(engine.mesh()), self.timeouts).map_err(StartError::Thread)?;
+        let pulse = HeartbeatThread::start(Arc::clone(engine.mesh()), self.timeouts)
+            .map_err(StartError::Thread)?;
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
         node.leave_when_removed(dir);
         spawn_hooks(&node, self.hooks, self.down_hooks);
-        tasks::start(&engine, listener, orders, pulse, backends);
+        tasks::start(&engine, listener, dial_requests, pulse, backends);
         Ok(node)
     }
 
     /// Returns the protocol version that the node writes at first.
-    async fn starting_level(&mut self, runtime: &Runtime) -> Result<u16, StartError> {
+    async fn initial_protocol_version(&mut self, runtime: &Runtime) -> Result<u16, StartError> {
         let Some(dir) = self.data_dir.clone() else { return Ok(*self.protocols.start()) };
         let speaks = self.protocols.clone();
         blocking(runtime, move || data_dir::prepare(&dir, &speaks)).await?
@@ -578,44 +575,44 @@ impl NodeBuilder {
     /// Creates the node machine, and all else that the engine starts with.
     fn setup(
         &self,
-        local: Local,
+        local: HandshakeConfig,
         predecessor: Option<NodeId>,
-        expected: Expected,
-        past: Past,
-    ) -> Setup {
-        let Local { id, address, secrets, .. } = &local;
+        expected: ExpectedSize,
+        past: PriorKnowledge,
+    ) -> EngineSetup {
+        let HandshakeConfig { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
         let mesh = Mesh::new(!self.on_current_runtime);
-        let common = Common::new(mesh, Arc::clone(&self.functions), self.max_memory);
-        let registry = Arc::new(Registry::default());
+        let common = NodeResources::new(mesh, Arc::clone(&self.functions), self.max_memory);
+        let registry = Arc::new(TableIndex::default());
         let limits = TableLimits {
             max_drift,
             conflict_log_bytes: self.conflict_log_bytes,
             ..TableLimits::default()
         };
-        let host = Host {
+        let host = RegistryHost {
             me: id.incarnation(),
             // The scan seed derives from the secret, so outsiders cannot craft keys that collide.
             scan_seed: secrets.first().map_or(0, |secret| secret.derive("tombolo scan order 1")),
             limits,
-            registry: Arc::clone(&registry),
-            common: common.clone(),
+            index: Arc::clone(&registry),
+            resources: common.clone(),
         };
-        let bootstrap_timeout = self.begin.after.map(Duration::from_millis);
+        let bootstrap_timeout = self.bootstrap.after.map(Duration::from_millis);
         let settings = Settings {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
-            begin: self.begin.clone(),
+            begin: self.bootstrap.clone(),
             reconnect: self.reconnect,
             site: local.profile.site().to_owned(),
             clock_interval: self.timeouts.heartbeat_interval().as_millis() as u64,
             timeouts: self.timeouts,
             ..Settings::new(id.clone(), address.clone())
         };
-        let node = tombolo_core::Node::new(settings, host, steady());
+        let node = tombolo_core::Node::new(settings, host, monotonic());
         let throttle = self.sync_rate.map(Throttle::new);
         let timeouts = self.timeouts;
-        Setup {
+        EngineSetup {
             predecessor,
             local,
             common,
@@ -630,15 +627,15 @@ impl NodeBuilder {
     }
 
     /// Returns the sources of addresses, and the number of nodes that the settings expect.
-    fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, Expected), StartError> {
+    fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, ExpectedSize), StartError> {
         let mut backends = take(&mut self.discovery);
         if !self.join.is_empty() {
             backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
         }
         // A node that looks for others is not alone.
         let least = if backends.is_empty() { 1 } else { self.join.len().max(2) };
-        let named = self.begin.expect.unwrap_or(self.join.len()).max(1);
-        Ok((backends, Expected { least: named.max(least), named }))
+        let named = self.bootstrap.expect.unwrap_or(self.join.len()).max(1);
+        Ok((backends, ExpectedSize { min_nodes: named.max(least), configured: named }))
     }
 
     /// Prepares the identity and credentials that the node needs for handshakes.
@@ -650,7 +647,7 @@ impl NodeBuilder {
         address: String,
         level: u16,
         lacks_expect: bool,
-    ) -> Result<Local, StartError> {
+    ) -> Result<HandshakeConfig, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
         let stretch = move || given.iter().map(Secret::stretched).collect();
         let secrets: Vec<Secret> = blocking(runtime, stretch).await?;
@@ -665,16 +662,21 @@ impl NodeBuilder {
         } else {
             secrets
         };
-        Ok(Local {
+        Ok(HandshakeConfig {
             id,
-            level: Arc::new(level.into()),
+            protocol: Arc::new(level.into()),
             speaks: self.protocols.clone(),
-            profile: Profile {
+            profile: NodeProfile {
                 zone: self.zone.take(),
                 failover_scope: self.failover_scope,
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
-                functions: self.functions.names().iter().map(|it| Profile::number_of(it)).collect(),
+                functions: self
+                    .functions
+                    .names()
+                    .iter()
+                    .map(|it| NodeProfile::number_of(it))
+                    .collect(),
                 has_data_dir: self.data_dir.is_some(),
                 lacks_expect,
             },
@@ -690,7 +692,7 @@ impl NodeBuilder {
     }
 
     /// Returns true if strangers could join, and the program has not allowed that.
-    fn is_open(&self) -> bool {
+    fn accepts_anyone(&self) -> bool {
         #[cfg(feature = "tls")]
         if self.certificate.is_some() {
             return false;
@@ -718,9 +720,9 @@ impl NodeBuilder {
 
 /// Returns the process that wrote the snapshots, and this one. The start time of this one is later,
 /// even if the clock was set back.
-fn next_process(
+fn predecessor_and_id(
     name: String,
-    found: Option<&Found>,
+    found: Option<&CheckedSnapshots>,
     started_after: u64,
 ) -> (Option<NodeId>, NodeId) {
     let saved = found.and_then(|found| found.newest_start(&name));
@@ -747,13 +749,13 @@ async fn blocking<R: Send + 'static>(
 fn open_snapshots(
     (dir, every): (PathBuf, Duration),
     clusters: &[String],
-) -> Result<(Arc<Keeper>, Found), StartError> {
+) -> Result<(Arc<SnapshotManager>, CheckedSnapshots), StartError> {
     let failed = |error| StartError::Snapshots { dir: dir.clone(), error };
-    shutdown::check(&dir)?;
-    let keeper = Keeper::open(dir.clone(), every).map_err(failed)?;
-    let found = keeper.check(clusters)?;
+    shutdown::check_not_removed(&dir)?;
+    let manager = SnapshotManager::open(dir.clone(), every).map_err(failed)?;
+    let found = manager.check(clusters)?;
     strict::check(&dir)?;
-    Ok((Arc::new(keeper), found))
+    Ok((Arc::new(manager), found))
 }
 
 fn check_name(name: &str) -> Result<(), StartError> {

@@ -25,10 +25,10 @@ pub fn now() -> Millis {
 #[inline]
 pub(crate) fn now_and_nanos() -> (Millis, u64) {
     let platform = current();
-    let steady = platform.steady();
+    let monotonic = platform.steady();
     let now =
-        (steady.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
-    (Millis(now), steady.as_nanos() as u64)
+        (monotonic.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
+    (Millis(now), monotonic.as_nanos() as u64)
 }
 
 /// Returns the time of this machine's wall clock, without correction by cluster time.
@@ -38,7 +38,7 @@ pub(crate) fn wall() -> Millis {
 
 /// Adopts the cluster time that a node has agreed on with its peers. All nodes of a process share
 /// it, because they share the machine's clock.
-pub(crate) fn follow(clock: &ClusterClock) {
+pub(crate) fn set_cluster_time(clock: &ClusterClock) {
     current().correction().store(clock.ahead(), Relaxed);
 }
 
@@ -48,9 +48,9 @@ pub(crate) fn micros_at(at: SystemTime) -> u64 {
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Returns the time of [`steady`] for the status.
-pub(crate) fn steady_moment() -> SystemTime {
-    moment(steady())
+/// Returns the time of [`monotonic`] for the status.
+pub(crate) fn monotonic_system_time() -> SystemTime {
+    moment(monotonic())
 }
 
 /// Converts a duration to milliseconds. `u64::MAX` if it is longer.
@@ -61,12 +61,12 @@ pub fn millis(span: Duration) -> u64 {
 
 /// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
 /// and timeouts use it.
-pub(crate) fn steady() -> Millis {
+pub(crate) fn monotonic() -> Millis {
     Millis(current().steady().as_millis() as u64)
 }
 
-/// Returns the time of [`steady`] in microseconds.
-pub(crate) fn steady_micros() -> u64 {
+/// Returns the time of [`monotonic`] in microseconds.
+pub(crate) fn monotonic_micros() -> u64 {
     current().steady().as_micros() as u64
 }
 

@@ -1,7 +1,7 @@
 //! The node machine behind its lock, and the wake-ups of the tasks that drive it.
 
-use crate::blocking::{Holds, PatientMutex};
-use crate::registry::{Host, Tables};
+use crate::blocking::{LongHeldMutex, LongSteps};
+use crate::registry::{RegistryHost, TableRegistry};
 use crate::table::RawTable;
 use parking_lot::{MutexGuard, RwLockWriteGuard};
 use std::net::SocketAddr;
@@ -12,37 +12,37 @@ use tombolo_wire::hello::ConnectionKind;
 
 /// The node machine.
 pub(crate) struct Driver {
-    node: PatientMutex<Node<Host>>,
+    node: LongHeldMutex<Node<RegistryHost>>,
     /// The large transactions. A step of the node machine that waited for a table would hold up the
     /// requests of all others. So it waits for them before it takes the lock.
-    holds: Holds,
+    long_transactions: LongSteps,
     /// Admits one caller at a time to the wait for the machine, so that no other blocks a thread.
-    asking: tokio::sync::Mutex<()>,
+    request_queue: tokio::sync::Mutex<()>,
     /// Wakes the ticker when the node machine has work to do.
-    roused: Notify,
+    tick_needed: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
-    pump: Notify,
+    sync_needed: Notify,
 }
 
 impl Driver {
-    pub(crate) fn new(node: Node<Host>, holds: Holds) -> Driver {
+    pub(crate) fn new(node: Node<RegistryHost>, long_transactions: LongSteps) -> Driver {
         Driver {
-            node: PatientMutex::new(node),
-            holds,
-            asking: tokio::sync::Mutex::default(),
-            roused: Notify::new(),
-            pump: Notify::new(),
+            node: LongHeldMutex::new(node),
+            long_transactions,
+            request_queue: tokio::sync::Mutex::default(),
+            tick_needed: Notify::new(),
+            sync_needed: Notify::new(),
         }
     }
 
     /// Locks the machine for a step that may use any table.
     pub(crate) fn lock(&self) -> NodeGuard<'_> {
         loop {
-            let no_holds = self.holds.wait();
+            let exclusion = self.long_transactions.wait();
             let node = self.node.lock();
             // A large transaction may have begun during the wait for the machine.
-            if no_holds.is_some() || !self.holds.are_there() {
-                return NodeGuard { node, _no_holds: no_holds };
+            if exclusion.is_some() || !self.long_transactions.any_running() {
+                return NodeGuard { node, _exclusion: exclusion };
             }
         }
     }
@@ -50,56 +50,56 @@ impl Driver {
     /// Locks the machine for a step that concerns one table, or none.
     pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeGuard<'_> {
         let node = self.node.lock();
-        if table.is_some_and(|table| table.congestion().is_there()) {
+        if table.is_some_and(|table| table.congestion().is_contended()) {
             drop(node);
             return self.lock();
         }
-        NodeGuard { node, _no_holds: None }
+        NodeGuard { node, _exclusion: None }
     }
 
     /// Waits for the turn to hand the machine a request to `table`.
-    pub(crate) async fn turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn request_turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
         // A request that waited for its table with the turn would hold up those of all others.
         loop {
-            table.congestion().eased().await;
-            let turn = self.asking.lock().await;
-            if !table.congestion().is_there() {
+            table.congestion().released().await;
+            let turn = self.request_queue.lock().await;
+            if !table.congestion().is_contended() {
                 return turn;
             }
         }
     }
 
     /// Locks the machine for the step that handles `event`.
-    pub(crate) fn lock_to_handle(&self, tables: &Tables, event: &Event) -> NodeGuard<'_> {
+    pub(crate) fn lock_to_handle(&self, tables: &TableRegistry, event: &Event) -> NodeGuard<'_> {
         let table = match event {
             Event::Received { message, .. } => message.table(),
             Event::Replied { table, .. } => Some(*table),
             _ => None,
         };
-        match table.filter(|_| self.holds.are_there()) {
+        match table.filter(|_| self.long_transactions.any_running()) {
             Some(table) => self.lock_for(tables.get(table).as_ref()),
             None => self.lock(),
         }
     }
 
     /// Wakes the tasks for which a step has left work. No effect announces syncs or ticks.
-    pub(crate) fn wake_tasks(&self, node: &Node<Host>) {
+    pub(crate) fn wake_tasks(&self, node: &Node<RegistryHost>) {
         if node.has_syncs() {
-            self.pump.notify_one();
+            self.sync_needed.notify_one();
         }
         if !node.is_at_rest() {
-            self.roused.notify_one();
+            self.tick_needed.notify_one();
         }
     }
 
     /// Waits until the machine needs a tick.
     pub(crate) async fn needs_tick(&self) {
-        self.roused.notified().await;
+        self.tick_needed.notified().await;
     }
 
     /// Waits until a sync has work to do.
     pub(crate) async fn has_syncs(&self) {
-        self.pump.notified().await;
+        self.sync_needed.notified().await;
     }
 
     pub(crate) fn has_joined(&self) -> bool {
@@ -108,7 +108,7 @@ impl Driver {
 
     /// Returns the other members with their names, except those that said goodbye and so apply no
     /// more writes.
-    pub(crate) fn other_members(&self) -> Vec<(Incarnation, String)> {
+    pub(crate) fn other_nodes(&self) -> Vec<(Incarnation, String)> {
         let node = self.lock();
         let awaited = node.nodes().awaited();
         let ids = node.nodes().others().map(|known| &known.node.id);
@@ -118,9 +118,9 @@ impl Driver {
 
     /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
     /// data lane carries the full list.
-    pub(crate) fn members_for(&self, lane: ConnectionKind) -> Vec<NodeInfo> {
+    pub(crate) fn nodes_for_handshake(&self, kind: ConnectionKind) -> Vec<NodeInfo> {
         let node = self.lock();
-        match lane {
+        match kind {
             ConnectionKind::Data => node.nodes().to_gossip(),
             ConnectionKind::Control | ConnectionKind::Topics => {
                 vec![node.nodes().me().node.clone()]
@@ -142,20 +142,20 @@ impl Driver {
 
 /// The locked machine. A large transaction that has waited with it begins only after the step.
 pub(crate) struct NodeGuard<'a> {
-    node: MutexGuard<'a, Node<Host>>,
-    _no_holds: Option<RwLockWriteGuard<'a, ()>>,
+    node: MutexGuard<'a, Node<RegistryHost>>,
+    _exclusion: Option<RwLockWriteGuard<'a, ()>>,
 }
 
 impl Deref for NodeGuard<'_> {
-    type Target = Node<Host>;
+    type Target = Node<RegistryHost>;
 
-    fn deref(&self) -> &Node<Host> {
+    fn deref(&self) -> &Node<RegistryHost> {
         &self.node
     }
 }
 
 impl DerefMut for NodeGuard<'_> {
-    fn deref_mut(&mut self) -> &mut Node<Host> {
+    fn deref_mut(&mut self) -> &mut Node<RegistryHost> {
         &mut self.node
     }
 }

@@ -378,36 +378,36 @@ pub enum StartError {
 /// The reason why a change was not made, or is not known to be.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "strict"), expect(dead_code))]
-pub(crate) enum Unchanged {
+pub(crate) enum CatalogError {
     /// See [`WriteError::NoMajority`].
     NoMajority(String),
     /// See [`WriteError::Uncertain`].
     Uncertain(String),
     /// The state of the cluster does not allow the change. The text has the remedy.
     Refused(String),
-    Declared(CreateTableError),
+    CreateTable(CreateTableError),
     Stopped,
 }
 
-impl From<WriteError> for Unchanged {
-    fn from(error: WriteError) -> Unchanged {
+impl From<WriteError> for CatalogError {
+    fn from(error: WriteError) -> CatalogError {
         match error {
-            WriteError::NoMajority(why) => Unchanged::NoMajority(why),
-            WriteError::Uncertain { asked } => Unchanged::Uncertain(asked),
-            WriteError::Stopped => Unchanged::Stopped,
-            other => Unchanged::Refused(other.to_string()),
+            WriteError::NoMajority(why) => CatalogError::NoMajority(why),
+            WriteError::Uncertain { asked: leader } => CatalogError::Uncertain(leader),
+            WriteError::Stopped => CatalogError::Stopped,
+            other => CatalogError::Refused(other.to_string()),
         }
     }
 }
 
-impl From<Unchanged> for AdminError {
-    fn from(error: Unchanged) -> AdminError {
+impl From<CatalogError> for AdminError {
+    fn from(error: CatalogError) -> AdminError {
         match error {
-            Unchanged::NoMajority(why) => AdminError::NoMajority(why),
-            Unchanged::Uncertain(asked) => AdminError::Uncertain(asked),
-            Unchanged::Refused(why) => AdminError::Cluster(why),
-            Unchanged::Declared(error) => AdminError::Cluster(error.to_string()),
-            Unchanged::Stopped => AdminError::Cluster("the node has stopped".to_owned()),
+            CatalogError::NoMajority(why) => AdminError::NoMajority(why),
+            CatalogError::Uncertain(leader) => AdminError::Uncertain(leader),
+            CatalogError::Refused(why) => AdminError::Cluster(why),
+            CatalogError::CreateTable(error) => AdminError::Cluster(error.to_string()),
+            CatalogError::Stopped => AdminError::Cluster("the node has stopped".to_owned()),
         }
     }
 }

@@ -5,8 +5,9 @@ use crate::encoding::field::Path;
 use crate::encoding::key;
 use crate::encoding::msgpack::{decode as decode_value, encode as encode_value};
 use crate::node::Node;
-use crate::persistence::snapshot::{Content, Reader, Writer, message};
-use crate::transport::handshake::{self, Local, TIME_LIMIT};
+use crate::persistence::snapshot::{ContainerKind, ContainerReader, ContainerWriter, message};
+use crate::timeouts::HANDSHAKE_TIMEOUT;
+use crate::transport::handshake::{self, HandshakeConfig};
 use std::sync::LazyLock;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
@@ -18,8 +19,8 @@ use tombolo_wire::hello::{ConnectionKind, MAGIC, Secret};
 
 /// Reads `bytes` as a snapshot and as a backup, with and without a valid container around them.
 pub fn file(bytes: &[u8]) {
-    for content in [Content::Snapshot, Content::Backup] {
-        let mut reader = Reader::new(content);
+    for content in [ContainerKind::Snapshot, ContainerKind::Backup] {
+        let mut reader = ContainerReader::new(content);
         reader.push(bytes);
         while let Ok(Some(block)) = reader.next() {
             replay(&block);
@@ -34,12 +35,12 @@ pub fn file(bytes: &[u8]) {
 /// Fills a table from the block of a snapshot.
 fn replay(mut block: &[u8]) {
     let store = BTreeStore::default();
-    let declaration = TableConfig::last_writer_wins();
+    let config = TableConfig::last_writer_wins();
     let mut table = Table::new(
         Incarnation(1),
         store,
         TableLimits::default(),
-        &declaration,
+        &config,
         ConfigHistory::default(),
     );
     while let Ok(Some((piece, rest))) = message(block) {
@@ -59,7 +60,7 @@ fn restore(block: &[u8]) {
         (runtime, node)
     });
     let mut backup = Vec::new();
-    let mut writer = Writer::new(Content::Backup, &mut backup);
+    let mut writer = ContainerWriter::new(ContainerKind::Backup, &mut backup);
     writer.raw().extend_from_slice(block);
     writer.end(&mut backup);
     let (runtime, node) = &*NODE;
@@ -103,8 +104,8 @@ pub fn field(value: &[u8]) {
 /// without the secret.
 pub fn handshake(input: &[u8]) {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
-    let local = Local {
-        level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
+    let local = HandshakeConfig {
+        protocol: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
         profile: Default::default(),
         speaks: tombolo_wire::hello::PROTOCOLS,
         id: NodeId { name: "here".to_owned(), started: 1 },
@@ -118,13 +119,14 @@ pub fn handshake(input: &[u8]) {
         clock: || Millis(1),
     };
     runtime.block_on(async {
-        let (_far, mut near) = said(input).await;
-        let accepted =
-            handshake::accept(TIME_LIMIT, &mut near, &local, |_| panic!("a stranger is admitted"));
+        let (_far, mut near) = preloaded_connection(input).await;
+        let accepted = handshake::accept(HANDSHAKE_TIMEOUT, &mut near, &local, |_| {
+            panic!("a stranger is admitted")
+        });
         assert!(accepted.await.is_err());
-        let (_far, mut near) = said(input).await;
+        let (_far, mut near) = preloaded_connection(input).await;
         assert!(
-            handshake::dial(TIME_LIMIT, &mut near, &local, ConnectionKind::Data, 1, || Ok(
+            handshake::dial(HANDSHAKE_TIMEOUT, &mut near, &local, ConnectionKind::Data, 1, || Ok(
                 Vec::new()
             ))
             .await
@@ -135,7 +137,7 @@ pub fn handshake(input: &[u8]) {
 
 /// Returns both ends of a connection. The far end has already sent messages, with the checksums
 /// that random bytes lack. In `input`, each message begins with its length.
-async fn said(mut input: &[u8]) -> (DuplexStream, DuplexStream) {
+async fn preloaded_connection(mut input: &[u8]) -> (DuplexStream, DuplexStream) {
     let (mut far, near) = duplex(1 << 20);
     let mut message = MAGIC.to_vec();
     while let Some((length, rest)) = input.split_first_chunk() {

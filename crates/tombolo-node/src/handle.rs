@@ -1,10 +1,10 @@
 //! Ownership of a running engine.
 
-use crate::callback::events::Guard;
+use crate::callback::events::CleanupGuard;
 use crate::engine::Engine;
 use crate::error::StopReason;
 use crate::strict::Strict;
-use crate::table::take::Strays;
+use crate::table::take::AbandonedTakes;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -14,12 +14,12 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct Handle {
     pub(crate) engine: Arc<Engine>,
     pub(crate) strict: Arc<Strict>,
-    pub(crate) strays: Arc<Strays>,
+    pub(crate) abandoned_takes: Arc<AbandonedTakes>,
     /// Set when the node begins to leave, and cancelled when that is complete.
     pub(crate) left: Arc<OnceLock<CancellationToken>>,
     /// The guard of all writes, in the handle of a hook.
-    pub(crate) guard: Option<Arc<Guard>>,
-    /// `None` in a handle that is [lent](Handle::lend).
+    pub(crate) guard: Option<Arc<CleanupGuard>>,
+    /// `None` in a handle that is [lent](Handle::non_owning).
     _owner: Option<Owner>,
 }
 
@@ -40,7 +40,7 @@ impl Handle {
         Arc::new(Handle {
             engine,
             strict,
-            strays: Arc::default(),
+            abandoned_takes: Arc::default(),
             left: Arc::default(),
             guard: None,
             _owner: Some(owner),
@@ -48,12 +48,12 @@ impl Handle {
     }
 
     /// Returns a handle that does not keep the engine running, so that its tasks may hold it.
-    pub(crate) fn lend(&self, guard: Option<Arc<Guard>>) -> Arc<Handle> {
+    pub(crate) fn non_owning(&self, guard: Option<Arc<CleanupGuard>>) -> Arc<Handle> {
         let engine = Arc::clone(&self.engine);
         Arc::new(Handle {
             engine,
             strict: Arc::clone(&self.strict),
-            strays: Arc::clone(&self.strays),
+            abandoned_takes: Arc::clone(&self.abandoned_takes),
             left: Arc::clone(&self.left),
             guard,
             _owner: None,

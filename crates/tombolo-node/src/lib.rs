@@ -55,12 +55,13 @@ mod status_report;
 #[cfg_attr(not(feature = "strict"), path = "strict/disabled.rs")]
 mod strict;
 mod table;
+mod timeouts;
 mod transport;
 
-pub use backup::format::Tally;
+pub use backup::format::BackupRecordCounter;
 pub use backup::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS};
-pub use backup::save::{TableCapture, TableExport};
-pub use blocking::{aside, has_stayed_busy, runtime};
+pub use backup::save::{TableSnapshotReader, TableExport};
+pub use blocking::{block_in_place, has_stayed_busy, runtime};
 pub use builder::NodeBuilder;
 pub use callback::events::{EventStream, NodeEvent};
 pub use clock::cluster_time;

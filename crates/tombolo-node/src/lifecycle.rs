@@ -1,6 +1,6 @@
 //! The process of a node: its identity, its tasks and its end.
 
-use crate::clock::steady;
+use crate::clock::monotonic;
 use crate::error::StopReason;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -8,7 +8,7 @@ use tombolo_core::{Millis, NodeId};
 use tombolo_platform::task::Runtime;
 
 /// One process of a node, from its start to its end.
-pub(crate) struct Life {
+pub(crate) struct Lifecycle {
     me: NodeId,
     /// Start of this node, by the steady clock.
     started: Millis,
@@ -22,18 +22,18 @@ pub(crate) struct Life {
     port_freed: CancellationToken,
 }
 
-impl Life {
+impl Lifecycle {
     pub(crate) fn new(
         me: NodeId,
         predecessor: Option<NodeId>,
         runtime: Runtime,
         running: CancellationToken,
-    ) -> Life {
+    ) -> Lifecycle {
         let is_earlier = |it: &NodeId| it.name == me.name && it.started <= me.started;
         assert!(predecessor.as_ref().is_none_or(is_earlier), "a process follows its predecessor");
-        Life {
+        Lifecycle {
             me,
-            started: steady(),
+            started: monotonic(),
             predecessor,
             runtime,
             running,
@@ -52,7 +52,7 @@ impl Life {
 
     /// Returns the milliseconds since the start.
     pub(crate) fn age(&self) -> u64 {
-        steady().since(self.started)
+        monotonic().since(self.started)
     }
 
     /// Returns the runtime, for tasks that do not end with the node.
@@ -115,7 +115,7 @@ impl Life {
     }
 
     /// Returns a guard that is to be dropped once the port for other nodes is closed.
-    pub(crate) fn hold_port(&self) -> DropGuard {
+    pub(crate) fn port_guard(&self) -> DropGuard {
         assert!(!self.port_freed.is_cancelled(), "a node opens its port once");
         self.port_freed.clone().drop_guard()
     }

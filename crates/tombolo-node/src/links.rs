@@ -1,9 +1,10 @@
 //! The links that are up, and the traffic on them.
 
-use crate::lifecycle::Life;
+use crate::lifecycle::Lifecycle;
 use crate::pubsub::Topics;
-use crate::registry::Tables;
-use crate::table::Common;
+use crate::registry::TableRegistry;
+use crate::table::NodeResources;
+use crate::timeouts::SEND_QUEUE_POLL_INTERVAL;
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
 use crate::transport::link::Link;
@@ -16,10 +17,10 @@ use tombolo_core::{Incarnation, LivenessTimeouts, Message, SyncWindow};
 use tombolo_status::Latencies;
 
 /// Maximum number of refused tables that the status lists for each peer.
-const KEPT_TABLES: usize = 32;
+const MAX_REFUSED_TABLES: usize = 32;
 
 /// The strict tables of a node, as its links see them.
-pub(crate) trait StrictEnd: Send + Sync {
+pub(crate) trait StrictEndpoint: Send + Sync {
     /// Queues the first messages of a new link.
     fn greet(&self, link: &Link);
 
@@ -40,13 +41,13 @@ pub(crate) struct Links {
     applied: Latencies,
     /// The tables of linked peers that cannot be created here, by peer.
     refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
-    strict: OnceLock<Box<dyn StrictEnd>>,
+    strict: OnceLock<Box<dyn StrictEndpoint>>,
 }
 
 impl Links {
     pub(crate) fn new(
         me: Incarnation,
-        common: &Common,
+        common: &NodeResources,
         timeouts: LivenessTimeouts,
         throttle: Option<Throttle>,
     ) -> Links {
@@ -80,7 +81,7 @@ impl Links {
     }
 
     /// Sets the receiver of the messages about strict tables.
-    pub(crate) fn set_strict(&self, strict: Box<dyn StrictEnd>) {
+    pub(crate) fn set_strict(&self, strict: Box<dyn StrictEndpoint>) {
         assert!(self.strict.set(strict).is_ok(), "a node starts once");
     }
 
@@ -99,33 +100,33 @@ impl Links {
 
     /// Returns the name of a peer, or the empty one if it is not linked.
     pub(crate) fn name_of(&self, peer: Incarnation) -> String {
-        self.mesh.link(peer).map(|link| link.peer.name.clone()).unwrap_or_default()
+        self.mesh.link(peer).map(|link| link.peer().name.clone()).unwrap_or_default()
     }
 
     /// Adds a link. The caller has the exclusive right to do so.
     pub(crate) fn add(&self, link: &Arc<Link>) {
-        assert!(self.mesh.link(link.incarnation).is_none(), "a process has one link at a time");
+        assert!(self.mesh.link(link.incarnation()).is_none(), "a process has one link at a time");
         self.mesh.add(Arc::clone(link));
     }
 
     /// Removes a link and closes it. The caller has the exclusive right to do so.
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         assert!(self.mesh.has(link), "a link ends once");
-        self.refused_tables.lock().remove(&link.peer.name);
+        self.refused_tables.lock().remove(&link.peer().name);
         self.mesh.remove(link);
-        link.closed.cancel();
+        link.close();
         // Dropping the link would not close its sockets: a table that is still read after the node
         // has ended holds its links.
         link.shut();
     }
 
     /// Notes that the messages of a link are late, because one of its nodes is busy.
-    pub(crate) fn excuse(&self, link: &Link) {
-        self.mesh.excuse(link, self.timeouts.node_timeout);
+    pub(crate) fn extend_grace(&self, link: &Link) {
+        self.mesh.extend_grace(link, self.timeouts.node_timeout);
     }
 
     /// Tells the subscribers that a process has ended, and publishes no more.
-    pub(crate) fn end_source(&self, life: &Life, process: Incarnation, left: bool) {
+    pub(crate) fn end_source(&self, life: &Lifecycle, process: Incarnation, left: bool) {
         let may_have_lost = !(left && self.topics.reaches(process.0));
         let topics = Arc::clone(&self.topics);
         // The caller has locked the node, and a subscriber's waker may run code of the program.
@@ -134,11 +135,11 @@ impl Links {
 
     /// Measures the memory of the node, with the bytes that wait in queues. Also has quiet links
     /// free their spare buffers, which count as used memory.
-    pub(crate) fn measure_memory(&self, tables: &Tables) {
+    pub(crate) fn measure_memory(&self, tables: &TableRegistry) {
         let links = self.mesh.links();
-        links.iter().for_each(|link| link.data.shrink_if_quiet());
-        let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
-        tables.memory().look(queued as usize + self.topics.waiting());
+        links.iter().for_each(|link| link.data().shrink_if_quiet());
+        let queued: u64 = links.iter().map(|it| it.data().waiting() + it.topics().waiting()).sum();
+        tables.memory().measure(queued as usize + self.topics.waiting());
     }
 
     /// Keeps the name of a peer's table that cannot be created here, for the status. Returns true
@@ -146,53 +147,32 @@ impl Links {
     pub(crate) fn refuse_table(&self, peer: &str, table: &str) -> bool {
         let mut refused = self.refused_tables.lock();
         let tables = refused.entry(peer.to_owned()).or_default();
-        tables.len() < KEPT_TABLES && tables.insert(table.to_owned())
+        tables.len() < MAX_REFUSED_TABLES && tables.insert(table.to_owned())
     }
 
     /// Returns the tables of linked peers that cannot be created here, by peer.
     pub(crate) fn refused_tables(&self) -> BTreeMap<String, BTreeSet<String>> {
         self.refused_tables.lock().clone()
     }
-}
 
-// MERGED: Sending on the links: messages of the node machine, pieces of syncs, and dumps.
+    // Sending
 
-/// Interval at which the queue to a peer is checked while it has no room for a part.
-const NO_ROOM: Duration = Duration::from_millis(5);
-
-/// The flushes that are due after one step of the node machine.
-#[derive(Default)]
-pub(crate) struct Unflushed {
-    data: bool,
-    control: bool,
-    /// Links with a message that measures a clock.
-    timed: Vec<Arc<Link>>,
-}
-
-impl Unflushed {
-    /// Notes that a table has queued something.
-    pub(crate) fn note_data(&mut self) {
-        self.data = true;
-    }
-}
-
-impl Links {
     /// Queues a message of the node machine, if the peer is linked.
     pub(crate) fn send(
         &self,
-        tables: &Tables,
+        tables: &TableRegistry,
         to: Incarnation,
         message: &Message,
         unflushed: &mut Unflushed,
     ) {
         let Some(link) = self.mesh.link(to) else { return };
         link.send(message);
-        unflushed.control |= link.control.waiting() > 0;
+        unflushed.control |= link.control().waiting() > 0;
         if let Message::ClockRequest { .. } | Message::ClockReply { .. } = message {
-            link.say_memory(tables.memory().used(), tables.memory().limit());
+            link.send_memory_usage(tables.memory().used(), tables.memory().limit());
             unflushed.timed.push(link);
         } else {
-            unflushed.data |= link.data.waiting() > 0;
+            unflushed.data |= link.data().waiting() > 0;
         }
     }
 
@@ -209,14 +189,14 @@ impl Links {
     }
 
     /// Returns which pieces of syncs a link takes now, or `None` if it takes no piece at all.
-    pub(crate) fn make_room_for_piece(&self, link: &Link) -> Option<SyncWindow> {
+    pub(crate) fn sync_window(&self, link: &Link) -> Option<SyncWindow> {
         // The queue may only be full because no flush has come yet.
-        if !link.data.has_room() {
+        if !link.data().has_capacity() {
             self.mesh.flush_data(link);
         }
-        link.in_flight.set_backlogged_syncs(link.data.count_backlogged_syncs());
+        link.piece_window().set_backlogged_syncs(link.data().count_backlogged_syncs());
         // More pieces would fill the sockets, and delay the ops behind them.
-        link.in_flight.window()
+        link.piece_window().window()
     }
 
     /// Queues a piece of a sync, and counts it against the limit on the bandwidth.
@@ -233,18 +213,36 @@ impl Links {
     }
 
     /// Answers the peer's requests for dumps for as long as the link is up.
-    pub(crate) async fn answer_dumps(&self, tables: &Tables, link: &Link) {
+    pub(crate) async fn serve_dumps(&self, tables: &TableRegistry, link: &Link) {
         loop {
-            link.dumps.wanted().await;
-            while !link.data.has_room_for_dump() {
-                tokio::time::sleep(NO_ROOM).await;
+            link.dumps().request_arrived().await;
+            while !link.data().can_queue_dump() {
+                tokio::time::sleep(SEND_QUEUE_POLL_INTERVAL).await;
             }
-            if let Some(ask) = link.dumps.take_wanted() {
-                let part = tables.dump(ask);
+            if let Some(request) = link.dumps().take_request() {
+                let part = tables.dump(request);
                 let encode = |out: &mut Vec<u8>| tombolo_wire::encode_dump_part(out, &part);
-                link.data.push_in_flow(FlowId::Dump, encode);
+                link.data().push_in_flow(FlowId::Dump, encode);
                 self.mesh.flush_data(link);
             }
         }
+    }
+}
+
+// MERGED: Sending on the links: messages of the node machine, pieces of syncs, and dumps.
+
+/// The flushes that are due after one step of the node machine.
+#[derive(Default)]
+pub(crate) struct Unflushed {
+    data: bool,
+    control: bool,
+    /// Links with a message that measures a clock.
+    timed: Vec<Arc<Link>>,
+}
+
+impl Unflushed {
+    /// Notes that a table has queued something.
+    pub(crate) fn note_data(&mut self) {
+        self.data = true;
     }
 }

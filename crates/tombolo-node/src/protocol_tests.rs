@@ -4,7 +4,7 @@
 use crate::node::Node;
 use crate::receipt::Ack;
 use crate::table::RawTable;
-use crate::transport::handshake::{HandshakeError, Local, Peer};
+use crate::transport::handshake::{AuthenticatedPeer, HandshakeConfig, HandshakeError};
 use crate::transport::security::{self, Connection};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -43,13 +43,13 @@ pub(crate) async fn pair() -> [Node; 2] {
 /// The lanes of the insider's link, which it writes to itself.
 struct Insider {
     id: NodeId,
-    lanes: Vec<(Connection, Peer)>,
+    connections: Vec<(Connection, AuthenticatedPeer)>,
 }
 
 /// Settings of an insider for its handshakes.
-fn local(id: &NodeId) -> Local {
-    Local {
-        level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
+fn local(id: &NodeId) -> HandshakeConfig {
+    HandshakeConfig {
+        protocol: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
         profile: Default::default(),
         speaks: tombolo_wire::hello::PROTOCOLS,
         id: id.clone(),
@@ -70,32 +70,32 @@ impl Insider {
         Insider::link_as(node, id, &[]).await
     }
 
-    /// Links with `node` as the process `id`, and tells it of `members`.
+    /// Links with `node` as the process `id`, and tells it of `nodes`.
     async fn link_as(
         node: &Node,
         id: NodeId,
-        members: &[NodeInfo],
+        nodes: &[NodeInfo],
     ) -> Result<Insider, HandshakeError> {
-        let mut lanes = Vec::new();
-        for lane in ConnectionKind::ALL {
+        let mut connections = Vec::new();
+        for kind in ConnectionKind::ALL {
             let stream = TcpStream::connect(node.status().address).await.unwrap();
-            let confirm = || Ok(members.to_vec());
-            lanes.push(security::dial(stream.into(), &local(&id), lane, 7, confirm).await?);
+            let confirm = || Ok(nodes.to_vec());
+            connections.push(security::dial(stream.into(), &local(&id), kind, 7, confirm).await?);
         }
         until("it is linked", || node.status().links.iter().any(|link| link.peer == id.name)).await;
-        Ok(Insider { id, lanes })
+        Ok(Insider { id, connections })
     }
 
-    async fn send(&mut self, lane: ConnectionKind, write: impl FnOnce(&mut Vec<u8>)) {
+    async fn send(&mut self, kind: ConnectionKind, write: impl FnOnce(&mut Vec<u8>)) {
         let mut packet = Vec::new();
         tombolo_wire::packet(&mut packet, write);
-        let of = |(_, peer): &&mut (Connection, Peer)| peer.lane == lane;
-        let ((stream, _), _) = self.lanes.iter_mut().find(of).unwrap();
+        let of = |(_, peer): &&mut (Connection, AuthenticatedPeer)| peer.kind == kind;
+        let ((stream, _), _) = self.connections.iter_mut().find(of).unwrap();
         stream.write_all(&packet).await.unwrap();
     }
 }
 
-fn member(id: NodeId) -> NodeInfo {
+fn node_info(id: NodeId) -> NodeInfo {
     NodeInfo {
         address: "127.0.0.1:1".to_owned(),
         id,
@@ -117,7 +117,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     };
     let made_up = |count: usize, started| {
         let id = |number| NodeId { name: format!("nobody-{number}"), started };
-        message(Message::Members((0..count).map(|number| member(id(number))).collect()))
+        message(Message::Membership((0..count).map(|number| node_info(id(number))).collect()))
     };
     let nonsense = [
         ("longer", ConnectionKind::Data, vec![200, 0, 0, 0, 9]),
@@ -137,8 +137,8 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
             ConnectionKind::Data,
             message(Message::Declare {
                 name: "t\u{1}1\u{1}1".to_owned(),
-                declaration: TableConfig::last_writer_wins(),
-                epochs: ConfigHistory::default(),
+                config: TableConfig::last_writer_wins(),
+                history: ConfigHistory::default(),
             }),
         ),
         (
@@ -148,9 +148,9 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         ),
     ];
     let insiders = nonsense.len();
-    for (name, lane, frame) in nonsense {
+    for (name, kind, frame) in nonsense {
         let mut insider = Insider::link(&a, name).await.unwrap();
-        insider.send(lane, |out| out.extend_from_slice(&frame)).await;
+        insider.send(kind, |out| out.extend_from_slice(&frame)).await;
         let named = || {
             let refusals = a.status().refusals;
             refusals.iter().any(|it| it.peer == name && it.reason.starts_with("blocked for"))
@@ -176,16 +176,16 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me().incarnation()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let peer = NodeInfo { address, ..member(id.clone()) };
+    let peer = NodeInfo { address, ..node_info(id.clone()) };
     let friend = NodeId { name: "friend".to_owned(), started: now };
     let _friend = Insider::link_as(&a, friend, &[peer]).await.unwrap();
 
     // The node dials the peer, which links by itself before the last lane is there.
     let admit = |_: &Hello| Ok(Vec::new());
-    let mut lanes = Vec::new();
+    let mut connections = Vec::new();
     for _ in 1..ConnectionKind::ALL.len() {
         let (stream, _) = listener.accept().await.unwrap();
-        lanes.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
+        connections.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
     }
     let (last, _) = listener.accept().await.unwrap();
     let _linked = Insider::link_as(&a, id.clone(), &[]).await.unwrap();
@@ -201,14 +201,16 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
     // It speaks for itself, and for b.
-    let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer.clone()];
-    let mut told: Vec<NodeInfo> = rivals.iter().cloned().map(member).collect();
-    told.extend(peers.map(|id| NodeInfo {
+    let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer().clone()];
+    let mut gossip: Vec<NodeInfo> = rivals.iter().cloned().map(node_info).collect();
+    gossip.extend(peers.map(|id| NodeInfo {
         linked_to: rivals.iter().map(NodeId::incarnation).collect(),
         links_version: 1_000,
-        ..member(id)
+        ..node_info(id)
     }));
-    insider.send(ConnectionKind::Control, |out| encode_message(out, &Message::Members(told))).await;
+    insider
+        .send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(gossip)))
+        .await;
     // A lane keeps its order. So if a node refuses this frame, it has applied the members before
     // it.
     insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
@@ -216,7 +218,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     for (node, other) in [(&a, "b"), (&b, "a")] {
         let status = node.status();
         assert!(status.links.iter().any(|link| link.peer == other), "{other} is linked");
-        let known = status.nodes.iter().find(|member| member.name == other).unwrap();
+        let known = status.nodes.iter().find(|node| node.name == other).unwrap();
         assert!(
             crate::clock::millis_at(known.started).0 < tomorrow / 1_000,
             "{other} is who it was"
@@ -234,16 +236,16 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let key = b"key";
     let entry = EntryRef {
         dot: Dot { origin: insider.id.incarnation(), seq: 1 },
-        stamp: Timestamp(u64::MAX),
-        mark: WriteMeta::default(),
+        timestamp: Timestamp(u64::MAX),
+        meta: WriteMeta::default(),
         expires: None,
         value: Some(b"future"),
     };
     let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
     let declare = Message::Declare {
         name: "t".to_owned(),
-        declaration: TableConfig::last_writer_wins(),
-        epochs: ConfigHistory::default(),
+        config: TableConfig::last_writer_wins(),
+        history: ConfigHistory::default(),
     };
     let write = |out: &mut Vec<u8>| {
         encode_message(out, &declare);
@@ -265,13 +267,13 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_invents_members_in_small_frames_is_cut_off_and_they_are_forgotten() {
+async fn a_peer_that_invents_nodes_in_small_frames_is_cut_off_and_they_are_forgotten() {
     let [a, _b] = pair().await;
     let mut insider = Insider::link(&a, "liar").await.unwrap();
-    let invented = |number| member(NodeId { name: format!("nobody-{number}"), started: 1 });
+    let invented = |number| node_info(NodeId { name: format!("nobody-{number}"), started: 1 });
     let frames = |out: &mut Vec<u8>| {
         for first in (0..6_500).step_by(500) {
-            encode_message(out, &Message::Members((first..first + 500).map(invented).collect()));
+            encode_message(out, &Message::Membership((first..first + 500).map(invented).collect()));
         }
     };
     insider.send(ConnectionKind::Control, frames).await;
@@ -289,7 +291,7 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     let mut insider = Insider::link(&a, "liar").await.unwrap();
     let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
     let marker = NodeId { name: "marker".to_owned(), started: 1 };
-    let rumour = Message::Members(vec![member(late), member(marker)]);
+    let rumour = Message::Membership(vec![node_info(late), node_info(marker)]);
     insider.send(ConnectionKind::Control, |out| encode_message(out, &rumour)).await;
     until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
     Insider::link(&a, "c").await.unwrap();
@@ -324,14 +326,11 @@ struct Listener {
 impl Listener {
     async fn start() -> Listener {
         let nodes = pair().await;
-        let declaration = TableConfig::database(Consistency::Eventual);
-        let table = nodes[0].raw_table_with("t", declaration.clone()).await.unwrap();
+        let config = TableConfig::database(Consistency::Eventual);
+        let table = nodes[0].raw_table_with("t", config.clone()).await.unwrap();
         let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
-        let declare = Message::Declare {
-            name: "t".to_owned(),
-            declaration,
-            epochs: ConfigHistory::default(),
-        };
+        let declare =
+            Message::Declare { name: "t".to_owned(), config, history: ConfigHistory::default() };
         insider.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
         let mut listener = Listener { insider, table, _nodes: nodes };
         while !matches!(
@@ -344,9 +343,9 @@ impl Listener {
     /// Reads the next packet of the data lane, and returns its first frame. Ops share their packet
     /// with no other frame.
     async fn next_frame(&mut self) -> Vec<u8> {
-        let lanes = &mut self.insider.lanes;
+        let connections = &mut self.insider.connections;
         let ((stream, _), _) =
-            lanes.iter_mut().find(|(_, it)| it.lane == ConnectionKind::Data).unwrap();
+            connections.iter_mut().find(|(_, it)| it.kind == ConnectionKind::Data).unwrap();
         let mut packet = vec![0; PACKET_HEAD];
         let read = async {
             stream.read_exact(&mut packet).await.unwrap();
@@ -393,7 +392,7 @@ async fn an_hset_of_four_fields_is_one_op() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commits_of_one_hold_share_a_frame_until_it_is_full() {
+async fn the_commits_under_one_lock_share_a_frame_until_it_is_full() {
     let mut listener = Listener::start().await;
     listener.table.with_writer(|writer| {
         set(writer, b"x");
@@ -432,8 +431,9 @@ fn all_records_of_a_key_share_an_op_whatever_their_role() {
         let mut encoder = OpsEncoder::new(TableId(1));
         for (seq, key) in (1..).zip(&keys) {
             let dot = Dot { origin: Incarnation(1), seq };
-            let mark = WriteMeta::default();
-            let entry = EntryRef { dot, stamp: Timestamp(seq), mark, expires: None, value: None };
+            let meta = WriteMeta::default();
+            let entry =
+                EntryRef { dot, timestamp: Timestamp(seq), meta, expires: None, value: None };
             encoder.add(&OpRef { key, entry, replaces: &[], after: &[], request: None });
         }
         let packet = encoder.finish();

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_every_linked_peer_has_may_wait_for_other_members() {
+    fn a_write_that_every_linked_peer_has_may_wait_for_other_nodes() {
         assert_eq!(
             text(Ack::Stable, &["n2"], &[]),
             "applied here, but acknowledged only by [\"n2\"] in time; every node must acknowledge \

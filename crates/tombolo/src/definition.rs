@@ -26,7 +26,7 @@ use tombolo_node::{CreateError, RawTable};
 use tracing::Instrument;
 
 /// Number of records by which the types of a table are checked.
-const SAMPLE: usize = 64;
+const TYPE_CHECK_SAMPLE: usize = 64;
 
 /// The usual declaration of a table of Rust types.
 const fn typed(kind: Kind) -> TableConfig {
@@ -79,7 +79,7 @@ const fn typed(kind: Kind) -> TableConfig {
 #[must_use = "a definition does nothing until it is opened"]
 pub struct Definition<'a, H: Handle> {
     name: &'a str,
-    declaration: TableConfig,
+    config: TableConfig,
     named: NamedSettings,
     function: Option<(&'a str, FunctionOf<H>)>,
 }
@@ -140,7 +140,7 @@ impl NamedSettings {
         let former = TableConfig { policy: Policy::LastWriterWins, ..ours.clone() };
         let mut found = Vec::from_iter((!names_policy).then_some(former));
         found.push(self.complete(ours, theirs, sorts_as_bytes));
-        found.retain(|declaration| declaration.check().is_ok());
+        found.retain(|config| config.check().is_ok());
         found
     }
 }
@@ -169,15 +169,15 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Creates a definition for the table `name`, with the default settings for the handle type
     /// `H`.
     pub const fn new(name: &'a str) -> Self {
-        Definition { name, declaration: H::USUAL, named: NamedSettings::NONE, function: None }
+        Definition { name, config: H::USUAL, named: NamedSettings::NONE, function: None }
     }
 
     /// Creates a definition from a complete table configuration, for example one that you read from
     /// a file. An existing table must match all of its settings. The field `encoding` is ignored.
-    pub fn from_config(name: &'a str, declaration: TableConfig) -> Self {
-        let declaration = TableConfig { encoding: H::USUAL.encoding, ..declaration };
+    pub fn from_config(name: &'a str, config: TableConfig) -> Self {
+        let config = TableConfig { encoding: H::USUAL.encoding, ..config };
         let named = NamedSettings { all: true, ..NamedSettings::NONE };
-        Definition { name, declaration, named, function: None }
+        Definition { name, config, named, function: None }
     }
 
     /// Returns the configuration that a new table would get, with the defaults for all settings
@@ -185,13 +185,13 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// [`Admin::alter`](crate::admin::Admin::alter).
     pub fn config(&self) -> TableConfig {
         let policy = match self.function {
-            None => self.declaration.policy.clone(),
+            None => self.config.policy.clone(),
             Some((name, Function::Resolve(_))) => Policy::Resolve(name.to_owned()),
             Some((name, Function::Version(_))) => {
                 Policy::LastVersion(Versioned { field: name.to_owned(), per: None })
             }
         };
-        TableConfig { policy, ..self.declaration.clone() }
+        TableConfig { policy, ..self.config.clone() }
     }
 
     /// Sets the conflict policy, which decides which value survives if several nodes write one key
@@ -200,7 +200,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Default: [`Policy::Newest`] for a new table. An existing table keeps its policy.
     pub const fn policy(mut self, policy: Policy) -> Self {
         // A constant cannot drop a value. The usual policies own no memory.
-        std::mem::forget(std::mem::replace(&mut self.declaration.policy, policy));
+        std::mem::forget(std::mem::replace(&mut self.config.policy, policy));
         self.function = None;
         self.named.policy = true;
         self
@@ -238,7 +238,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Keeps the records of a [`Table`] sorted by key, which [`Table::range`] and [`Table::prefix`]
     /// require. This sets [`Kind::OrderedSet`], and is unrelated to the consistency mode `ordered`.
     pub const fn sorted(mut self) -> Self {
-        self.declaration.kind = Kind::OrderedSet;
+        self.config.kind = Kind::OrderedSet;
         self
     }
 
@@ -249,7 +249,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Call this whenever Redis clients use the table. Otherwise, if your application creates the
     /// table first, it stores Rust values in a binary format, and Redis clients cannot use it.
     pub const fn plain(mut self) -> Self {
-        self.declaration.encoding = Encoding::Bytes;
+        self.config.encoding = Encoding::Bytes;
         self
     }
 
@@ -261,7 +261,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     ///
     /// Default: [`OwnerDown::Keep`].
     pub const fn owner_down(mut self, owner_down: OwnerDown) -> Self {
-        self.declaration.owner_down = owner_down;
+        self.config.owner_down = owner_down;
         self.named.owner_down = true;
         self
     }
@@ -271,7 +271,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     ///
     /// Default: records do not expire.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.declaration.ttl = Some(ttl);
+        self.config.ttl = Some(ttl);
         self
     }
 
@@ -282,7 +282,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// [`Consistency::Ordered`] for a new [`Database`]. An existing table keeps its mode. A [`Bag`]
     /// supports only `Eventual`.
     pub const fn consistency(mut self, consistency: Consistency) -> Self {
-        self.declaration.consistency = consistency;
+        self.config.consistency = consistency;
         self.named.consistency = true;
         self
     }
@@ -344,12 +344,12 @@ pub trait Opens: Sized {
 /// Fails if there are records, and none of the first has the types. Single records may be those of
 /// another version of the program.
 fn check<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> Result<(), DecodeError> {
-    let mut outcome = Ok(());
-    for record in records.take(SAMPLE) {
+    let mut result = Ok(());
+    for record in records.take(TYPE_CHECK_SAMPLE) {
         let Err(error) = record else { return Ok(()) };
-        outcome = Err(error);
+        result = Err(error);
     }
-    outcome
+    result
 }
 
 /// Returns the error for a table whose records do not have the types of the definition.
@@ -419,10 +419,10 @@ impl Opens for Database {
     type Key = ();
     type Value = ();
     const USUAL: TableConfig = {
-        let mut usual = typed(Kind::Set);
-        usual.consistency = Consistency::Ordered;
-        usual.encoding = Encoding::Bytes;
-        usual
+        let mut default_config = typed(Kind::Set);
+        default_config.consistency = Consistency::Ordered;
+        default_config.encoding = Encoding::Bytes;
+        default_config
     };
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
@@ -477,8 +477,8 @@ impl Node {
         let definition: Definition<'_, H> = definition.into();
         let Definition { name, named, .. } = definition;
         let sorts_as_bytes = plain::is_verbatim::<H::Key>();
-        let declaration = definition.config();
-        let raw = self.open_raw(name, declaration, H::USUAL, named, sorts_as_bytes).await?;
+        let config = definition.config();
+        let raw = self.open_raw(name, config, H::USUAL, named, sorts_as_bytes).await?;
         let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;
         check_shapes::<H>(&raw)?;
         // Only now, because a function of other types would replace one that works.
@@ -487,7 +487,7 @@ impl Node {
     }
 
     /// Performs the steps of [`Node::open`] that do not depend on the types of keys and values.
-    /// `usual` is the default declaration of the handle type. For `named` and `sorts_as_bytes`,
+    /// `default_config` is the default declaration of the handle type. For `named` and `sorts_as_bytes`,
     /// see [`NamedSettings::complete`].
     ///
     /// The function is not generic and returns a boxed future, so that it is compiled once, here.
@@ -495,39 +495,39 @@ impl Node {
     fn open_raw<'a>(
         &'a self,
         name: &'a str,
-        declaration: TableConfig,
-        usual: TableConfig,
+        config: TableConfig,
+        default_config: TableConfig,
         named: NamedSettings,
         sorts_as_bytes: bool,
     ) -> Pin<Box<dyn Future<Output = Result<RawTable, CreateError>> + Send + 'a>> {
         Box::pin(async move {
-            if (declaration.kind == Kind::Bag) != (usual.kind == Kind::Bag) {
-                return Err(CreateError::Kind(name.to_owned(), declaration.kind));
+            if (config.kind == Kind::Bag) != (default_config.kind == Kind::Bag) {
+                return Err(CreateError::Kind(name.to_owned(), config.kind));
             }
-            let is_database = usual.takes_collections();
-            if is_database && !declaration.takes_collections() {
+            let is_database = default_config.takes_collections();
+            if is_database && !config.takes_collections() {
                 return Err(CreateError::Database(name.to_owned()));
             }
             let span = tracing::debug_span!("open", table = name);
             let open = |wanted| self.0.raw_table_with(name, wanted).instrument(span.clone());
-            let mut refused = match open(declaration.clone()).await {
+            let mut refused = match open(config.clone()).await {
                 Err(CreateError::Mismatch(found)) if found.table == name => found,
                 opened => return opened,
             };
-            let mut untried = named.alternatives(&declaration, &refused.theirs, sorts_as_bytes);
+            let mut untried = named.alternatives(&config, &refused.theirs, sorts_as_bytes);
             while let Some(alternative) = untried.pop() {
                 match open(alternative).await {
                     Err(CreateError::Mismatch(found)) if found.theirs == refused.theirs => {}
                     // The table was altered meanwhile, or a peer's declaration has replaced it.
                     Err(CreateError::Mismatch(found)) => {
-                        untried = named.alternatives(&declaration, &found.theirs, sorts_as_bytes);
+                        untried = named.alternatives(&config, &found.theirs, sorts_as_bytes);
                         refused.theirs = found.theirs;
                     }
                     opened => return opened,
                 }
             }
             // Show only the differences that keep the table from opening.
-            refused.ours = named.complete(&declaration, &refused.theirs, sorts_as_bytes);
+            refused.ours = named.complete(&config, &refused.theirs, sorts_as_bytes);
             Err(CreateError::Mismatch(refused))
         })
     }

@@ -9,6 +9,9 @@ use tombolo_data::{Order, Transaction, TransactionError};
 use tombolo_node::{Ack, RawTable, WriteError, WriteRequest, debug_as};
 use tombolo_platform::timer::{sleep, timeout_at};
 
+/// Pause after a renewal that has failed.
+const RENEW_RETRY_DELAY: Duration = Duration::from_millis(50);
+
 /// The user to whom the leases of programs belong.
 pub(crate) const USER: u64 = 0;
 
@@ -45,28 +48,28 @@ pub(crate) const USER: u64 = 0;
 /// ```
 #[must_use = "the lease is revoked when it is dropped"]
 pub struct Lease {
-    holder: Holder,
-    term: Term,
+    holder: LeaseHolder,
+    term: LeaseTerm,
     is_revoked: bool,
 }
 
 debug_as!(Lease, lease, id: lease.id().to_string(), is_held: lease.is_held());
 
 #[derive(Clone)]
-struct Holder {
+struct LeaseHolder {
     table: RawTable,
     ack: Ack,
     timeout: Duration,
     id: LeaseId,
 }
 
-impl Holder {
+impl LeaseHolder {
     /// Renews or revokes the lease. Returns false if it has ended.
     async fn write(
         self,
         write: fn(&mut Transaction<'_>, LeaseId) -> Result<bool, TransactionError>,
     ) -> Result<bool, WriteError> {
-        let Holder { table, ack, timeout, id } = self;
+        let LeaseHolder { table, ack, timeout, id } = self;
         let run = |at: &mut Transaction<'_>| match write(at, id) {
             Err(TransactionError::NoLease | TransactionError::NoLeases) => Ok(false),
             written => written.map_err(WriteError::from),
@@ -88,17 +91,17 @@ impl Lease {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Lease, WriteError> {
-        let length = Term::allowed(length);
-        let asked = Instant::now();
+        let length = LeaseTerm::clamp(length);
+        let requested_at = Instant::now();
         let grant = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.grant_lease(USER, length)?);
         let request = WriteRequest::closure(Order::Table, grant);
         let (_, id) = table.submit(request, ack, timeout).await?.acknowledged()?;
-        let holder = Holder { table, ack, timeout, id };
+        let holder = LeaseHolder { table, ack, timeout, id };
         // A slow node must not delay a renewal.
-        let renewer = Holder { ack: Ack::Local, ..holder.clone() };
+        let renewer = LeaseHolder { ack: Ack::Local, ..holder.clone() };
         let renew = move || renewer.clone().write(|at, id| at.renew_lease(USER, id).map(|_| true));
         Ok(Lease {
-            term: Term::keep(&holder.table, asked, length, renew),
+            term: LeaseTerm::keep_renewing(&holder.table, requested_at, length, renew),
             holder,
             is_revoked: false,
         })
@@ -111,7 +114,7 @@ impl Lease {
     /// Returns true if the lease is still valid: its term has not run out by this machine's clock,
     /// and no renewal has found that it has ended.
     pub fn is_held(&self) -> bool {
-        self.term.lasts()
+        self.term.is_valid()
     }
 
     /// Waits until the lease is lost, for example because the process was suspended for longer than
@@ -153,44 +156,41 @@ impl Drop for Lease {
 
 // MERGED: The term of a lock or a lease, as its holder knows it.
 
-/// Pause after a renewal that has failed.
-const PAUSE: Duration = Duration::from_millis(50);
-
 /// A term that is renewed after each third, until this is dropped.
-pub(crate) struct Term {
+pub(crate) struct LeaseTerm {
     /// The end of the term. The sender is dropped when a renewal has failed for good.
     until: watch::Receiver<Instant>,
     renewing: AbortHandle,
 }
 
-impl Term {
+impl LeaseTerm {
     /// Returns the nearest length that a term can have: 100 ms to a year.
-    pub(crate) fn allowed(length: Duration) -> Duration {
+    pub(crate) fn clamp(length: Duration) -> Duration {
         length.clamp(Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600))
     }
 
-    /// Keeps a term that was `asked` for at that time. `renew` returns false if it has ended.
-    pub(crate) fn keep<F>(
+    /// Keeps a term that was `requested_at` for at that time. `renew` returns false if it has ended.
+    pub(crate) fn keep_renewing<F>(
         table: &RawTable,
-        asked: Instant,
+        requested_at: Instant,
         length: Duration,
         mut renew: impl FnMut() -> F + Send + 'static,
-    ) -> Term
+    ) -> LeaseTerm
     where
         F: Future<Output = Result<bool, WriteError>> + Send,
     {
-        let (renewed, until) = watch::channel(asked + length);
+        let (renewed, until) = watch::channel(requested_at + length);
         let renewing = table.runtime().spawn(async move {
             loop {
                 let end = *renewed.borrow();
                 let next = timeout_at(end, async {
                     sleep(end.saturating_duration_since(Instant::now() + length * 2 / 3)).await;
                     loop {
-                        let asked = Instant::now();
+                        let requested_at = Instant::now();
                         match renew().await {
-                            Ok(is_held) => return is_held.then_some(asked + length),
+                            Ok(is_held) => return is_held.then_some(requested_at + length),
                             Err(WriteError::Stopped | WriteError::TableDropped) => return None,
-                            Err(_) => sleep(PAUSE).await,
+                            Err(_) => sleep(RENEW_RETRY_DELAY).await,
                         }
                     }
                 });
@@ -198,10 +198,10 @@ impl Term {
                 renewed.send_replace(end);
             }
         });
-        Term { until, renewing: renewing.abort_handle() }
+        LeaseTerm { until, renewing: renewing.abort_handle() }
     }
 
-    pub(crate) fn lasts(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
     }
 
@@ -220,7 +220,7 @@ impl Term {
     }
 }
 
-impl Drop for Term {
+impl Drop for LeaseTerm {
     fn drop(&mut self) {
         self.stop_renewing();
     }

@@ -10,7 +10,7 @@ use tombolo_platform::timer::sleep;
 use tombolo_status::{NodeState, Status};
 
 /// Time after which a wait of the cluster fails the test.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
 
@@ -161,7 +161,7 @@ impl Cluster {
     pub async fn settle(&self) {
         let begun = Instant::now();
         while let Some(why) = self.unsettled() {
-            assert!(begun.elapsed() < PATIENCE, "the cluster has not settled: {why}");
+            assert!(begun.elapsed() < SETTLE_TIMEOUT, "the cluster has not settled: {why}");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -170,7 +170,7 @@ impl Cluster {
         let all: Vec<(usize, Status)> = self.running().map(|(at, it)| (at, it.status())).collect();
         for (index, status) in &all {
             let side = || all.iter().filter(|(other, _)| self.sides[*other] == self.sides[*index]);
-            let up = status.nodes.iter().filter(|member| member.state == NodeState::Up);
+            let up = status.nodes.iter().filter(|node| node.state == NodeState::Up);
             let count = side().count();
             if up.count() != count || status.links.len() + 1 != count {
                 return Some(format!("n{index} does not see exactly {count} nodes"));

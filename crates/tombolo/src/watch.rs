@@ -169,7 +169,7 @@ where
 // MERGED: Watching a key of a database.
 
 /// Number of changes that one call takes at most.
-const AT_ONCE: usize = 4_096;
+const MAX_DRAINED_CHANGES: usize = 4_096;
 
 /// The changes of one key of a [`Database`]; from [`Database::watch`]. It does not keep the node
 /// running.
@@ -187,7 +187,7 @@ impl DatabaseWatch {
         poll_fn(|context| {
             let first = std::task::ready!(self.0.poll(context));
             // The caller reads the key after this call, and so sees these changes too.
-            for _ in 0..AT_ONCE {
+            for _ in 0..MAX_DRAINED_CHANGES {
                 let Poll::Ready(Some(_)) = self.0.poll_latest(context) else { break };
             }
             Poll::Ready(first.is_some())

@@ -4,7 +4,7 @@
 //! table, the pieces of one key follow each other. No piece spans two blocks.
 
 use crate::debug_as;
-use crate::persistence::snapshot::{Content, Damage, Reader, content};
+use crate::persistence::snapshot::{ContainerKind, ContainerReader, Damage, invalid_content};
 use serde::{Deserialize, Serialize};
 use tombolo_core::TableConfig;
 use tombolo_data::saved::Piece;
@@ -32,9 +32,9 @@ pub(super) enum Item<'a> {
 }
 
 /// Appends a table.
-pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &TableConfig) {
+pub(super) fn write_table(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     out.push(TABLE);
-    tombolo_wire::encode_backup_config(out, name, declaration);
+    tombolo_wire::encode_backup_config(out, name, config);
 }
 
 /// Appends what precedes a piece of the table with this number.
@@ -47,15 +47,18 @@ pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
 pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     match bytes.split_first() {
         Some((&TABLE, rest)) => read_table(rest),
-        Some((&PIECE, rest)) => read_piece(rest).ok_or_else(|| content("a key is malformed")),
-        _ => Err(content("it contains an item that is neither a table nor a key")),
+        Some((&PIECE, rest)) => {
+            read_piece(rest).ok_or_else(|| invalid_content("a key is malformed"))
+        }
+        _ => Err(invalid_content("it contains an item that is neither a table nor a key")),
     }
 }
 
 fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
-    let frame = tombolo_wire::split_frame(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
-    let (frame, length) = frame.ok_or_else(|| content("a table has no configuration"))?;
-    let table = tombolo_wire::decode_backup_config(frame).map_err(content)?;
+    let frame =
+        tombolo_wire::split_frame(bytes, tombolo_wire::MAX_FRAME).map_err(invalid_content)?;
+    let (frame, length) = frame.ok_or_else(|| invalid_content("a table has no configuration"))?;
+    let table = tombolo_wire::decode_backup_config(frame).map_err(invalid_content)?;
     Ok((Item::Table(table), &bytes[length..]))
 }
 
@@ -69,20 +72,23 @@ fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {
 // MERGED: Counting the records of a backup while it is transferred.
 
 /// Counts the records in the bytes of a backup: strings, and the members of collections.
-pub struct Tally {
-    reader: Reader,
+pub struct BackupRecordCounter {
+    reader: ContainerReader,
     has_header: bool,
 }
 
-debug_as!(Tally, tally, held: tally.reader.held());
+debug_as!(BackupRecordCounter, counter, held: counter.reader.buffered_bytes());
 
-impl Default for Tally {
-    fn default() -> Tally {
-        Tally { reader: Reader::new(Content::Backup), has_header: false }
+impl Default for BackupRecordCounter {
+    fn default() -> BackupRecordCounter {
+        BackupRecordCounter {
+            reader: ContainerReader::new(ContainerKind::Backup),
+            has_header: false,
+        }
     }
 }
 
-impl Tally {
+impl BackupRecordCounter {
     /// Takes the next bytes of the file. Returns the number of records in the blocks that they end.
     ///
     /// # Errors
@@ -94,7 +100,7 @@ impl Tally {
         while let Some(block) = self.reader.next()? {
             let mut rest = &block[..];
             if !std::mem::replace(&mut self.has_header, true) {
-                rest = postcard::take_from_bytes::<Header>(rest).map_err(content)?.1;
+                rest = postcard::take_from_bytes::<Header>(rest).map_err(invalid_content)?.1;
             }
             while !rest.is_empty() {
                 let (item, after) = read(rest)?;

@@ -19,32 +19,8 @@ use tombolo_wire::BackupTable;
 /// are table names.
 pub const DATABASE_NUMBERS: &str = "tombolo:databases";
 
-/// Returns the declaration of [`DATABASE_NUMBERS`], and the saved form of each number that `table`
-/// has. `None` if it has no number.
-pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
-    let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
-    let mut keys = Vec::new();
-    numbers.for_each(|key, record| {
-        if record.value == table.as_bytes() {
-            keys.push(key.to_vec());
-        }
-    });
-    let save = |key: &Vec<u8>| {
-        numbers.look(|at| {
-            at.value(key, |name| {
-                let mut piece = Vec::new();
-                CollectionSaver::begin(key, name, &mut piece);
-                piece
-            })
-        })
-    };
-    (!keys.is_empty()).then(|| (numbers.declaration(), keys.iter().map(save).collect()))
-}
-
-/// Returns the number and the table's name from a saved record of [`DATABASE_NUMBERS`].
-pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
-    Some((str::from_utf8(piece.key).ok()?.parse().ok()?, piece.string()?))
-}
+/// Name of the table that has the text of each library that a policy has named, by its digest.
+pub const FUNCTION_TEXTS: &str = "tombolo:policies";
 
 // MERGED: Carries the text of a Lua conflict function along with its table.
 //
@@ -60,23 +36,47 @@ pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
 // A configuration file can declare a table with `lua(union)` before any library is loaded. That
 // policy names no text yet, so a restore completes it with the digest from the backup.
 
-/// Name of the table that has the text of each library that a policy has named, by its digest.
-pub const FUNCTION_TEXTS: &str = "tombolo:policies";
+/// Returns the declaration of [`DATABASE_NUMBERS`], and the saved form of each number that `table`
+/// has. `None` if it has no number.
+pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
+    let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
+    let mut keys = Vec::new();
+    numbers.for_each(|key, record| {
+        if record.value == table.as_bytes() {
+            keys.push(key.to_vec());
+        }
+    });
+    let save = |key: &Vec<u8>| {
+        numbers.read_transaction(|at| {
+            at.value(key, |name| {
+                let mut piece = Vec::new();
+                CollectionSaver::begin(key, name, &mut piece);
+                piece
+            })
+        })
+    };
+    (!keys.is_empty()).then(|| (numbers.config(), keys.iter().map(save).collect()))
+}
+
+/// Returns the number and the table's name from a saved record of [`DATABASE_NUMBERS`].
+pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
+    Some((str::from_utf8(piece.key).ok()?.parse().ok()?, piece.string()?))
+}
 
 /// Returns the declaration of [`FUNCTION_TEXTS`], and the saved form of the text that `policy`
 /// names. `None` if the policy names no text, or if this node lacks the text.
 pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, Vec<u8>)> {
     let digest = policy.lua_digest()?.as_bytes();
     let texts = node.raw_table(FUNCTION_TEXTS)?;
-    let piece = texts.look(|at| {
+    let piece = texts.read_transaction(|at| {
         at.value(digest, |text| {
             let mut piece = Vec::new();
-            let is_there = !text.is_missing();
+            let is_contended = !text.is_missing();
             CollectionSaver::begin(digest, text, &mut piece);
-            is_there.then_some(piece)
+            is_contended.then_some(piece)
         })
     })?;
-    Some((texts.declaration(), piece))
+    Some((texts.config(), piece))
 }
 
 /// Returns true if `known` is `lua(NAME)` without a digest, and `saved` is `lua(NAME@DIGEST)`.

@@ -1,7 +1,7 @@
 //! Restores a backup while its bytes arrive.
 //!
 //! A backup has the declarations of its tables first, and then pieces of their keys. For each
-//! declaration, [`Restore`] opens or creates the table, and makes a `Target` of it. The target
+//! declaration, [`Restore`] opens or creates the table, and makes a `TableRestore` of it. The target
 //! compares each saved key with the table, and writes the keys that differ. Deletes wait until the
 //! whole file has arrived, so that a truncated file deletes nothing.
 //!
@@ -14,25 +14,19 @@
 
 use super::format::{self, Header, Item};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
-use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, Target};
-use crate::blocking::give_way;
+use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, TableRestore};
+use crate::blocking::yield_cpu;
 use crate::callback::policy::{describe_missing_function, registered_name};
 use crate::debug_as;
 use crate::node::Node;
-use crate::persistence::snapshot::{Content, Reader, content};
+use crate::persistence::snapshot::{ContainerKind, ContainerReader, invalid_content};
 use crate::table::RawTable;
+use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};
 use std::collections::BTreeSet;
-use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::saved::Piece;
 use tombolo_platform::{current, timer};
 use tombolo_wire::BackupTable;
-
-/// Time limit for the peers to confirm a restore, after its last write.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(30);
-
-/// Time between two looks at what the peers have confirmed.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
 /// Options for [`Node::restore`]. By default, a restore writes all tables of the backup, and
 /// deletes nothing.
@@ -59,20 +53,39 @@ pub struct RestoreOptions {
     pub adopt_owned: bool,
 }
 
+impl Node {
+    /// Starts to restore a [backup](crate::backup). Nothing is written until you call
+    /// [`Restore::feed`].
+    pub fn restore(&self, options: RestoreOptions) -> Restore {
+        Restore {
+            node: self.clone(),
+            options,
+            reader: ContainerReader::new(ContainerKind::Backup),
+            header: None,
+            is_feeding: false,
+            targets: Vec::new(),
+            texts: RestoredTexts::default(),
+            reported_numbers: None,
+            protected_keys: Vec::new(),
+            up: self.engine().mesh().links().iter().map(|link| link.peer().name.clone()).collect(),
+        }
+    }
+}
+
 /// A restore in progress, from [`Node::restore`]. Pass it the bytes of the backup file with
 /// [`Restore::feed`], and then call [`Restore::finish`].
 pub struct Restore {
     node: Node,
     options: RestoreOptions,
-    reader: Reader,
+    reader: ContainerReader,
     header: Option<Header>,
     /// The tables of the backup by their numbers. `None` for those that were not asked for.
-    targets: Vec<Option<Target>>,
+    targets: Vec<Option<TableRestore>>,
     texts: RestoredTexts,
     /// The position of [`DATABASE_NUMBERS`] in the backup, if its records are only reported.
     reported_numbers: Option<usize>,
     /// Tables and keys that an exact restore does not delete, although the backup lacks them.
-    spared_keys: Vec<(String, Vec<u8>)>,
+    protected_keys: Vec<(String, Vec<u8>)>,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
     /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
@@ -94,16 +107,17 @@ impl Restore {
         }
         self.reader.push(bytes);
         while let Some(block) = self.reader.next()? {
-            self.take_in(&block).await?;
-            give_way().await;
+            self.restore_block(&block).await?;
+            yield_cpu().await;
         }
         self.is_feeding = false;
         Ok(())
     }
 
     /// Returns the number of bytes that the restore keeps until their block or key is complete.
-    pub fn held(&self) -> usize {
-        self.reader.held() + self.targets.iter().flatten().map(Target::open_bytes).sum::<usize>()
+    pub fn buffered_bytes(&self) -> usize {
+        self.reader.buffered_bytes()
+            + self.targets.iter().flatten().map(TableRestore::partial_key_bytes).sum::<usize>()
     }
 
     /// Returns the report so far about a table, or `None` if the table is not being restored.
@@ -113,7 +127,7 @@ impl Restore {
 
     /// Keeps an exact restore from deleting a key. If the backup has the key, it is still restored.
     pub fn protect_key(&mut self, table: &str, key: &[u8]) {
-        self.spared_keys.push((table.to_owned(), key.to_vec()));
+        self.protected_keys.push((table.to_owned(), key.to_vec()));
     }
 
     /// Finishes the restore after the last chunk, and waits up to 30 s until every node that is up
@@ -129,26 +143,26 @@ impl Restore {
             return Err(RestoreError::Interrupted);
         }
         self.reader.end()?;
-        let header = self.header.take().ok_or_else(|| content("it has no header"))?;
+        let header = self.header.take().ok_or_else(|| invalid_content("it has no header"))?;
         self.open_texts().await?;
-        let mut targets: Vec<Target> = self.targets.drain(..).flatten().collect();
-        if targets.iter().any(|target| target.open_bytes() > 0) {
-            return Err(content("the end of a key's data is missing").into());
+        let mut targets: Vec<TableRestore> = self.targets.drain(..).flatten().collect();
+        if targets.iter().any(|target| target.partial_key_bytes() > 0) {
+            return Err(invalid_content("the end of a key's data is missing").into());
         }
         if self.options.exact && header.has_all_tables {
             let only = self.options.only.as_deref();
-            self.node.look_up(only).await.map_err(RestoreError::TablesUnknown)?;
+            self.node.wait_until_table_known(only).await.map_err(RestoreError::TablesUnknown)?;
             for table in self.node.raw_tables() {
                 let name = table.name().to_owned();
-                let declaration = table.declaration();
-                let mode = self.mode_of(&name, &declaration);
+                let config = table.config();
+                let mode = self.mode_of(&name, &config);
                 let is_saved = targets.iter().any(|target| target.report.name == name);
                 if self.wants(&name) && mode == RestoreMode::Exact && !is_saved {
                     let report = RestoredTable { name, ..RestoredTable::default() };
                     let dry_run = self.options.dry_run;
-                    targets.push(Target::new(
+                    targets.push(TableRestore::new(
                         report,
-                        declaration.policy,
+                        config.policy,
                         Some(table),
                         dry_run,
                         mode,
@@ -158,7 +172,7 @@ impl Restore {
         }
         for target in &mut targets {
             target.caught_up().await?;
-            target.spare(&self.spared_keys);
+            target.protect_keys(&self.protected_keys);
             target.delete_others().await?;
             self.complete_policy(target).await;
             self.report_missing_function(target);
@@ -168,12 +182,12 @@ impl Restore {
     }
 
     fn wants(&self, table: &str) -> bool {
-        let RestoreOptions { only, protected: spared, .. } = &self.options;
-        only.as_ref().map_or_else(|| spared.iter().all(|it| it != table), |only| only == table)
+        let RestoreOptions { only, protected, .. } = &self.options;
+        only.as_ref().map_or_else(|| protected.iter().all(|it| it != table), |only| only == table)
     }
 
-    fn mode_of(&self, table: &str, declaration: &TableConfig) -> RestoreMode {
-        if declaration.owner_down == OwnerDown::Hide && !self.options.adopt_owned {
+    fn mode_of(&self, table: &str, config: &TableConfig) -> RestoreMode {
+        if config.owner_down == OwnerDown::Hide && !self.options.adopt_owned {
             RestoreMode::SkipOwned
         } else if self.options.exact && table != FUNCTION_TEXTS {
             RestoreMode::Exact
@@ -182,10 +196,10 @@ impl Restore {
         }
     }
 
-    async fn take_in(&mut self, block: &[u8]) -> Result<(), RestoreError> {
+    async fn restore_block(&mut self, block: &[u8]) -> Result<(), RestoreError> {
         let mut rest = block;
         if self.header.is_none() {
-            let (header, after) = postcard::take_from_bytes(rest).map_err(content)?;
+            let (header, after) = postcard::take_from_bytes(rest).map_err(invalid_content)?;
             self.header = Some(header);
             rest = after;
         }
@@ -223,8 +237,8 @@ impl Restore {
         let mut open = 0;
         for target in self.targets.iter_mut().flatten() {
             target.flush().await?;
-            open += target.open_bytes();
-            if open > self.node.engine().tables().memory().room() {
+            open += target.partial_key_bytes();
+            if open > self.node.engine().tables().memory().max_request_bytes() {
                 return Err(target.too_large());
             }
         }
@@ -256,8 +270,10 @@ impl Restore {
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
         let wants_all_texts = self.wants(FUNCTION_TEXTS);
-        let target =
-            self.targets.get_mut(number).ok_or_else(|| content("a key belongs to no table"))?;
+        let target = self
+            .targets
+            .get_mut(number)
+            .ok_or_else(|| invalid_content("a key belongs to no table"))?;
         let Some(target) = target.as_mut().filter(|it| it.report.refused.is_none()) else {
             return Ok(());
         };
@@ -281,17 +297,20 @@ impl Restore {
     }
 
     /// Opens a table of the backup, or creates it.
-    async fn open(&mut self, table: BackupTable) -> Result<Target, RestoreError> {
+    async fn open(&mut self, table: BackupTable) -> Result<TableRestore, RestoreError> {
         let BackupTable { name, config: saved, had_fragments } = table;
         // Any other run finds a table of the cluster when it tries to create it.
         if self.options.dry_run {
-            self.node.look_up(Some(&name)).await.map_err(RestoreError::TablesUnknown)?;
+            self.node
+                .wait_until_table_known(Some(&name))
+                .await
+                .map_err(RestoreError::TablesUnknown)?;
         }
         let mode = self.mode_of(&name, &saved);
         let mut policy = saved.policy.clone();
         let mut table = self.node.raw_table(&name);
         let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };
-        match table.as_ref().map(|table| table.declaration()) {
+        match table.as_ref().map(|table| table.config()) {
             Some(known) if takes_keys_of(&known, &saved, had_fragments) => {
                 policy = known.policy;
                 report.kept_policy = (policy != saved.policy)
@@ -299,7 +318,7 @@ impl Restore {
             }
             Some(known) => {
                 report.refused = Some(format!("it is {known} here, and {saved} in the backup"));
-                return Ok(Target::new(report, policy, None, self.options.dry_run, mode));
+                return Ok(TableRestore::new(report, policy, None, self.options.dry_run, mode));
             }
             None if self.options.dry_run => {}
             None => {
@@ -311,24 +330,24 @@ impl Restore {
         // With the saved text, an operator can give the table its saved policy again.
         self.texts.note_policy(&saved.policy);
         self.texts.note_policy(&policy);
-        let mut target = Target::new(report, policy, table, self.options.dry_run, mode);
+        let mut target = TableRestore::new(report, policy, table, self.options.dry_run, mode);
         target.completed_policy = Some(saved.policy).filter(|it| completes(it, &target.policy));
         target.caught_up().await?;
         Ok(target)
     }
 
     /// Gives the saved digest to a table whose Lua policy has none, if that text is there now.
-    async fn complete_policy(&self, target: &mut Target) {
+    async fn complete_policy(&self, target: &mut TableRestore) {
         let completed = target.completed_policy.take();
         let Some(saved) = completed.filter(|it| self.texts.has_text(&self.node, it)) else {
             return;
         };
         // A daemon may have completed the policy meanwhile, from a library that was loaded.
-        let complete = |mut declaration: TableConfig| {
-            if completes(&saved, &declaration.policy) {
-                declaration.policy = saved.clone();
+        let complete = |mut config: TableConfig| {
+            if completes(&saved, &config.policy) {
+                config.policy = saved.clone();
             }
-            declaration
+            config
         };
         let name = &target.report.name;
         if !self.options.dry_run
@@ -345,8 +364,8 @@ impl Restore {
     }
 
     /// Notes in the report of a restored table that the cluster lacks its conflict function.
-    fn report_missing_function(&self, target: &mut Target) {
-        let Target { report, policy, table, .. } = target;
+    fn report_missing_function(&self, target: &mut TableRestore) {
+        let TableRestore { report, policy, table, .. } = target;
         if report.refused.is_some() {
             return;
         }
@@ -366,15 +385,15 @@ impl Restore {
 
     /// Waits until the nodes that are up have all that this node has of the tables. That includes
     /// keys which an earlier restore wrote. Returns the other members that lack some.
-    async fn confirm(&self, targets: &[Target]) -> Result<Vec<String>, RestoreError> {
+    async fn confirm(&self, targets: &[TableRestore]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
         let tables = tables.filter(|table| !table.is_strict());
         let wanted: Vec<_> =
-            tables.map(|table| (table, table.peek(|table| table.seen()))).collect();
+            tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
         let begun = current().steady();
         loop {
-            let mut lacking = self.node.engine().driver().other_members();
+            let mut lacking = self.node.engine().driver().other_nodes();
             lacking
                 .retain(|(peer, _)| wanted.iter().any(|(table, seen)| lacks(table, *peer, seen)));
             let names = lacking.into_iter().map(|(_, name)| name);
@@ -385,20 +404,20 @@ impl Restore {
             if nodes.is_empty() {
                 return Ok(down);
             }
-            if current().steady() - begun >= CONFIRMED_WITHIN {
+            if current().steady() - begun >= RESTORE_ACK_TIMEOUT {
                 return Err(self.unconfirmed(targets, nodes));
             }
-            timer::sleep(LOOK_AGAIN).await;
+            timer::sleep(RESTORE_ACK_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the error for `nodes` that are up, but have not confirmed the restore in time.
-    fn unconfirmed(&self, targets: &[Target], nodes: Vec<String>) -> RestoreError {
+    fn unconfirmed(&self, targets: &[TableRestore], nodes: Vec<String>) -> RestoreError {
         for table in self.node.status().tables {
-            let is_target = |target: &Target| target.report.name == table.name;
-            let blocked = table.pending_merges.iter().find(|held| nodes.contains(&held.peer));
-            if let Some(held) = blocked.filter(|_| targets.iter().any(is_target)) {
-                return RestoreError::MergeBlocked { table: table.name, node: held.peer.clone() };
+            let is_target = |target: &TableRestore| target.report.name == table.name;
+            let blocked = table.pending_merges.iter().find(|merge| nodes.contains(&merge.peer));
+            if let Some(merge) = blocked.filter(|_| targets.iter().any(is_target)) {
+                return RestoreError::MergeBlocked { table: table.name, node: merge.peer.clone() };
             }
         }
         RestoreError::Late { nodes }
@@ -426,24 +445,7 @@ fn takes_keys_of(known: &TableConfig, saved: &TableConfig, had_fragments: bool) 
 
 /// Returns true unless `peer` is known to have every write of a table that `seen` covers.
 fn lacks(table: &RawTable, peer: Incarnation, seen: &VersionVector) -> bool {
-    table.peek(|table| seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq })))
-}
-
-impl Node {
-    /// Starts to restore a [backup](crate::backup). Nothing is written until you call
-    /// [`Restore::feed`].
-    pub fn restore(&self, options: RestoreOptions) -> Restore {
-        Restore {
-            node: self.clone(),
-            options,
-            reader: Reader::new(Content::Backup),
-            header: None,
-            is_feeding: false,
-            targets: Vec::new(),
-            texts: RestoredTexts::default(),
-            reported_numbers: None,
-            spared_keys: Vec::new(),
-            up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
-        }
-    }
+    table.peek_core(|table| {
+        seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq }))
+    })
 }

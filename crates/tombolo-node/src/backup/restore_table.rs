@@ -1,12 +1,13 @@
 //! The restore of one table.
 
-use crate::blocking::give_way;
+use crate::blocking::yield_cpu;
 use crate::clock::now;
 use crate::error::WriteError;
 use crate::node::CreateError;
-use crate::persistence::snapshot::{Damage, content};
+use crate::persistence::snapshot::{Damage, invalid_content};
 use crate::receipt::Ack;
 use crate::table::RawTable;
+use crate::timeouts::{RESTORE_CATCH_UP_TIMEOUT, RESTORE_WRITE_TIMEOUT};
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -16,17 +17,11 @@ use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
 use tombolo_platform::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Time limit for one transaction to find its leader, and to be acknowledged.
-const WAIT: Duration = Duration::from_secs(10);
-
-/// Time limit for this node to catch up with a table.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(60);
-
 /// Number of writes at which a transaction ends. It holds the table's lock on every node.
-const WRITES: usize = 1_024;
+const MAX_TRANSACTION_WRITES: usize = 1_024;
 
 /// Bytes of pieces at which a transaction ends.
-const BYTES: usize = 256 << 10;
+const MAX_TRANSACTION_BYTES: usize = 256 << 10;
 
 /// What a restore does to the records of one table.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,7 +35,7 @@ pub(super) enum RestoreMode {
 }
 
 /// A table that keys are restored to.
-pub(super) struct Target {
+pub(super) struct TableRestore {
     pub(super) report: RestoredTable,
     /// The policy that the table has after the restore.
     pub(super) policy: Policy,
@@ -54,13 +49,13 @@ pub(super) struct Target {
     saved: Option<HashSet<u128>>,
     /// The key whose pieces are arriving. It is written only once all are here, so that a file
     /// which ends early leaves no key half replaced.
-    open: Option<Open>,
+    open: Option<PartialKey>,
     /// Pieces that wait for their transaction.
     unwritten: Pieces,
     ack: Ack,
 }
 
-struct Open {
+struct PartialKey {
     comparison: Comparison,
     pieces: Vec<Pieces>,
     bytes: usize,
@@ -73,15 +68,15 @@ struct Pieces {
     writes: usize,
 }
 
-impl Target {
+impl TableRestore {
     pub(super) fn new(
         report: RestoredTable,
         policy: Policy,
         table: Option<RawTable>,
         dry_run: bool,
         mode: RestoreMode,
-    ) -> Target {
-        Target {
+    ) -> TableRestore {
+        TableRestore {
             report,
             policy,
             completed_policy: None,
@@ -96,7 +91,7 @@ impl Target {
     }
 
     /// Bytes of the key that is not complete yet.
-    pub(super) fn open_bytes(&self) -> usize {
+    pub(super) fn partial_key_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |open| open.bytes)
     }
 
@@ -114,19 +109,19 @@ impl Target {
             self.report.owned += u64::from(piece.is_first);
             return Ok(());
         }
-        let is_reserved = |table: &RawTable| table.look(|at| at.is_reserved(piece.key));
+        let is_reserved = |table: &RawTable| table.read_transaction(|at| at.is_reserved(piece.key));
         if piece.is_first && self.table.as_ref().is_some_and(is_reserved) {
             return Err(RestoreError::ReservedKey { table: self.report.name.clone() });
         }
         let mut open = match self.open.take() {
             None if piece.is_first => {
-                Open { comparison: self.compare(piece), pieces: Vec::new(), bytes: 0 }
+                PartialKey { comparison: self.compare(piece), pieces: Vec::new(), bytes: 0 }
             }
             Some(open) if !piece.is_first => open,
-            _ => return Err(content("the parts of a key are out of order").into()),
+            _ => return Err(invalid_content("the parts of a key are out of order").into()),
         };
         if !open.comparison.add(piece) {
-            return Err(content("the parts of two keys are mixed up").into());
+            return Err(invalid_content("the parts of two keys are mixed up").into());
         }
         open.bytes += encoded.len();
         if !self.dry_run {
@@ -159,27 +154,27 @@ impl Target {
     pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
         let Some(table) = &self.table else { return Ok(()) };
         let begun = current().steady();
-        while !table.is_withdrawn() && (!table.is_writable() || table.is_catching_up()) {
-            if current().steady() - begun >= CAUGHT_UP_WITHIN {
+        while !table.is_dropped() && (!table.is_writable() || table.is_catching_up()) {
+            if current().steady() - begun >= RESTORE_CATCH_UP_TIMEOUT {
                 return Err(self.failure(WriteError::NotReady));
             }
             timer::sleep(Duration::from_millis(10)).await;
         }
-        table.barrier(WAIT).await.map_err(|error| self.failure(error))
+        table.barrier(RESTORE_WRITE_TIMEOUT).await.map_err(|error| self.failure(error))
     }
 
     fn compare(&self, piece: &Piece<'_>) -> Comparison {
         let Some(table) = &self.table else {
             return Comparison::begin(piece, Value::Missing, now());
         };
-        table.look(|at| {
+        table.read_transaction(|at| {
             let now = tombolo_data::time::millis_at(at.now());
-            at.value(piece.key, |held| Comparison::begin(piece, held, now))
+            at.value(piece.key, |current| Comparison::begin(piece, current, now))
         })
     }
 
-    /// Keeps [`Target::delete_others`] from deleting those of `keys` that belong to this table.
-    pub(super) fn spare(&mut self, keys: &[(String, Vec<u8>)]) {
+    /// Keeps [`TableRestore::delete_others`] from deleting those of `keys` that belong to this table.
+    pub(super) fn protect_keys(&mut self, keys: &[(String, Vec<u8>)]) {
         let Some(saved) = &mut self.saved else { return };
         let own = keys.iter().filter(|(table, _)| *table == self.report.name);
         saved.extend(own.map(|(_, key)| xxh3_128(key)));
@@ -204,7 +199,7 @@ impl Target {
             if cursor == 0 {
                 return self.flush().await;
             }
-            give_way().await;
+            yield_cpu().await;
         }
     }
 
@@ -215,7 +210,9 @@ impl Target {
         }
         self.unwritten.bytes.extend(pieces.bytes);
         self.unwritten.writes += pieces.writes;
-        if self.unwritten.writes >= WRITES || self.unwritten.bytes.len() >= BYTES {
+        if self.unwritten.writes >= MAX_TRANSACTION_WRITES
+            || self.unwritten.bytes.len() >= MAX_TRANSACTION_BYTES
+        {
             self.flush().await?;
         }
         Ok(())
@@ -225,7 +222,7 @@ impl Target {
     pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
         let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten);
         let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
-        match table.restore_pieces(&bytes, self.ack, WAIT).await {
+        match table.restore_pieces(&bytes, self.ack, RESTORE_WRITE_TIMEOUT).await {
             Ok(()) => {}
             // Acknowledgements only keep the send queues short. A peer that is too slow for that
             // gets the rest by a sync, and the end of the restore waits for it.
@@ -249,11 +246,11 @@ impl Target {
 fn some_keys(table: &RawTable, cursor: u64) -> (Vec<Box<[u8]>>, u64) {
     let mut keys = Vec::new();
     let next = match table.takes_collections() {
-        true => table.look(|at| {
+        true => table.read_transaction(|at| {
             keys.clear();
-            at.scan(cursor, WRITES, |key| keys.push(key.into()))
+            at.scan(cursor, MAX_TRANSACTION_WRITES, |key| keys.push(key.into()))
         }),
-        false => table.scan(cursor, WRITES, |key, _| keys.push(key.into())),
+        false => table.scan(cursor, MAX_TRANSACTION_WRITES, |key, _| keys.push(key.into())),
     };
     (keys, next)
 }

@@ -6,8 +6,8 @@ use crate::clock::{ClockOffset, now};
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::node::Node;
-use crate::persistence::snapshot::{Content, Writer};
-use crate::table::{RawTable, capture_all};
+use crate::persistence::snapshot::{ContainerKind, ContainerWriter};
+use crate::table::{RawTable, snapshot_all};
 use std::collections::VecDeque;
 use tombolo_core::Millis;
 use tombolo_data::Value;
@@ -16,7 +16,9 @@ use tombolo_store::CowSnapshot;
 use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
 /// Number of keys after which the next table has its turn.
-const KEYS: usize = 512;
+const KEYS_PER_TURN: usize = 512;
+
+// MERGED: Tables as they were at one moment, read while writers go on.
 
 /// A backup in progress, from [`Node::backup`]. Iterate over it to get the bytes of the backup
 /// file, in chunks.
@@ -33,47 +35,116 @@ const KEYS: usize = 512;
 /// limit.
 pub struct Backup {
     /// The container; `None` after its end.
-    writer: Option<Writer>,
+    writer: Option<ContainerWriter>,
     /// The tables that have keys left. They take turns, so that none piles up replaced values.
-    sources: VecDeque<Source>,
+    sources: VecDeque<TableBackup>,
     out: Vec<u8>,
 }
 
 debug_as!(Backup, backup, unfinished: backup.sources.len());
 
-/// A table that is being saved.
-struct Source {
-    /// The number of the table in the file.
-    number: u32,
-    capture: TableCapture,
-    /// The rest of a large collection.
-    saving: Option<CollectionSaver>,
-}
+impl Node {
+    /// Starts a [backup](crate::backup) of all tables, or only of the table `only`. The cluster
+    /// accepts writes during the backup. The call first waits for running transactions on these
+    /// tables.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect.
+    pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
+        self.wait_until_table_known(only).await.map_err(BackupError::TablesUnknown)?;
+        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
+        if let Some(table) = strict.filter(|_| only.is_none()) {
+            // The log may bring further tables.
+            self.confirm(&table).await?;
+        }
+        let mut tables = self.raw_tables();
+        tables.retain(|table| only.is_none_or(|only| table.name() == only));
+        let snapshots = self.snapshot_tables(&tables).await?;
+        let source = |(number, snapshot)| TableBackup { number, snapshot, saving: None };
+        let sources = (0..).zip(snapshots).map(source).collect();
+        let header = Header {
+            cluster: self.engine().admission().local().cluster().to_owned(),
+            node: self.name().to_owned(),
+            at: now().0,
+            has_all_tables: only.is_none(),
+        };
+        let mut out = Vec::new();
+        let mut writer = ContainerWriter::new(ContainerKind::Backup, &mut out);
+        writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
+        // The records of other tables that a single table needs.
+        let mut extras = Vec::new();
+        for table in &tables {
+            let config = table.config();
+            format::write_table(writer.raw(), table.name(), &config);
+            writer.end_block_if_full(&mut out);
+            if only.is_some() {
+                extras.extend(saved_numbers(self, table.name()).map(|it| (DATABASE_NUMBERS, it)));
+                let text = saved_text(self, &config.policy);
+                extras.extend(text.map(|(texts, piece)| (FUNCTION_TEXTS, (texts, vec![piece]))));
+            }
+        }
+        for (name, (config, _)) in &extras {
+            format::write_table(writer.raw(), name, config);
+        }
+        for (number, (_, (_, pieces))) in (tables.len() as u32..).zip(extras) {
+            for piece in pieces {
+                format::begin_piece(writer.raw(), number);
+                writer.raw().extend(piece);
+                writer.end_block_if_full(&mut out);
+            }
+        }
+        Ok(Backup { writer: Some(writer), sources, out })
+    }
 
-impl Source {
-    /// Saves some keys, or a piece of a large one. Returns false at the end of the table.
-    fn save(&mut self, writer: &mut Writer, out: &mut Vec<u8>) -> Result<bool, BackupError> {
-        let Source { number, capture, saving } = self;
-        if let Some(rest) = saving.take() {
-            format::begin_piece(writer.raw(), *number);
-            *saving = rest.save_next(writer.raw());
-            writer.settle(out);
-            return Ok(true);
+    /// Begins a capture of each of `tables`, in their order and all at one moment. The
+    /// call waits until no transaction holds one of the tables.
+    ///
+    /// The captures have every write to a strict table that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    ///
+    /// # Panics
+    ///
+    /// If a table is given twice.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn snapshot_tables(
+        &self,
+        tables: &[RawTable],
+    ) -> Result<Vec<TableSnapshotReader>, BackupError> {
+        let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
+        assert_eq!(names.len(), tables.len(), "a table is given twice");
+        if let Some(table) = tables.iter().find(|table| !table.is_writable()) {
+            return Err(BackupError::NotReady { table: table.name().to_owned() });
         }
-        for _ in 0..KEYS {
-            let has_more = capture.step(|key, value| {
-                format::begin_piece(writer.raw(), *number);
-                *saving = CollectionSaver::begin(key, value, writer.raw());
-                writer.settle(out);
-            })?;
-            if !has_more {
-                return Ok(false);
-            }
-            if saving.is_some() || !out.is_empty() {
-                break;
-            }
+        for table in tables {
+            self.confirm(table).await?;
         }
-        Ok(true)
+        let (snapshots, now) = snapshot_all(tables)
+            .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
+        let begun = |(table, snapshot): (&RawTable, CowSnapshot)| {
+            let at = if table.is_strict() { table.now() } else { now };
+            TableSnapshotReader {
+                name: table.name().to_owned(),
+                snapshot,
+                at,
+                offset: table.clock_offset(),
+            }
+        };
+        Ok(tables.iter().zip(snapshots).map(begun).collect())
+    }
+
+    /// Waits until this node has every acknowledged write of a strict table.
+    pub(super) async fn confirm(&self, table: &RawTable) -> Result<(), BackupError> {
+        table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
+            table: table.name().to_owned(),
+            error: Box::new(error),
+        })
     }
 }
 
@@ -98,62 +169,45 @@ impl Iterator for Backup {
     }
 }
 
-impl Node {
-    /// Starts a [backup](crate::backup) of all tables, or only of the table `only`. The cluster
-    /// accepts writes during the backup. The call first waits for running transactions on these
-    /// tables.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future has no effect.
-    pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
-        self.look_up(only).await.map_err(BackupError::TablesUnknown)?;
-        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
-        if let Some(table) = strict.filter(|_| only.is_none()) {
-            // The log may bring further tables.
-            self.confirm(&table).await?;
-        }
-        let mut tables = self.raw_tables();
-        tables.retain(|table| only.is_none_or(|only| table.name() == only));
-        let captures = self.capture(&tables).await?;
-        let source = |(number, capture)| Source { number, capture, saving: None };
-        let sources = (0..).zip(captures).map(source).collect();
-        let header = Header {
-            cluster: self.engine().admission().local().cluster().to_owned(),
-            node: self.name().to_owned(),
-            at: now().0,
-            has_all_tables: only.is_none(),
-        };
-        let mut out = Vec::new();
-        let mut writer = Writer::new(Content::Backup, &mut out);
-        writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
-        // The records of other tables that a single table needs.
-        let mut extras = Vec::new();
-        for table in &tables {
-            let declaration = table.declaration();
-            format::write_table(writer.raw(), table.name(), &declaration);
-            writer.settle(&mut out);
-            if only.is_some() {
-                extras.extend(saved_numbers(self, table.name()).map(|it| (DATABASE_NUMBERS, it)));
-                let text = saved_text(self, &declaration.policy);
-                extras.extend(text.map(|(texts, piece)| (FUNCTION_TEXTS, (texts, vec![piece]))));
-            }
-        }
-        for (name, (declaration, _)) in &extras {
-            format::write_table(writer.raw(), name, declaration);
-        }
-        for (number, (_, (_, pieces))) in (tables.len() as u32..).zip(extras) {
-            for piece in pieces {
-                format::begin_piece(writer.raw(), number);
-                writer.raw().extend(piece);
-                writer.settle(&mut out);
-            }
-        }
-        Ok(Backup { writer: Some(writer), sources, out })
-    }
+/// A table that is being saved.
+struct TableBackup {
+    /// The number of the table in the file.
+    number: u32,
+    snapshot: TableSnapshotReader,
+    /// The rest of a large collection.
+    saving: Option<CollectionSaver>,
 }
 
-// MERGED: Tables as they were at one moment, read while writers go on.
+impl TableBackup {
+    /// Saves some keys, or a piece of a large one. Returns false at the end of the table.
+    fn save(
+        &mut self,
+        writer: &mut ContainerWriter,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, BackupError> {
+        let TableBackup { number, snapshot, saving } = self;
+        if let Some(rest) = saving.take() {
+            format::begin_piece(writer.raw(), *number);
+            *saving = rest.save_next(writer.raw());
+            writer.end_block_if_full(out);
+            return Ok(true);
+        }
+        for _ in 0..KEYS_PER_TURN {
+            let has_more = snapshot.step(|key, value| {
+                format::begin_piece(writer.raw(), *number);
+                *saving = CollectionSaver::begin(key, value, writer.raw());
+                writer.end_block_if_full(out);
+            })?;
+            if !has_more {
+                return Ok(false);
+            }
+            if saving.is_some() || !out.is_empty() {
+                break;
+            }
+        }
+        Ok(true)
+    }
+}
 
 /// An error that prevents or ends a backup.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -204,40 +258,40 @@ pub enum BackupError {
     },
 }
 
-/// The keys of a table at one moment; from [`Node::capture`].
+/// The keys of a table at one moment; from [`Node::snapshot_tables`].
 ///
 /// Writers do not wait. The values that they replace stay in memory until they are read, within the
 /// limits of a [`Backup`](crate::backup::Backup).
-pub struct TableCapture {
+pub struct TableSnapshotReader {
     name: String,
-    capture: CowSnapshot,
+    snapshot: CowSnapshot,
     /// The time of the table when the capture began.
     at: Millis,
     offset: ClockOffset,
 }
 
-debug_as!(TableCapture, capture, table: capture.name);
+debug_as!(TableSnapshotReader, snapshot, table: snapshot.name);
 
-impl TableCapture {
+impl TableSnapshotReader {
     /// Passes the next few keys to `see`, or none, in no order. Returns false at the end.
     ///
     /// # Errors
     ///
     /// [`BackupError::TooSlow`].
-    pub fn step(&mut self, see: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
-        let Some(captured) = self.capture.next() else { return Ok(false) };
-        let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
-        self.capture.for_each_value(captured, self.at, self.offset, see);
+    pub fn step(&mut self, visit: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
+        let Some(batch) = self.snapshot.next() else { return Ok(false) };
+        let batch = batch.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
+        self.snapshot.for_each_value(batch, self.at, self.offset, visit);
         Ok(true)
     }
 
     /// Reads the table as the keys of a Redis database instead. Call this before any step.
     pub fn into_export(self) -> TableExport {
-        TableExport { name: self.name, reader: self.capture.into_export(self.at, self.offset) }
+        TableExport { name: self.name, reader: self.snapshot.into_export(self.at, self.offset) }
     }
 }
 
-/// The keys of a table at one moment, as Redis can store them; from [`TableCapture::into_export`].
+/// The keys of a table at one moment, as Redis can store them; from [`TableSnapshotReader::into_export`].
 ///
 /// Each key of a bag is a set, and a record with a lease expires at the end of the lease's term.
 pub struct TableExport {
@@ -261,62 +315,13 @@ impl TableExport {
     /// [`BackupError::TooSlow`].
     pub fn step(
         &mut self,
-        see: impl FnMut(&[u8], ExportedValue<'_>, Option<std::time::SystemTime>),
+        visit: impl FnMut(&[u8], ExportedValue<'_>, Option<std::time::SystemTime>),
     ) -> Result<bool, BackupError> {
-        self.reader.step(see).map_err(|_| BackupError::TooSlow { table: self.name.clone() })
+        self.reader.step(visit).map_err(|_| BackupError::TooSlow { table: self.name.clone() })
     }
 
     /// Returns what the keys so far do not express.
     pub fn losses(&self) -> ExportLosses {
         self.reader.losses()
-    }
-}
-
-impl Node {
-    /// Begins a capture of each of `tables`, in their order and all at one moment. The
-    /// call waits until no transaction holds one of the tables.
-    ///
-    /// The captures have every write to a strict table that was acknowledged before the call.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
-    ///
-    /// # Panics
-    ///
-    /// If a table is given twice.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call changes nothing.
-    pub async fn capture(&self, tables: &[RawTable]) -> Result<Vec<TableCapture>, BackupError> {
-        let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
-        assert_eq!(names.len(), tables.len(), "a table is given twice");
-        if let Some(table) = tables.iter().find(|table| !table.is_writable()) {
-            return Err(BackupError::NotReady { table: table.name().to_owned() });
-        }
-        for table in tables {
-            self.confirm(table).await?;
-        }
-        let (captures, now) = capture_all(tables)
-            .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
-        let begun = |(table, capture): (&RawTable, CowSnapshot)| {
-            let at = if table.is_strict() { table.now() } else { now };
-            TableCapture {
-                name: table.name().to_owned(),
-                capture,
-                at,
-                offset: table.clock_offset(),
-            }
-        };
-        Ok(tables.iter().zip(captures).map(begun).collect())
-    }
-
-    /// Waits until this node has every acknowledged write of a strict table.
-    pub(super) async fn confirm(&self, table: &RawTable) -> Result<(), BackupError> {
-        table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
-            table: table.name().to_owned(),
-            error: Box::new(error),
-        })
     }
 }

@@ -1,6 +1,6 @@
 //! Events of a node, and the hooks that are called with them.
 
-use super::functions::Tasks;
+use super::functions::CallbackRunner;
 use crate::clock::ClockOffset;
 use futures_core::Stream;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use tombolo_core::{EntryRef, Incarnation, NodeId, TableId, VersionVector};
 use tombolo_platform::task;
 
 /// Number of events that a listener may be behind before it misses the oldest.
-const KEPT: usize = 1_024;
+const EVENT_BACKLOG: usize = 1_024;
 
 /// An event on this node or in its cluster, from [`Node::events`](crate::Node::events) or
 /// [`NodeBuilder::on_event`](crate::NodeBuilder::on_event).
@@ -130,25 +130,28 @@ pub enum NodeEvent {
 #[derive(Clone)]
 pub(crate) struct Events {
     sender: broadcast::Sender<NodeEvent>,
-    departures: broadcast::Sender<Arc<Guard>>,
+    node_downs: broadcast::Sender<Arc<CleanupGuard>>,
 }
 
 impl Default for Events {
     fn default() -> Events {
-        Events { sender: broadcast::Sender::new(KEPT), departures: broadcast::Sender::new(KEPT) }
+        Events {
+            sender: broadcast::Sender::new(EVENT_BACKLOG),
+            node_downs: broadcast::Sender::new(EVENT_BACKLOG),
+        }
     }
 }
 
 impl Events {
-    pub(crate) fn tell(&self, event: NodeEvent) {
+    pub(crate) fn emit(&self, event: NodeEvent) {
         // An error only means that there is no listener.
         let _ = self.sender.send(event);
     }
 
-    /// Tells of a member that went down. `departure` is called only if there is a listener.
-    pub(crate) fn tell_departure(&self, departure: impl FnOnce() -> Guard) {
-        if self.departures.receiver_count() > 0 {
-            let _ = self.departures.send(Arc::new(departure()));
+    /// Tells of a member that went down. `make_guard` is called only if there is a listener.
+    pub(crate) fn emit_node_down(&self, make_guard: impl FnOnce() -> CleanupGuard) {
+        if self.node_downs.receiver_count() > 0 {
+            let _ = self.node_downs.send(Arc::new(make_guard()));
         }
     }
 
@@ -157,12 +160,12 @@ impl Events {
     }
 
     pub(crate) fn all(&self, running: CancellationToken) -> Listener<NodeEvent> {
-        let of_gap = |events| Some(NodeEvent::Missed { events });
-        Listener { receiver: self.sender.subscribe(), running, of_gap }
+        let on_lag = |events| Some(NodeEvent::Missed { events });
+        Listener { receiver: self.sender.subscribe(), running, on_lag }
     }
 
-    pub(crate) fn departures(&self, running: CancellationToken) -> Listener<Arc<Guard>> {
-        Listener { receiver: self.departures.subscribe(), running, of_gap: |_| None }
+    pub(crate) fn node_downs(&self, running: CancellationToken) -> Listener<Arc<CleanupGuard>> {
+        Listener { receiver: self.node_downs.subscribe(), running, on_lag: |_| None }
     }
 }
 
@@ -208,7 +211,7 @@ pub(crate) struct Listener<E> {
     /// Cancelled when the node ends.
     running: CancellationToken,
     /// Returns the event that stands for a number of missed ones, if there is one.
-    of_gap: fn(u64) -> Option<E>,
+    on_lag: fn(u64) -> Option<E>,
 }
 
 impl<E: Clone> Listener<E> {
@@ -228,7 +231,7 @@ impl<E: Clone> Listener<E> {
                         missed,
                         "a listener has missed node events, because it reads them too slowly"
                     );
-                    if let Some(event) = (self.of_gap)(missed) {
+                    if let Some(event) = (self.on_lag)(missed) {
                         return Some(event);
                     }
                 }
@@ -252,11 +255,11 @@ pub(crate) struct Hook<E> {
 impl<E: Send + 'static> Hook<E> {
     /// Calls the hook on a thread that may block. Returns it for the next event, also after a
     /// panic. `None` if the runtime shuts down.
-    pub(crate) async fn run(self, event: E, tasks: &Arc<Tasks>) -> Option<Hook<E>> {
+    pub(crate) async fn run(self, event: E, tasks: &Arc<CallbackRunner>) -> Option<Hook<E>> {
         let tasks = Arc::clone(tasks);
         // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
         let call = task::spawn_blocking(move || {
-            // `Tasks::call` has already reported a panic.
+            // `CallbackRunner::call` has already reported a panic.
             let _ = tasks.call(&self.name, None, || (self.call)(&event));
             self
         });
@@ -268,7 +271,7 @@ impl<E: Send + 'static> Hook<E> {
 pub(crate) async fn run_hook(
     mut events: Listener<NodeEvent>,
     mut hook: Hook<NodeEvent>,
-    tasks: Arc<Tasks>,
+    tasks: Arc<CallbackRunner>,
 ) {
     while let Some(event) = events.next().await {
         let Some(called) = hook.run(event, &tasks).await else { return };
@@ -284,7 +287,7 @@ pub(crate) async fn run_hook(
 // writes leave the records as they are that the member wrote after it went down.
 
 /// The knowledge of this node at the moment at which it found a member down.
-pub(crate) struct Guard {
+pub(crate) struct CleanupGuard {
     /// The process that went down.
     pub(crate) node: NodeId,
     /// The next process of that name, if it was known already.
@@ -295,9 +298,14 @@ pub(crate) struct Guard {
     pub(crate) seen: BTreeMap<TableId, VersionVector>,
 }
 
-impl Guard {
+impl CleanupGuard {
     /// Returns true if the member may have written `entry` after it went down.
-    pub(crate) fn spares(&self, table: TableId, offset: ClockOffset, entry: &EntryRef<'_>) -> bool {
+    pub(crate) fn protects(
+        &self,
+        table: TableId,
+        offset: ClockOffset,
+        entry: &EntryRef<'_>,
+    ) -> bool {
         let owner = entry.owner();
         // A renewal keeps the owner of its value, and the log of a strict table names no owner.
         let is_anonymous = entry.meta.original.is_some() || owner == Incarnation::LOG;

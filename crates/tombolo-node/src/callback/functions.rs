@@ -5,7 +5,7 @@ pub use crate::encoding::field::Scalar as Version;
 pub use tombolo_store::{Resolution, Resolver, Sibling};
 
 use super::events::{Events, NodeEvent};
-use crate::clock::{steady, steady_moment};
+use crate::clock::{monotonic, monotonic_system_time};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,14 +14,20 @@ use std::time::Duration;
 use tombolo_data::Interpreter;
 use tombolo_status::{FaultStatus, LongTask};
 
+/// Age in milliseconds at which a running call appears in the status.
+const LONG_CALL_MILLIS: u64 = 1_000;
+
+/// Number of different faults that are kept; newer ones replace the oldest.
+const MAX_FAULTS: usize = 64;
+
 /// Returns the version of a value, or `None` if it has none.
 pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
 
 /// The name of a function, and the table whose definition has brought it.
-type Name = (String, Option<String>);
+type FunctionKey = (String, Option<String>);
 
 /// Returns the table's own function of that name, or else the one for all tables.
-fn find<F: Clone>(all: &RwLock<BTreeMap<Name, F>>, name: &str, table: &str) -> Option<F> {
+fn find<F: Clone>(all: &RwLock<BTreeMap<FunctionKey, F>>, name: &str, table: &str) -> Option<F> {
     let all = all.read();
     let get = |table: Option<&str>| all.get(&(name.to_owned(), table.map(str::to_owned)));
     get(Some(table)).or_else(|| get(None)).cloned()
@@ -31,9 +37,9 @@ fn find<F: Clone>(all: &RwLock<BTreeMap<Name, F>>, name: &str, table: &str) -> O
 #[derive(Default)]
 pub(crate) struct Functions {
     /// Running calls of these functions, and their faults.
-    pub(crate) tasks: Arc<Tasks>,
-    resolvers: RwLock<BTreeMap<Name, Arc<dyn Resolver>>>,
-    versioners: RwLock<BTreeMap<Name, Versioner>>,
+    pub(crate) tasks: Arc<CallbackRunner>,
+    resolvers: RwLock<BTreeMap<FunctionKey, Arc<dyn Resolver>>>,
+    versioners: RwLock<BTreeMap<FunctionKey, Versioner>>,
     interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
 }
 
@@ -69,7 +75,7 @@ impl Functions {
 }
 
 /// Runs a function of the program. Catches a panic, and returns it as text.
-pub(crate) fn guarded<R>(run: impl FnOnce() -> R) -> Result<R, String> {
+fn catch_panic<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     // Unwind safety: the panic can leave only the user program's own state inconsistent.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         // `panic!` with a literal carries a `&str`, and with arguments a `String`.
@@ -85,35 +91,29 @@ pub(crate) fn guarded<R>(run: impl FnOnce() -> R) -> Result<R, String> {
 // listed while it runs, so that the node's status can name long calls. A panic is reported once,
 // however often it repeats.
 
-/// Age in milliseconds at which a running call appears in the status.
-const LONG: u64 = 1_000;
-
-/// Number of different faults that are kept; newer ones replace the oldest.
-const KEPT: usize = 64;
-
 /// Running calls of the program's functions, and the faults of those that failed.
 #[derive(Default)]
-pub(crate) struct Tasks {
+pub(crate) struct CallbackRunner {
     /// Receives an event for each new fault.
     pub(crate) events: Events,
     /// Number of calls so far, and the running ones by their number.
-    running: Mutex<(u64, BTreeMap<u64, Task>)>,
+    running: Mutex<(u64, BTreeMap<u64, RunningCall>)>,
     faults: Mutex<Vec<FaultStatus>>,
 }
 
-struct Task {
+struct RunningCall {
     what: String,
     table: Option<String>,
     since: u64,
 }
 
-impl Task {
+impl RunningCall {
     fn is(&self, what: &str, table: Option<&str>) -> bool {
         self.what == what && self.table.as_deref() == table
     }
 }
 
-impl Tasks {
+impl CallbackRunner {
     /// Calls a user callback. The status lists the call if it takes long. A panic is caught,
     /// recorded as a fault, and returned as text.
     pub(crate) fn call<R>(
@@ -128,14 +128,14 @@ impl Tasks {
         called
     }
 
-    /// Does the same as [`Tasks::call`] for a callback that cannot take long, and so is not listed.
+    /// Does the same as [`CallbackRunner::call`] for a callback that cannot take long, and so is not listed.
     pub(crate) fn call_short<R>(
         &self,
         what: &str,
         table: Option<&str>,
         run: impl FnOnce() -> R,
     ) -> Result<R, String> {
-        let called = guarded(run);
+        let called = catch_panic(run);
         if let Err(panic) = &called {
             self.fault(what, table, &format!("it panicked: {panic}"));
         }
@@ -143,8 +143,11 @@ impl Tasks {
     }
 
     fn begin(&self, what: &str, table: Option<&str>) -> u64 {
-        let task =
-            Task { what: what.to_owned(), table: table.map(str::to_owned), since: steady().0 };
+        let task = RunningCall {
+            what: what.to_owned(),
+            table: table.map(str::to_owned),
+            since: monotonic().0,
+        };
         let mut running = self.running.lock();
         running.0 += 1;
         let number = running.0;
@@ -153,14 +156,14 @@ impl Tasks {
     }
 
     /// Returns the number of running calls of a function.
-    pub(crate) fn under_way(&self, what: &str, table: Option<&str>) -> usize {
+    pub(crate) fn running_calls(&self, what: &str, table: Option<&str>) -> usize {
         self.running.lock().1.values().filter(|task| task.is(what, table)).count()
     }
 
     /// Records a fault of the program's function `what`. The first fault of a function and table is
     /// logged and sent as an event; later ones are only counted.
     pub(crate) fn fault(&self, what: &str, table: Option<&str>, cause: &str) {
-        let now = steady_moment();
+        let now = monotonic_system_time();
         let mut faults = self.faults.lock();
         let same = |fault: &&mut FaultStatus| fault.what == what && fault.table.as_deref() == table;
         // A function that fails with every call must not flood the log and the listeners.
@@ -170,7 +173,7 @@ impl Tasks {
             cause.clone_into(&mut known.cause);
             return;
         }
-        if faults.len() == KEPT {
+        if faults.len() == MAX_FAULTS {
             faults.remove(0);
         }
         let what = what.to_owned();
@@ -191,16 +194,16 @@ impl Tasks {
             cause,
             "a callback of the application failed; the node keeps running"
         );
-        self.events.tell(NodeEvent::Fault { what, table, cause });
+        self.events.emit(NodeEvent::Fault { what, table, cause });
     }
 
     /// Returns the running calls that take long, oldest first.
-    pub(crate) fn long(&self) -> Vec<LongTask> {
-        let now = steady().0;
+    pub(crate) fn long_calls(&self) -> Vec<LongTask> {
+        let now = monotonic().0;
         let running = self.running.lock();
-        let age = |task: &Task| now.saturating_sub(task.since);
+        let age = |task: &RunningCall| now.saturating_sub(task.since);
         // Call numbers increase over time, so the oldest call comes first.
-        let long = running.1.values().filter(|task| age(task) > LONG);
+        let long = running.1.values().filter(|task| age(task) > LONG_CALL_MILLIS);
         let named = long.map(|task| LongTask {
             what: task.what.clone(),
             table: task.table.clone(),
@@ -221,8 +224,8 @@ mod tests {
 
     #[test]
     fn a_repeated_fault_is_reported_once_and_counted_even_if_its_text_varies() {
-        let tasks = Tasks::default();
-        let mut heard = tasks.events.listen(tokio_util::sync::CancellationToken::new());
+        let tasks = CallbackRunner::default();
+        let mut events = tasks.events.listen(tokio_util::sync::CancellationToken::new());
         for number in 0..3 {
             let failed = tasks.call("hook 1", Some("t"), || panic!("number {number}"));
             assert_eq!(failed, Err::<(), _>(format!("number {number}")));
@@ -232,21 +235,21 @@ mod tests {
         assert_eq!(faults[0].cause, "it panicked: number 2");
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let told = heard.next().await;
-            assert!(matches!(told, Some(NodeEvent::Fault { table: Some(t), .. }) if t == "t"));
-            tasks.events.tell(NodeEvent::Complete { table: "after".to_owned() });
-            assert!(matches!(heard.next().await, Some(NodeEvent::Complete { .. })));
+            let event = events.next().await;
+            assert!(matches!(event, Some(NodeEvent::Fault { table: Some(t), .. }) if t == "t"));
+            tasks.events.emit(NodeEvent::Complete { table: "after".to_owned() });
+            assert!(matches!(events.next().await, Some(NodeEvent::Complete { .. })));
         });
     }
 
     #[test]
     fn a_call_counts_as_running_until_it_returns_or_panics() {
-        let tasks = Tasks::default();
+        let tasks = CallbackRunner::default();
         let seen = tasks.call("resolver \"r\"", None, || {
             let _ = tasks.call("resolver \"r\"", None, || panic!("over"));
-            tasks.under_way("resolver \"r\"", None)
+            tasks.running_calls("resolver \"r\"", None)
         });
         assert_eq!(seen, Ok(1));
-        assert_eq!(tasks.under_way("resolver \"r\"", None), 0);
+        assert_eq!(tasks.running_calls("resolver \"r\"", None), 0);
     }
 }

@@ -2,7 +2,7 @@
 //! value that replaces them.
 
 use super::functions::{Functions, Resolution, Resolver, Sibling, Version};
-use crate::clock::{moment, steady};
+use crate::clock::{moment, monotonic};
 use crate::encoding::field::Path;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -12,14 +12,23 @@ use tombolo_data::encoding::{BagFormat, SecondKey};
 use tombolo_data::{MergedSiblings, Subject};
 use tombolo_store::{SiblingView, ViewResult};
 
+/// Longest time for which readers skip a key after the function panicked, in milliseconds.
+const PANIC_PAUSE_MILLIS: u64 = 1_000;
+
+/// Age in milliseconds at which a call counts as stuck.
+const STUCK_CALL_MILLIS: u64 = 100;
+
+/// Number of stuck calls at which the function is asked about no key, because each takes a thread.
+const MAX_STUCK_CALLS: usize = 16;
+
 /// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
 /// that never decides.
 pub(crate) fn has_function(policy: &Policy) -> bool {
-    *policy == Policy::MergeOnly || calls_program(policy)
+    *policy == Policy::MergeOnly || calls_application(policy)
 }
 
 /// Returns true if the policy calls a function of the program: a resolver or a version function.
-fn calls_program(policy: &Policy) -> bool {
+fn calls_application(policy: &Policy) -> bool {
     matches!(policy, Policy::Lua(_)) || registered_name(policy).is_some()
 }
 
@@ -45,28 +54,28 @@ pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String 
 }
 
 /// Policy of a table, with the functions that it needs to judge siblings.
-pub(crate) struct Judge {
+pub(crate) struct ConflictResolver {
     table: String,
     policy: Policy,
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
-    versions: Option<Versions>,
+    versions: Option<VersionSource>,
     /// True if the policy calls a function of the program.
-    pub(crate) calls_program: bool,
+    pub(crate) calls_application: bool,
     /// The form of the records if the table is a bag.
     pub(crate) objects: BagFormat,
     is_bag: bool,
-    trouble: Trouble,
+    monitor: CallMonitor,
 }
 
-enum Versions {
+enum VersionSource {
     Path(Path),
     Named(String),
 }
 
 /// Decision of a policy about siblings.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum PolicyDecision {
     /// The sibling with this index stays.
     Keep(usize),
     /// The contained value replaces the siblings.
@@ -78,27 +87,31 @@ pub(crate) enum Verdict {
     Unresolved(String),
 }
 
-impl Judge {
-    pub(crate) fn new(table: &str, declared: &TableConfig, functions: &Arc<Functions>) -> Judge {
-        let policy = &declared.policy;
+impl ConflictResolver {
+    pub(crate) fn new(
+        table: &str,
+        config: &TableConfig,
+        functions: &Arc<Functions>,
+    ) -> ConflictResolver {
+        let policy = &config.policy;
         // The path is parsed only once, because each read of siblings asks the policy.
         let versions = policy.field().map(|field| match Path::parse(field) {
-            Ok(path) => Versions::Path(path),
+            Ok(path) => VersionSource::Path(path),
             // Any other text is the name of a version function that the program registered.
-            Err(_) => Versions::Named(field.to_owned()),
+            Err(_) => VersionSource::Named(field.to_owned()),
         });
         let second = policy.per().and_then(|field| Path::parse(field).ok()).map(|path| {
             Arc::new(move |object: &[u8]| Some(path.find(object)?.to_bytes())) as SecondKey
         });
-        Judge {
+        ConflictResolver {
             objects: BagFormat(second),
-            is_bag: declared.kind == Kind::Bag,
+            is_bag: config.kind == Kind::Bag,
             table: table.to_owned(),
             policy: policy.clone(),
             functions: Arc::clone(functions),
             versions,
-            calls_program: calls_program(policy),
-            trouble: Trouble::default(),
+            calls_application: calls_application(policy),
+            monitor: CallMonitor::default(),
         }
     }
 
@@ -111,13 +124,13 @@ impl Judge {
     }
 
     /// Applies the policy to two or more visible siblings that differ. The newest comes last.
-    pub(crate) fn judge(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+    pub(crate) fn decide(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> PolicyDecision {
         // Records of collections merge by fixed rules, regardless of the policy.
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         if let Some(merged) = Subject::merge(key, values) {
             return match merged {
-                MergedSiblings::Keep(at) => Verdict::Keep(at),
-                MergedSiblings::Value(value) => Verdict::Value(value),
+                MergedSiblings::Keep(at) => PolicyDecision::Keep(at),
+                MergedSiblings::Value(value) => PolicyDecision::Value(value),
             };
         }
         #[deny(clippy::wildcard_enum_match_arm)]
@@ -125,29 +138,33 @@ impl Judge {
             // `newest` chooses the newest sibling. Under the other policies, siblings come only
             // from before an alteration of the table, or from concurrent writers in one island.
             Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::LargerSideWins => {
-                Verdict::Keep(siblings.len() - 1)
+                PolicyDecision::Keep(siblings.len() - 1)
             }
             Policy::MergeOnly => {
-                Verdict::Unresolved("the policy merge_only keeps all values".to_owned())
+                PolicyDecision::Unresolved("the policy merge_only keeps all values".to_owned())
             }
-            Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(key, siblings),
-            Policy::Resolve(name) => self.resolved(name, key, siblings),
-            Policy::Lua(function) => self.interpreted(function, key, siblings),
+            Policy::LastVersion(_) | Policy::LastModified { .. } => self.by_version(key, siblings),
+            Policy::Resolve(name) => self.by_resolver(name, key, siblings),
+            Policy::Lua(function) => self.by_lua_function(function, key, siblings),
             _ => unreachable!("clippy refuses a policy without an arm"),
         }
     }
 
     /// Chooses the value with the greatest version; if several have it, the newest of them.
-    fn latest(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+    fn by_version(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> PolicyDecision {
         // Visible siblings always have a value: tombstones are not among them.
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         let found: Result<Vec<Option<Version>>, String> = match &self.versions {
-            None => return Verdict::Keep(siblings.len() - 1),
+            None => return PolicyDecision::Keep(siblings.len() - 1),
             // Reading a field runs no code of the program, so it needs no guard.
-            Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
-            Some(Versions::Named(name)) => match self.functions.versioner(name, &self.table) {
+            Some(VersionSource::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
+            Some(VersionSource::Named(name)) => match self.functions.versioner(name, &self.table) {
                 Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
-                None => return Verdict::Unresolved(format!("no function {name:?} is registered")),
+                None => {
+                    return PolicyDecision::Unresolved(format!(
+                        "no function {name:?} is registered"
+                    ));
+                }
             },
         };
         match found {
@@ -155,15 +172,17 @@ impl Judge {
                 // The siblings are in the order of rule 8, the newest last. So all nodes break a
                 // tie between equal versions in the same way.
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
-                Verdict::Keep(best.unwrap_or_default())
+                PolicyDecision::Keep(best.unwrap_or_default())
             }
-            Err(panic) => Verdict::Unresolved(format!("the version function panicked: {panic}")),
+            Err(panic) => {
+                PolicyDecision::Unresolved(format!("the version function panicked: {panic}"))
+            }
         }
     }
 
     /// True if the policy compares a field that at least one of the values lacks.
     pub(crate) fn lacks_field(&self, siblings: &[EntryRef<'_>]) -> bool {
-        let Some(Versions::Path(path)) = &self.versions else { return false };
+        let Some(VersionSource::Path(path)) = &self.versions else { return false };
         siblings.iter().any(|entry| path.find(entry.value.unwrap_or_default()).is_none())
     }
 
@@ -173,10 +192,10 @@ impl Judge {
             (Policy::Lua(function), _) => {
                 !self.functions.interpreter().is_some_and(|it| it.has(function))
             }
-            (_, Some(Versions::Named(name))) => {
+            (_, Some(VersionSource::Named(name))) => {
                 self.functions.versioner(name, &self.table).is_none()
             }
-            _ => self.calls_program && self.resolver().is_none(),
+            _ => self.calls_application && self.resolver().is_none(),
         }
     }
 
@@ -192,81 +211,88 @@ impl Judge {
     }
 
     /// Returns the decision of a function in Lua. It has a budget, so no clock watches it.
-    fn interpreted(&self, function: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+    fn by_lua_function(
+        &self,
+        function: &str,
+        key: &[u8],
+        siblings: &[EntryRef<'_>],
+    ) -> PolicyDecision {
         let Some(interpreter) = self.functions.interpreter() else {
-            return Verdict::Unresolved(format!("this node cannot run the function {function}"));
+            return PolicyDecision::Unresolved(format!(
+                "this node cannot run the function {function}"
+            ));
         };
         let values: Vec<_> = siblings.iter().map(|it| it.value.unwrap_or_default()).collect();
         match interpreter.decide(function, key, &values) {
-            Ok(value) => value.map_or(Verdict::Delete, Verdict::Value),
-            Err(cause) => Verdict::Unresolved(format!("the function {function} {cause}")),
+            Ok(value) => value.map_or(PolicyDecision::Delete, PolicyDecision::Value),
+            Err(cause) => PolicyDecision::Unresolved(format!("the function {function} {cause}")),
         }
     }
 
     /// Calls a function of the program about a key of the table.
     fn call<R>(&self, what: &str, key: &[u8], run: impl FnOnce() -> R) -> Result<R, String> {
-        self.trouble.watch(key, || self.functions.tasks.call(what, Some(&self.table), run))
+        self.monitor.track(key, || self.functions.tasks.call(what, Some(&self.table), run))
     }
 
     /// True if the function takes too long for `key`. Nobody must then wait for another call.
     pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
-        self.calls_program && self.trouble.is_stuck(key)
+        self.calls_application && self.monitor.is_stuck(key)
     }
 
     /// Returns the number of calls of the function that take too long.
     pub(crate) fn stuck_calls(&self) -> usize {
-        self.trouble.stuck().len()
+        self.monitor.stuck().len()
     }
 
     /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
     /// it is not deterministic, and the key stays unresolved.
-    fn resolved(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+    fn by_resolver(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> PolicyDecision {
         let Some(resolver) = self.functions.resolver(name, &self.table) else {
-            return Verdict::Unresolved(format!(
+            return PolicyDecision::Unresolved(format!(
                 "no resolver {name:?} is registered on this node; open the table with \
                  `Definition::resolve`"
             ));
         };
         let shown: Vec<Sibling<'_>> = siblings.iter().map(sibling).collect();
-        let ask = || self.call(&resolver_name(name), key, || resolver.resolve(key, &shown));
-        match (ask(), ask()) {
+        let resolve = || self.call(&resolver_name(name), key, || resolver.resolve(key, &shown));
+        match (resolve(), resolve()) {
             (Err(panic), _) | (_, Err(panic)) => {
-                Verdict::Unresolved(format!("the resolver {name:?} panicked: {panic}"))
+                PolicyDecision::Unresolved(format!("the resolver {name:?} panicked: {panic}"))
             }
-            (Ok(one), Ok(other)) if one != other => Verdict::Unresolved(format!(
+            (Ok(one), Ok(other)) if one != other => PolicyDecision::Unresolved(format!(
                 "the resolver {name:?} is not deterministic: it returned different results for \
                  the same values"
             )),
-            (Ok(Resolution::Value(value)), _) => Verdict::Value(value),
-            (Ok(Resolution::Delete), _) => Verdict::Delete,
+            (Ok(Resolution::Value(value)), _) => PolicyDecision::Value(value),
+            (Ok(Resolution::Delete), _) => PolicyDecision::Delete,
             (Ok(Resolution::KeepBoth), _) => {
-                Verdict::Unresolved(format!("the resolver {name:?} keeps both values"))
+                PolicyDecision::Unresolved(format!("the resolver {name:?} keeps both values"))
             }
         }
     }
 }
 
-impl SiblingView for Judge {
+impl SiblingView for ConflictResolver {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
         if siblings.iter().all(|entry| entry.meta.is_resolution) {
             return ViewResult::Sibling(siblings.len() - 1);
         }
-        if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
+        if self.is_stuck(key) || self.calls_application && self.monitor.has_panicked(key) {
             return ViewResult::Unresolved;
         }
-        match self.judge(key, siblings) {
-            Verdict::Keep(at) => ViewResult::Sibling(at),
-            Verdict::Value(value) => {
+        match self.decide(key, siblings) {
+            PolicyDecision::Keep(at) => ViewResult::Sibling(at),
+            PolicyDecision::Value(value) => {
                 ViewResult::Value { value: value.into(), expires: common_expiry(siblings) }
             }
-            Verdict::Delete => ViewResult::Nothing,
-            Verdict::Unresolved(_) => ViewResult::Unresolved,
+            PolicyDecision::Delete => ViewResult::Nothing,
+            PolicyDecision::Unresolved(_) => ViewResult::Unresolved,
         }
     }
 
     fn has_function(&self) -> bool {
-        self.calls_program || self.policy == Policy::MergeOnly
+        self.calls_application || self.policy == Policy::MergeOnly
     }
 
     fn objects(&self) -> Option<BagFormat> {
@@ -300,38 +326,25 @@ fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
 // MERGED: The keys for which a table's function hangs or has panicked. It is not asked about them
 // again meanwhile, and goes on deciding all other keys.
 
-/// Longest time for which readers skip a key after the function panicked, in milliseconds.
-const PAUSE: u64 = 1_000;
-
-/// Age in milliseconds at which a call counts as stuck.
-const STUCK: u64 = 100;
-
-/// Number of stuck calls at which the function is asked about no key, because each takes a thread.
-const MOST_STUCK: usize = 16;
-
 /// The running and the failed calls of one table's function.
 #[derive(Default)]
-pub(super) struct Trouble {
+struct CallMonitor {
     /// The key and the beginning of each running call.
     running: Mutex<Vec<(Box<[u8]>, Millis)>>,
-    panicked: Mutex<Panicked>,
+    panicked: Mutex<PanickedKeys>,
 }
 
 #[derive(Default)]
-struct Panicked {
+struct PanickedKeys {
     keys: BTreeSet<Box<[u8]>>,
     /// The time at which all these keys are tried again.
     until: Millis,
 }
 
-impl Trouble {
+impl CallMonitor {
     /// Makes a call about `key`. Its error is a panic that it has caught.
-    pub(super) fn watch<R, E>(
-        &self,
-        key: &[u8],
-        call: impl FnOnce() -> Result<R, E>,
-    ) -> Result<R, E> {
-        let listed = (Box::from(key), steady());
+    fn track<R, E>(&self, key: &[u8], call: impl FnOnce() -> Result<R, E>) -> Result<R, E> {
+        let listed = (Box::from(key), monotonic());
         self.running.lock().push(listed.clone());
         let result = call();
         let mut running = self.running.lock();
@@ -340,8 +353,11 @@ impl Trouble {
         drop(running);
         if result.is_err() {
             let mut panicked = self.panicked.lock();
-            if panicked.until <= steady() {
-                *panicked = Panicked { keys: BTreeSet::new(), until: steady().plus(PAUSE) };
+            if panicked.until <= monotonic() {
+                *panicked = PanickedKeys {
+                    keys: BTreeSet::new(),
+                    until: monotonic().plus(PANIC_PAUSE_MILLIS),
+                };
             }
             panicked.keys.insert(listed.0);
         }
@@ -349,23 +365,23 @@ impl Trouble {
     }
 
     /// Returns the key of each call that takes too long. Two calls may hang at one key.
-    pub(super) fn stuck(&self) -> Vec<Box<[u8]>> {
-        let now = steady();
+    fn stuck(&self) -> Vec<Box<[u8]>> {
+        let now = monotonic();
         let running = self.running.lock();
-        let stuck = running.iter().filter(|(_, began)| now.since(*began) > STUCK);
+        let stuck = running.iter().filter(|(_, began)| now.since(*began) > STUCK_CALL_MILLIS);
         stuck.map(|(key, _)| key.clone()).collect()
     }
 
     /// Returns true if a call about `key` would probably hang.
-    pub(super) fn is_stuck(&self, key: &[u8]) -> bool {
+    fn is_stuck(&self, key: &[u8]) -> bool {
         let stuck = self.stuck();
-        stuck.iter().any(|it| **it == *key) || stuck.len() >= MOST_STUCK
+        stuck.iter().any(|it| **it == *key) || stuck.len() >= MAX_STUCK_CALLS
     }
 
     /// Returns true if a call about `key` has just panicked.
-    pub(super) fn has_panicked(&self, key: &[u8]) -> bool {
+    fn has_panicked(&self, key: &[u8]) -> bool {
         let panicked = self.panicked.lock();
-        steady() < panicked.until && panicked.keys.contains(key)
+        monotonic() < panicked.until && panicked.keys.contains(key)
     }
 }
 
@@ -375,9 +391,9 @@ mod tests {
 
     #[test]
     fn calls_that_hang_at_one_key_count_each() {
-        let trouble = Trouble::default();
-        trouble.running.lock().extend([(); 2].map(|()| (Box::from(*b"key"), Millis(0))));
-        assert_eq!(trouble.stuck().len(), 2);
-        assert!(trouble.is_stuck(b"key") && !trouble.is_stuck(b"other"));
+        let monitor = CallMonitor::default();
+        monitor.running.lock().extend([(); 2].map(|()| (Box::from(*b"key"), Millis(0))));
+        assert_eq!(monitor.stuck().len(), 2);
+        assert!(monitor.is_stuck(b"key") && !monitor.is_stuck(b"other"));
     }
 }

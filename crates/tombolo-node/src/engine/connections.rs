@@ -1,11 +1,15 @@
 //! Life of a link: coming up, its tasks, and its end.
 
-use super::reader::input::LaneError;
+use super::reader::input::ConnectionError;
 use super::{Engine, reader};
-use crate::lifecycle::Life;
+use crate::lifecycle::Lifecycle;
 use crate::membership::discovery;
-use crate::transport::handshake::{HandshakeError, Peer};
-use crate::transport::link::{Connections, Incoming, Link};
+use crate::timeouts::{
+    CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, LINK_COMPLETION_TIMEOUT, NAME_TAKEN_RETRY_DELAY,
+    SLOW_HANDSHAKE_THRESHOLD,
+};
+use crate::transport::handshake::{AuthenticatedPeer, HandshakeError};
+use crate::transport::link::{Connections, Link, ReadingEnds};
 use crate::transport::security::{self, Connection};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +17,6 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
@@ -24,6 +27,22 @@ use tombolo_platform::random;
 use tombolo_platform::task::TaskSet;
 use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 
+/// Largest number of connections that have not sent a byte yet: in total, and from one address.
+const MAX_IDLE_CONNECTIONS: (usize, usize) = (256, 64);
+
+/// Largest number of handshakes under way: in total, and from one address.
+const MAX_HANDSHAKES: (usize, usize) = (128, 64);
+
+// MERGED: Dialling of links to other nodes.
+
+// MERGED: Accepting links that other nodes dial.
+
+// MERGED: Limits on connections that have not proved yet that they belong to a node.
+//
+// No connection is refused. If there is no room, a new connection replaces the oldest, or the
+// oldest from its own address if that address has too many. A real node sends its hello as soon as
+// it is connected. So it finishes before it is replaced, however many connections stay silent.
+
 impl Engine {
     /// Adds a link whose lanes are all connected.
     ///
@@ -31,61 +50,68 @@ impl Engine {
     /// that both ends choose the same. The lower process accepts no link beside one that it has
     /// dialled and confirmed. The higher process gives up its own link in that case. Neither
     /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
-    fn link_up(self: &Arc<Self>, link: Link, incoming: Incoming, peer: Peer) {
-        let Peer { address, members, level, profile, .. } = peer;
-        if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
-            return self.admission.bar(&link.peer.name, "its start time is far in the future");
+    fn link_up(self: &Arc<Self>, link: Link, incoming: ReadingEnds, peer: AuthenticatedPeer) {
+        let AuthenticatedPeer { address, nodes, protocol, profile, .. } = peer;
+        if link.peer().started > tombolo_core::latest_believed_start(crate::clock::now()) {
+            return self.admission.ban(&link.peer().name, "its start time is far in the future");
         }
         let linking = self.admission.gate().linking();
-        if linking.has_confirmed(link.incarnation) && self.me().incarnation() < link.dialled_by {
+        if linking.has_confirmed(link.incarnation()) && self.me().incarnation() < link.dialled_by()
+        {
             return;
         }
-        if let Some(old) = self.mesh().link(link.incarnation) {
-            if old.dialled_by < link.dialled_by {
+        if let Some(old) = self.mesh().link(link.incarnation()) {
+            if old.dialled_by() < link.dialled_by() {
                 return;
             }
             self.end_link(&old, "a newer connection replaced it");
         }
         // The handshake may have begun before a drill cut the link.
-        if self.life.has_ended() || self.admission.gate().is_cut(&link.peer.name) {
+        if self.life.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
             return;
         }
         let link = Arc::new(link);
-        tracing::info!(peer = link.peer.name, address, "linked");
+        tracing::info!(peer = link.peer().name, address, "linked");
         self.forget_name_refusal(Duration::ZERO);
-        self.upgrade.follow(&self.links, level);
+        self.upgrade.follow(&self.links, protocol);
         let site = profile.site().to_owned();
-        self.membership.set_profile(&link.peer.name, Some(profile));
+        self.membership.set_profile(&link.peer().name, Some(profile));
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.links.add(&link);
-        self.upgrade.tell_releases(&link);
+        self.upgrade.send_releases(&link);
         // Before `Linked`, so that the peer knows the strict tables before it opens others.
         self.links.greet_strict(&link);
-        self.handle(Event::Linked { peer: link.peer.clone(), site, nodes: members });
+        self.handle(Event::Linked { peer: link.peer().clone(), site, nodes });
         drop(linking);
         self.spawn_link(&link, incoming);
     }
 
-    fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: Incoming) {
+    fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: ReadingEnds) {
         // A task for each, because a reader may wait for a table or for the node machine.
         self.spawn_for(link, move |engine, link| async move {
-            engine.judge_end(&link, &reader::run_data(&engine, &link, incoming.data).await)
+            engine.handle_read_error(&link, &reader::run_data(&engine, &link, incoming.data).await)
         });
         self.spawn_for(link, move |engine, link| async move {
-            engine.judge_end(&link, &reader::run_control(&engine, &link, incoming.control).await)
+            engine.handle_read_error(
+                &link,
+                &reader::run_control(&engine, &link, incoming.control).await,
+            )
         });
         self.spawn_for(link, move |engine, link| async move {
-            engine.judge_end(&link, &reader::run_topics(&engine, &link, incoming.topics).await)
+            engine.handle_read_error(
+                &link,
+                &reader::run_topics(&engine, &link, incoming.topics).await,
+            )
         });
         self.spawn_for(link, move |engine, link| async move {
             engine.mesh().resume_flushes(&link).await;
             "a write to the connection failed".to_owned()
         });
         let engine = Arc::clone(self);
-        let asked = Arc::clone(link);
+        let dump_link = Arc::clone(link);
         self.life.runtime().spawn(async move {
-            let answers = engine.links.answer_dumps(&engine.tables, &asked);
-            asked.closed.run_until_cancelled(answers).await;
+            let replies = engine.links.serve_dumps(&engine.tables, &dump_link);
+            dump_link.run_until_closing(replies).await;
         });
     }
 
@@ -100,12 +126,12 @@ impl Engine {
         let link = Arc::clone(link);
         self.life.runtime().spawn(async move {
             // However this task ends, even by a panic, the other tasks of the link end with it.
-            let _closes = link.closed.clone().drop_guard();
+            let _closes = link.close_on_drop();
             let ended = tokio::select! {
                 // Check for closing first, so that a resulting read error is not reported as the
                 // cause.
                 biased;
-                () = link.closed.cancelled() => "the link was closed".to_owned(),
+                () = link.closing() => "the link was closed".to_owned(),
                 () = engine.life.ended() => "this node is shutting down".to_owned(),
                 why = task => why,
             };
@@ -115,12 +141,12 @@ impl Engine {
 
     /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
     /// ended.
-    fn judge_end(&self, link: &Link, error: &LaneError) -> String {
+    fn handle_read_error(&self, link: &Link, error: &ConnectionError) -> String {
         let why = error.to_string();
         if error.is_fault() {
-            self.admission.bar(&link.peer.name, &why);
-        } else if matches!(error, LaneError::Forged(_)) {
-            self.admission.refused(&link.peer.name, &why);
+            self.admission.ban(&link.peer().name, &why);
+        } else if matches!(error, ConnectionError::Forged(_)) {
+            self.admission.refused(&link.peer().name, &why);
         }
         why
     }
@@ -128,7 +154,7 @@ impl Engine {
     /// Ends a link, unless another has replaced it already.
     pub(crate) fn link_down(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
         let _linking = self.admission.gate().linking();
-        let known = self.mesh().link(link.incarnation);
+        let known = self.mesh().link(link.incarnation());
         if known.is_some_and(|known| Arc::ptr_eq(&known, link)) {
             self.end_link(link, why);
         }
@@ -152,39 +178,24 @@ impl Engine {
 
     fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
         let why = link.explain(why, self.links.timeouts().node_timeout);
-        tracing::info!(peer = link.peer.name, why, "the link is down");
-        self.membership.downs().link_ended(
-            &link.peer.name,
-            &why,
-            link.counters.fresh.load(Relaxed),
-        );
+        tracing::info!(peer = link.peer().name, why, "the link is down");
+        self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
         // The link may have made this node sure since the last tick.
-        self.membership.check_unsure(&self.driver);
+        self.membership.may_miss_tables(&self.driver);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
         if !self.mesh().has_ended() {
             let closed =
-                link.data.is_closed() || link.control.is_closed() || link.topics.is_closed();
-            self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
+                link.data().is_closed() || link.control().is_closed() || link.topics().is_closed();
+            self.handle(Event::Unlinked { peer: link.peer().clone(), closed });
             self.membership.peer_lost().notify_waiters();
         }
     }
 }
 
-// MERGED: Dialling of links to other nodes.
-
-/// The time limit for the lookup of a name, and for a connection to each of its addresses.
-const CONNECT: Duration = Duration::from_secs(3);
-
-/// Pause between two attempts while the other side refuses this node's name.
-const NAME_PAUSE: Duration = Duration::from_millis(250);
-
-/// Time after which a handshake no longer counts as under way: the peer may be frozen.
-const STRAGGLING: Duration = Duration::from_secs(1);
-
 /// Result of an attempt: the node that answered, which may be this node itself, or the error.
-type Dialled = Result<NodeId, HandshakeError>;
+type DialOutcome = Result<NodeId, HandshakeError>;
 
 /// Tries once to link with each address that the node machine asks for, and reports the results.
 pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
@@ -193,23 +204,23 @@ pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: Unbounded
         engine.spawn(async move {
             let dialled = dial_name(&dialler, &address).await;
             dialler.discovery.dialled(&address, &dialled);
-            dialler.handle(Event::Dialled { address, met: met(dialled) });
+            dialler.handle(Event::Dialled { address, met: dial_result_of(dialled) });
         });
     }
 }
 
 /// Dials all addresses of a name at the same time. Returns the most informative result. From best
 /// to worst: another node, a refusal, silence, a closed port, this node itself.
-async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
+async fn dial_name(engine: &Arc<Engine>, name: &str) -> DialOutcome {
     let late = || unreachable("the DNS lookup timed out".to_owned());
-    let found = tokio::time::timeout(CONNECT, discovery::addresses(name)).await;
+    let found = tokio::time::timeout(CONNECT_TIMEOUT, discovery::addresses(name)).await;
     let found = found.map_err(|_| late())?.map_err(|error| unreachable(error.to_string()))?;
     let mut dials = TaskSet::default();
     for address in found {
         let dialler = Arc::clone(engine);
-        dials.spawn(async move { dial_until_told(&dialler, address).await });
+        dials.spawn(async move { dial_with_retries(&dialler, address).await });
     }
-    let weight = |dialled: &Dialled| match dialled {
+    let weight = |dialled: &DialOutcome| match dialled {
         Ok(peer) if peer == engine.me() => 0,
         Ok(_) => 5,
         Err(HandshakeError::Closed(_)) => 1,
@@ -230,7 +241,7 @@ fn unreachable(cause: String) -> HandshakeError {
 }
 
 /// Translates the outcome of an attempt for the node machine.
-fn met(dialled: Dialled) -> DialResult {
+fn dial_result_of(dialled: DialOutcome) -> DialResult {
     match dialled {
         Ok(peer) => DialResult::Node(peer),
         Err(HandshakeError::Closed(_)) => DialResult::Closed,
@@ -255,7 +266,7 @@ fn is_refusal(error: &HandshakeError) -> bool {
 
 /// Dials an address, and retries while the refusal is temporary. That is the case if the other side
 /// still counts an earlier process of this node as alive.
-async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
+async fn dial_with_retries(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     loop {
         let offset = engine.driver.lock_for(None).clock().ahead();
         let dialled = match dial(engine, address).await {
@@ -266,7 +277,7 @@ async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
         };
         engine.discovery.dialled(&address.to_string(), &dialled);
         let Err(error) = &dialled else { return dialled };
-        explain(engine, address, error);
+        log_dial_error(engine, address, error);
         if let Some(ahead) = time_ahead(error) {
             engine.handle(Event::TimeRefused { address: address.to_string(), ahead, offset });
         }
@@ -274,12 +285,12 @@ async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
             return dialled;
         };
         let Refusal::NameTaken { .. } = refusal else { return dialled };
-        tokio::time::sleep(NAME_PAUSE).await;
+        tokio::time::sleep(NAME_TAKEN_RETRY_DELAY).await;
     }
 }
 
 /// Logs why an attempt failed.
-fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
+fn log_dial_error(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
     match (error.refusal(), error) {
         (_, HandshakeError::Tls(_) | HandshakeError::LargePackets) => {
             engine.admission.refused(&address.to_string(), &error.to_string());
@@ -324,8 +335,8 @@ fn time_ahead(error: &HandshakeError) -> Option<i64> {
 
 async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, HandshakeError> {
     let connected =
-        tokio::time::timeout(CONNECT, tombolo_platform::current().connect(address)).await;
-    let late = |_| unreachable(format!("no reply within {} s", CONNECT.as_secs()));
+        tokio::time::timeout(CONNECT_TIMEOUT, tombolo_platform::current().connect(address)).await;
+    let late = |_| unreachable(format!("no reply within {} s", CONNECT_TIMEOUT.as_secs()));
     let stream = connected.map_err(late)?.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => HandshakeError::Closed(error),
         _ => unreachable(error.to_string()),
@@ -335,7 +346,7 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, Handsha
 }
 
 /// Dials a link as soon as few enough handshakes are under way.
-async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
+async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     // Connect first, so that silent addresses never hold up the others.
     let first = connect(engine, address).await?;
     let (first, permit) = match engine.admission.gate().try_permit() {
@@ -351,7 +362,7 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
         }
     };
     let mut dialling = pin!(dial_link(engine, address, first));
-    let early = tokio::time::timeout(STRAGGLING, &mut dialling).await;
+    let early = tokio::time::timeout(SLOW_HANDSHAKE_THRESHOLD, &mut dialling).await;
     drop(permit);
     match early {
         Ok(dialled) => dialled,
@@ -360,16 +371,16 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
 }
 
 /// Makes all lanes of a link. `first` is the connection for the data lane.
-async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> Dialled {
+async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> DialOutcome {
     // The number tells the other side which lanes make up one link.
     let number: u64 = random();
-    let members = |lane| move || Ok(engine.driver.members_for(lane));
+    let nodes = |kind| move || Ok(engine.driver.nodes_for_handshake(kind));
     let (data, peer) = security::dial(
         first,
         engine.admission.local(),
         ConnectionKind::Data,
         number,
-        members(ConnectionKind::Data),
+        nodes(ConnectionKind::Data),
     )
     .await?;
     let is_linked = || engine.mesh().link(peer.id.incarnation()).is_some();
@@ -384,17 +395,18 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
         // Another task is making a link to the same process under another address.
         return Ok(peer.id);
     };
-    let (control, second) = dial_lane(
+    let (control, second) = dial_connection(
         engine,
         address,
         ConnectionKind::Control,
         number,
-        members(ConnectionKind::Control),
+        nodes(ConnectionKind::Control),
     )
     .await?;
-    let confirm =
-        || turn.confirm(is_linked).map(|()| engine.driver.members_for(ConnectionKind::Topics));
-    let last = dial_lane(engine, address, ConnectionKind::Topics, number, confirm).await;
+    let confirm = || {
+        turn.confirm(is_linked).map(|()| engine.driver.nodes_for_handshake(ConnectionKind::Topics))
+    };
+    let last = dial_connection(engine, address, ConnectionKind::Topics, number, confirm).await;
     let (topics, third) = match last {
         Err(error) if matches!(error.refusal(), Some(Refusal::AlreadyLinked)) => {
             return Ok(peer.id);
@@ -414,51 +426,38 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     Ok(id)
 }
 
-async fn dial_lane(
+async fn dial_connection(
     engine: &Arc<Engine>,
     address: SocketAddr,
-    lane: ConnectionKind,
+    kind: ConnectionKind,
     number: u64,
     confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<(Connection, Peer), HandshakeError> {
+) -> Result<(Connection, AuthenticatedPeer), HandshakeError> {
     let stream = connect(engine, address).await?;
-    security::dial(stream, engine.admission.local(), lane, number, confirm).await
+    security::dial(stream, engine.admission.local(), kind, number, confirm).await
 }
 
-// MERGED: Accepting links that other nodes dial.
-
-/// Largest number of connections that have not sent a byte yet: in total, and from one address.
-const SILENT: (usize, usize) = (256, 64);
-
-/// Time limit for the first byte of a connection.
-const FIRST_BYTES: Duration = Duration::from_millis(500);
-
-/// Largest number of handshakes under way: in total, and from one address.
-const HANDSHAKES: (usize, usize) = (128, 64);
-
-/// Time after a link's first lane within which its last lane must connect.
-const LAST_LANE: Duration = Duration::from_secs(5);
-
 /// Lanes that wait for the other lanes of their link, by peer and link number.
-type Parts = Mutex<BTreeMap<(Incarnation, u64), BTreeMap<ConnectionKind, (Connection, Peer)>>>;
+type PendingLinks =
+    Mutex<BTreeMap<(Incarnation, u64), BTreeMap<ConnectionKind, (Connection, AuthenticatedPeer)>>>;
 
 /// The port for other nodes. Fields are dropped in their order, so it is free when that is told.
-pub(crate) struct Port {
+pub(crate) struct PeerPort {
     listener: Listener,
     _freed: DropGuard,
 }
 
-impl Port {
-    pub(crate) fn new(life: &Life, listener: Listener) -> Port {
-        Port { listener, _freed: life.hold_port() }
+impl PeerPort {
+    pub(crate) fn new(life: &Lifecycle, listener: Listener) -> PeerPort {
+        PeerPort { listener, _freed: life.port_guard() }
     }
 }
 
 /// Accepts links until the node ends.
-pub(crate) async fn accept_links(engine: Arc<Engine>, port: Port) {
-    let silent = Strangers::new(SILENT.0, SILENT.1);
-    let speaking = Arc::new(Strangers::new(HANDSHAKES.0, HANDSHAKES.1));
-    let parts = Arc::new(Parts::default());
+pub(crate) async fn accept_links(engine: Arc<Engine>, port: PeerPort) {
+    let idle = UnauthenticatedTasks::new(MAX_IDLE_CONNECTIONS.0, MAX_IDLE_CONNECTIONS.1);
+    let handshaking = Arc::new(UnauthenticatedTasks::new(MAX_HANDSHAKES.0, MAX_HANDSHAKES.1));
+    let pending = Arc::new(PendingLinks::default());
     loop {
         let (stream, address) = match port.listener.accept().await {
             Ok(accepted) => accepted,
@@ -476,26 +475,31 @@ pub(crate) async fn accept_links(engine: Arc<Engine>, port: Port) {
             }
         };
         let engine = Arc::clone(&engine);
-        let parts = Arc::clone(&parts);
-        let speaking = Arc::clone(&speaking);
+        let pending = Arc::clone(&pending);
+        let handshaking = Arc::clone(&handshaking);
         let runtime = engine.life.runtime().clone();
         let waits = runtime.clone().spawn(async move {
             // A node sends its hello at once. A port scan sends nothing, and must not use up a
             // handshake slot.
-            let spoke = tokio::time::timeout(FIRST_BYTES, stream.peek()).await;
+            let spoke = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek()).await;
             if !matches!(spoke, Ok(Ok(_))) {
                 tracing::debug!(%address, "closed a connection that sent nothing in time");
                 return;
             }
-            let handshake = runtime.spawn(handshake(engine, parts, stream, address));
-            speaking.admit(address.ip(), handshake.abort_handle());
+            let handshake = runtime.spawn(handshake(engine, pending, stream, address));
+            handshaking.admit(address.ip(), handshake.abort_handle());
         });
-        silent.admit(address.ip(), waits.abort_handle());
+        idle.admit(address.ip(), waits.abort_handle());
     }
 }
 
-async fn handshake(engine: Arc<Engine>, parts: Arc<Parts>, stream: Stream, address: SocketAddr) {
-    let Err(error) = lane(&engine, &parts, stream).await else { return };
+async fn handshake(
+    engine: Arc<Engine>,
+    pending: Arc<PendingLinks>,
+    stream: Stream,
+    address: SocketAddr,
+) {
+    let Err(error) = accept_connection(&engine, &pending, stream).await else { return };
     // These cases are normal and not worth a warning: a node dialled itself, a drill cut the link,
     // two dialled each other at once, or a port check closed the connection.
     let is_normal = match error.refusal() {
@@ -512,44 +516,44 @@ async fn handshake(engine: Arc<Engine>, parts: Arc<Parts>, stream: Stream, addre
 }
 
 /// Does the handshake of one lane. The last lane of a link completes the link.
-async fn lane(
+async fn accept_connection(
     engine: &Arc<Engine>,
-    parts: &Arc<Parts>,
+    pending: &Arc<PendingLinks>,
     stream: Stream,
 ) -> Result<(), HandshakeError> {
     crate::transport::tune(&stream, engine.links.timeouts().tcp_timeout());
     let admit = |hello: &Hello| engine.admission.admit(&engine.driver, &engine.links, hello);
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);
-    let mut waiting = parts.lock();
+    let mut waiting = pending.lock();
     // The lanes can complete in any order: the dialer does not wait for an answer to its
     // confirmation, and a lost packet can delay the first lane.
-    let lanes = waiting.entry(key).or_default();
-    let is_first = lanes.is_empty();
-    lanes.insert(peer.lane, (connection, peer));
-    if lanes.len() == ConnectionKind::ALL.len() {
-        let lanes = waiting.remove(&key).unwrap_or_default();
+    let connections = waiting.entry(key).or_default();
+    let is_first = connections.is_empty();
+    connections.insert(peer.kind, (connection, peer));
+    if connections.len() == ConnectionKind::ALL.len() {
+        let connections = waiting.remove(&key).unwrap_or_default();
         drop(waiting);
-        link(engine, key.0, lanes);
+        assemble_link(engine, key.0, connections);
     } else if is_first {
-        let parts = Arc::clone(parts);
+        let pending = Arc::clone(pending);
         engine.life.runtime().spawn(async move {
-            tokio::time::sleep(LAST_LANE).await;
+            tokio::time::sleep(LINK_COMPLETION_TIMEOUT).await;
             // A completed link has already left the map. Link numbers are random, so this removes
             // no other link.
-            parts.lock().remove(&key);
+            pending.lock().remove(&key);
         });
     }
     Ok(())
 }
 
 /// Assembles a link from its lanes.
-fn link(
+fn assemble_link(
     engine: &Arc<Engine>,
     dialled_by: Incarnation,
-    mut lanes: BTreeMap<ConnectionKind, (Connection, Peer)>,
+    mut connections: BTreeMap<ConnectionKind, (Connection, AuthenticatedPeer)>,
 ) {
-    let mut take = |lane| lanes.remove(&lane);
+    let mut take = |kind| connections.remove(&kind);
     let (Some((data, peer)), Some((control, _)), Some((topics, _))) =
         (take(ConnectionKind::Data), take(ConnectionKind::Control), take(ConnectionKind::Topics))
     else {
@@ -560,23 +564,17 @@ fn link(
     engine.link_up(link, incoming, peer);
 }
 
-// MERGED: Limits on connections that have not proved yet that they belong to a node.
-//
-// No connection is refused. If there is no room, a new connection replaces the oldest, or the
-// oldest from its own address if that address has too many. A real node sends its hello as soon as
-// it is connected. So it finishes before it is replaced, however many connections stay silent.
-
 /// Tasks that each serve a connection that is not authenticated yet, the oldest first.
-struct Strangers {
-    most: usize,
-    most_of_one: usize,
+struct UnauthenticatedTasks {
+    max_total: usize,
+    max_per_address: usize,
     tasks: Mutex<VecDeque<(IpAddr, AbortHandle)>>,
 }
 
-impl Strangers {
+impl UnauthenticatedTasks {
     /// Creates room for `most` connections, of which `most_of_one` may come from one address.
-    fn new(most: usize, most_of_one: usize) -> Strangers {
-        Strangers { most, most_of_one, tasks: Mutex::default() }
+    fn new(max_total: usize, max_per_address: usize) -> UnauthenticatedTasks {
+        UnauthenticatedTasks { max_total, max_per_address, tasks: Mutex::default() }
     }
 
     /// Admits a connection from `source`. If there is no room, the task of an older one is aborted.
@@ -587,10 +585,10 @@ impl Strangers {
         tasks.retain(|(_, task)| !task.is_finished());
         let of_source = tasks.iter().filter(|(from, _)| *from == source).count();
         // A flood from one address replaces only connections from that address.
-        let oldest = if of_source >= self.most_of_one {
+        let oldest = if of_source >= self.max_per_address {
             tasks.iter().position(|(from, _)| *from == source)
         } else {
-            (tasks.len() >= self.most).then_some(0)
+            (tasks.len() >= self.max_total).then_some(0)
         };
         if let Some((_, oldest)) = oldest.and_then(|oldest| tasks.remove(oldest)) {
             oldest.abort();
@@ -607,24 +605,24 @@ mod tests {
     #[test]
     fn only_a_node_that_knows_the_secret_can_tell_the_time() {
         let refusal = Refusal::ClockDrift { millis: 5_000, ahead: false, max: 1_000 };
-        let told = |proved| {
+        let ahead = |proved| {
             let refusal = refusal.clone();
             time_ahead(&HandshakeError::RefusedByPeer { refusal, peer: None, proved })
         };
-        assert_eq!(told(true), Some(5_000));
-        assert_eq!(told(false), None);
+        assert_eq!(ahead(true), Some(5_000));
+        assert_eq!(ahead(false), None);
         assert_eq!(time_ahead(&refusal.clone().into()), Some(-5_000), "this node refused");
     }
 
     #[tokio::test]
     async fn a_new_connection_takes_the_place_of_the_oldest() {
-        let strangers = Strangers::new(4, 2);
+        let unauthenticated = UnauthenticatedTasks::new(4, 2);
         let [one, other] = [1, 2].map(|last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last)));
         let third = IpAddr::from(Ipv4Addr::new(10, 0, 0, 3));
         let mut tasks = Vec::new();
         for source in [one, one, other, one, other, third] {
             let task = tokio::spawn(std::future::pending::<()>());
-            strangers.admit(source, task.abort_handle());
+            unauthenticated.admit(source, task.abort_handle());
             tasks.push(task);
         }
         tokio::task::yield_now().await;

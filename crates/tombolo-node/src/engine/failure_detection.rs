@@ -11,20 +11,114 @@
 //! follows A's ops. So after the answer, B lacks only ops that a sync has to bring.
 
 use super::Engine;
-use crate::clock::{millis, steady};
+use crate::clock::{millis, monotonic};
 use crate::table::RawTable;
+use crate::timeouts::{CATCH_UP_PING_INTERVAL, DEFERRAL_POLL_INTERVAL, MAX_DEFERRAL};
 use crate::transport::link::Link;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 use tombolo_core::{
     Event, Incarnation, LinkSample, Millis, PeerState, TICK, TableId, VersionVector,
 };
 use tombolo_data::MemoryPressure;
 
-/// Interval at which a node that catches up pings its peers, and checks their answers.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+// MERGED: Keeps the expiries of a table deferred after a pause, until that table has its missed
+// writes.
+//
+// After a pause, clients wait for at most 15 s, and not for the zonal writes of other sites. But a
+// table may lack renewals for longer. Suppose that `worker:1` has a TTL of 5 s, and is renewed in
+// the site `us`. Node B in the site `eu` wakes from a pause of 10 s, and serves its clients while
+// the sync from `us` is still running. B must not announce `worker:1` as expired.
+//
+// So before the node serves again, [`MissedWrites::find`] marks the tables that lack writes. Each
+// of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
+// up with every responsive peer, whatever the other tables do.
+//
+// The deferral ends earlier if memory is full, because expired keys are not freed meanwhile.
+
+/// The part of the ticker that measures and probes the links.
+pub(crate) struct LinkMonitor {
+    /// Tables whose writers may be waiting for acknowledgements.
+    awaited: BTreeMap<TableId, RawTable>,
+    /// The time at which the links were last measured.
+    measured_at: Millis,
+    /// The time at which the previous tick ended. The node has read its links since.
+    read_until: Millis,
+    incoming: IncomingWrites,
+    /// True if a peer that still counts as responsive has a probe to answer.
+    awaits_pongs: bool,
+}
+
+impl LinkMonitor {
+    pub(crate) fn new() -> LinkMonitor {
+        LinkMonitor {
+            awaited: BTreeMap::new(),
+            measured_at: monotonic(),
+            read_until: monotonic(),
+            incoming: IncomingWrites::default(),
+            awaits_pongs: false,
+        }
+    }
+
+    /// Returns true if the next tick must come soon: writes are not acknowledged, or probes are due
+    /// or may become overdue.
+    pub(crate) fn needs_tick(&self) -> bool {
+        !self.awaited.is_empty() || self.incoming.ticks_left > 0 || self.awaits_pongs
+    }
+
+    /// Measures all links for the failure detector. Call this at the start of each tick.
+    pub(crate) fn measure(&mut self, engine: &Arc<Engine>) {
+        let timeouts = engine.links.timeouts();
+        let now = monotonic();
+        // After a long gap this process was suspended or busy, and read nothing meanwhile.
+        let gap = now.since(std::mem::replace(&mut self.measured_at, now));
+        let was_blocked = gap > millis(timeouts.ping_interval);
+        let links = engine.mesh().links();
+        let measure = |link: &Arc<Link>| {
+            if was_blocked {
+                link.activity().discount_pause(gap, now);
+            }
+            (Arc::clone(link), link.sample_progress(now))
+        };
+        let samples = links.iter().map(measure).collect();
+        if gap > millis(timeouts.longest_pause()) {
+            engine.handle(Event::Woken { paused: gap });
+        }
+        for link in links.iter().filter(|_| was_blocked) {
+            engine.handle(Event::Arriving { from: link.incarnation() });
+        }
+        engine.submit_samples(samples, self.read_until);
+    }
+
+    /// Probes the peers whose answers are urgent. Call this at the end of each tick.
+    ///
+    /// `awaited` are the tables in which a writer has begun to wait since the previous call.
+    /// `awaits_peers` is true if a table waits for the peers' declarations, or for their routes.
+    pub(crate) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, awaits_peers: bool) {
+        self.awaited.extend(awaited.into_iter().map(|table| (table.id(), table)));
+        self.awaited.retain(|id, table| {
+            table.acks().acked() < table.acks().written() && engine.table(*id).is_some()
+        });
+        self.read_until = monotonic();
+        let is_urgent =
+            !self.awaited.is_empty() || awaits_peers || engine.links.topics().has_waiters();
+        let links = engine.mesh().links();
+        let ops = links.iter().map(|link| link.ops_in()).sum();
+        let probes_all = self.incoming.tick(links.len(), ops) || is_urgent;
+        self.awaits_pongs = false;
+        for link in links.iter() {
+            // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
+            if probes_all || link.activity().heartbeat_age(self.read_until) >= millis(TICK) {
+                link.probe();
+            }
+            self.awaits_pongs |=
+                link.activity().has_unanswered_probe() && !link.may_be_unresponsive();
+            if link.probe_data(is_urgent, engine.links.timeouts()) {
+                engine.mesh().flush_data(link);
+            }
+        }
+    }
+}
 
 /// Makes a node probe its peers while the writes of other nodes arrive.
 ///
@@ -54,96 +148,12 @@ impl IncomingWrites {
     }
 }
 
-/// The part of the ticker that measures and probes the links.
-pub(crate) struct LinkMonitor {
-    /// Tables whose writers may be waiting for acknowledgements.
-    awaited: BTreeMap<TableId, RawTable>,
-    /// The time at which the links were last measured.
-    measured_at: Millis,
-    /// The time at which the previous tick ended. The node has read its links since.
-    read_until: Millis,
-    incoming: IncomingWrites,
-    /// True if a peer that still counts as responsive has a probe to answer.
-    awaits_answers: bool,
-}
-
-impl LinkMonitor {
-    pub(crate) fn new() -> LinkMonitor {
-        LinkMonitor {
-            awaited: BTreeMap::new(),
-            measured_at: steady(),
-            read_until: steady(),
-            incoming: IncomingWrites::default(),
-            awaits_answers: false,
-        }
-    }
-
-    /// Returns true if the next tick must come soon: writes are not acknowledged, or probes are due
-    /// or may become overdue.
-    pub(crate) fn needs_tick(&self) -> bool {
-        !self.awaited.is_empty() || self.incoming.ticks_left > 0 || self.awaits_answers
-    }
-
-    /// Measures all links for the failure detector. Call this at the start of each tick.
-    pub(crate) fn measure(&mut self, engine: &Arc<Engine>) {
-        let timeouts = engine.links.timeouts();
-        let now = steady();
-        // After a long gap this process was suspended or busy, and read nothing meanwhile.
-        let gap = now.since(std::mem::replace(&mut self.measured_at, now));
-        let was_blocked = gap > millis(timeouts.ping_interval);
-        let links = engine.mesh().links();
-        let measure = |link: &Arc<Link>| {
-            if was_blocked {
-                link.activity.discount_pause(gap, now);
-            }
-            (Arc::clone(link), link.sample_progress(now))
-        };
-        let samples = links.iter().map(measure).collect();
-        if gap > millis(timeouts.longest_pause()) {
-            engine.handle(Event::Woken { paused: gap });
-        }
-        for link in links.iter().filter(|_| was_blocked) {
-            engine.handle(Event::Arriving { from: link.incarnation });
-        }
-        engine.submit_samples(samples, self.read_until);
-    }
-
-    /// Probes the peers whose answers are urgent. Call this at the end of each tick.
-    ///
-    /// `awaited` are the tables in which a writer has begun to wait since the previous call.
-    /// `awaits_peers` is true if a table waits for the peers' declarations, or for their routes.
-    pub(crate) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, awaits_peers: bool) {
-        self.awaited.extend(awaited.into_iter().map(|table| (table.id(), table)));
-        self.awaited.retain(|id, table| {
-            table.acks().acked() < table.acks().written() && engine.table(*id).is_some()
-        });
-        self.read_until = steady();
-        let is_urgent =
-            !self.awaited.is_empty() || awaits_peers || engine.links.topics().has_waiters();
-        let links = engine.mesh().links();
-        let ops = links.iter().map(|link| link.counters.ops_in.load(Relaxed)).sum();
-        let probes_all = self.incoming.tick(links.len(), ops) || is_urgent;
-        self.awaits_answers = false;
-        for link in links.iter() {
-            // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
-            if probes_all || link.activity.heartbeat_age(self.read_until) >= millis(TICK) {
-                link.probe();
-            }
-            self.awaits_answers |=
-                link.activity.has_unanswered_probe() && !*link.may_be_unresponsive.lock();
-            if link.probe_data(is_urgent, engine.links.timeouts()) {
-                engine.mesh().flush_data(link);
-            }
-        }
-    }
-}
-
 impl Engine {
     /// Probes the linked peers from which nothing has arrived since `since`. Returns true if there
     /// are any.
     pub(crate) fn probe_peers_unseen_since(&self, since: Millis) -> bool {
         let links = self.mesh().links();
-        let unseen: Vec<_> = links.iter().filter(|it| it.activity.received() < since).collect();
+        let unseen: Vec<_> = links.iter().filter(|it| it.activity().received() < since).collect();
         for link in &unseen {
             link.probe();
         }
@@ -153,22 +163,22 @@ impl Engine {
     /// Makes writers wait again for a peer whose ping has just arrived on the data lane. Returns
     /// false if writers still skip the peer, because the data lane is stalled towards the peer. The
     /// ping must then get no answer, and the peer repeats it.
-    pub(crate) fn may_answer_ping(self: &Arc<Self>, link: &Arc<Link>) -> bool {
-        let may_be_unresponsive = *link.may_be_unresponsive.lock();
+    pub(crate) fn may_reply_to_ping(self: &Arc<Self>, link: &Arc<Link>) -> bool {
+        let may_be_unresponsive = link.may_be_unresponsive();
         if !may_be_unresponsive {
             return true;
         }
         let sample = (Arc::clone(link), LinkSample::default());
-        self.submit_samples(vec![sample], link.activity.received());
-        !self.driver.lock().liveness().is_unresponsive(link.incarnation)
+        self.submit_samples(vec![sample], link.activity().received());
+        !self.driver.lock().liveness().is_unresponsive(link.incarnation())
     }
 
     /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
     /// if the peer is in another site, because no writer ever waits for them.
     fn skipped_bytes(&self, link: &Link) -> u64 {
         let is_awaited =
-            |table: RawTable| !table.peek(|machine| machine.is_remote(link.incarnation));
-        let backlogs = link.data.backlogs_of_ops().into_iter();
+            |table: RawTable| !table.peek_core(|machine| machine.is_remote(link.incarnation()));
+        let backlogs = link.data().backlogs_of_ops().into_iter();
         let awaited = backlogs.filter(|(id, _)| self.table(*id).is_some_and(is_awaited));
         awaited.map(|(_, bytes)| bytes as u64).sum()
     }
@@ -191,22 +201,22 @@ impl Engine {
         for (link, sample) in &mut samples {
             // If a ping arrives before this line, the sample shows that the probe is answered. If
             // it arrives later, its reader waits for the node's lock, and submits a new sample.
-            was_unresponsive.push(std::mem::replace(&mut *link.may_be_unresponsive.lock(), true));
-            link.activity.sample_probe(sample, read_until);
+            was_unresponsive.push(link.set_may_be_unresponsive(true));
+            link.activity().sample_probe(sample, read_until);
             sample.data_stalled_for = link.data_stalled_for();
-            sample.queue_overflows = link.data.tally().overflows;
-            sample.data_bytes_sent = link.data.written.load(Relaxed);
-            if node.liveness().is_unresponsive(link.incarnation) {
+            sample.queue_overflows = link.data().ops_stats().overflows;
+            sample.data_bytes_sent = link.data().bytes_written();
+            if node.liveness().is_unresponsive(link.incarnation()) {
                 sample.skipped_bytes = self.skipped_bytes(link);
             }
         }
-        let event = samples.iter().map(|(link, sample)| (link.incarnation, *sample)).collect();
+        let event = samples.iter().map(|(link, sample)| (link.incarnation(), *sample)).collect();
         self.handle_in(&mut node, Event::LinksSampled(event));
         self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
         for ((link, _), was_unresponsive) in samples.iter().zip(was_unresponsive) {
-            let is_unresponsive = node.liveness().is_unresponsive(link.incarnation);
-            *link.may_be_unresponsive.lock() = is_unresponsive;
-            let peer = &link.peer.name;
+            let is_unresponsive = node.liveness().is_unresponsive(link.incarnation());
+            link.set_may_be_unresponsive(is_unresponsive);
+            let peer = &link.peer().name;
             if is_unresponsive && !was_unresponsive {
                 tracing::warn!(
                     peer,
@@ -233,9 +243,9 @@ pub(crate) async fn catch_up_after_pauses(engine: Arc<Engine>) {
         // The peers wait for this node again, so no later subscription is confirmed without it.
         engine.links.topics().learn_subscriptions().await;
         let missed = MissedWrites::find(&engine, &peers, woken);
-        pauses.note_caught_up(woken, steady());
-        if !pauses.is_behind(steady()) {
-            let millis = steady().since(woken);
+        pauses.note_caught_up(woken, monotonic());
+        if !pauses.is_behind(monotonic()) {
+            let millis = monotonic().since(woken);
             tracing::info!(millis, missing, "this process was paused, and is serving again");
         }
         tokio::select! {
@@ -249,7 +259,7 @@ pub(crate) async fn catch_up_after_pauses(engine: Arc<Engine>) {
 fn peers_before_pause(engine: &Engine) -> BTreeSet<Incarnation> {
     let mesh = engine.mesh();
     // The links come first, because one that ends in between is then among the lost ones.
-    let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation).collect();
+    let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation()).collect();
     peers.extend(mesh.pauses().lost());
     peers
 }
@@ -263,50 +273,30 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
         let links: Vec<Arc<Link>> = peers.iter().filter_map(|peer| mesh.link(*peer)).collect();
         for link in &links {
             // The ping is repeated, because a queue that overflows drops the answer.
-            if !has_answered(link, woken) {
-                link.ask_fresh();
+            if !has_replied(link, woken) {
+                link.ping_data();
                 mesh.flush_data(link);
             }
             link.probe();
         }
-        let asked = steady();
+        let probed_at = monotonic();
         // The node also sleeps without peers: the runtime learns meanwhile which clients have left.
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
+        tokio::time::sleep(CATCH_UP_PING_INTERVAL).await;
         // The states of the peers may date from before the pause, so the probes are sampled first.
         let samples = links.into_iter().map(|link| (link, LinkSample::default()));
-        engine.submit_samples(samples.collect(), asked);
+        engine.submit_samples(samples.collect(), probed_at);
         peers.retain(|peer| {
-            let is_fresh = has_answered_since(engine, *peer, woken);
+            let is_fresh = has_replied_since(engine, *peer, woken);
             let is_current = is_fresh && engine.driver.lock().is_current_with(*peer);
-            is_awaited(engine, *peer, woken, asked, is_current)
+            is_awaited(engine, *peer, woken, probed_at, is_current)
         });
         if peers.is_empty()
-            || asked.since(woken) >= millis(engine.links.timeouts().longest_catch_up())
+            || probed_at.since(woken) >= millis(engine.links.timeouts().longest_catch_up())
         {
             return peers.len();
         }
     }
 }
-
-// MERGED: Keeps the expiries of a table deferred after a pause, until that table has its missed
-// writes.
-//
-// After a pause, clients wait for at most 15 s, and not for the zonal writes of other sites. But a
-// table may lack renewals for longer. Suppose that `worker:1` has a TTL of 5 s, and is renewed in
-// the site `us`. Node B in the site `eu` wakes from a pause of 10 s, and serves its clients while
-// the sync from `us` is still running. B must not announce `worker:1` as expired.
-//
-// So before the node serves again, [`MissedWrites::find`] marks the tables that lack writes. Each
-// of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
-// up with every responsive peer, whatever the other tables do.
-//
-// The deferral ends earlier if memory is full, because expired keys are not freed meanwhile.
-
-/// Interval at which the tables are compared with their peers.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Longest deferral. A link that is too thin for the writes of a table never lets it catch up.
-const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 
 /// The peers whose writes one table lacks.
 type MissingPeers = BTreeMap<Incarnation, MissingPeer>;
@@ -321,7 +311,7 @@ struct MissingPeer {
 }
 
 /// The tables that still lack writes which their peers made during a pause of this process.
-pub(crate) struct MissedWrites {
+struct MissedWrites {
     /// The end of the pause, by the steady clock.
     woken: Millis,
     tables: BTreeMap<TableId, MissingPeers>,
@@ -329,11 +319,7 @@ pub(crate) struct MissedWrites {
 
 impl MissedWrites {
     /// Marks the tables that lack writes of `peers`, and removes the marks of all other tables.
-    pub(crate) fn find(
-        engine: &Engine,
-        peers: &BTreeSet<Incarnation>,
-        woken: Millis,
-    ) -> MissedWrites {
+    fn find(engine: &Engine, peers: &BTreeSet<Incarnation>, woken: Millis) -> MissedWrites {
         let missing: MissingPeers =
             peers.iter().map(|peer| (*peer, MissingPeer::default())).collect();
         let tables = engine.tables.all().into_iter().filter(|table| !table.is_strict());
@@ -344,16 +330,16 @@ impl MissedWrites {
     }
 
     /// Removes the mark of each table when the table has caught up. Returns when no mark is left.
-    pub(crate) async fn wait(mut self, engine: &Engine) {
+    async fn wait(mut self, engine: &Engine) {
         while !self.tables.is_empty() {
             // The ping is repeated, because a queue that overflows drops the answer.
-            for link in engine.mesh().links().iter().filter(|it| !has_answered(it, self.woken)) {
-                link.ask_fresh();
+            for link in engine.mesh().links().iter().filter(|it| !has_replied(it, self.woken)) {
+                link.ping_data();
                 engine.mesh().flush_data(link);
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(DEFERRAL_POLL_INTERVAL).await;
             // After a further pause the peers' answers prove nothing. The next `find` decides.
-            if !engine.mesh().pauses().is_behind(steady()) {
+            if !engine.mesh().pauses().is_behind(monotonic()) {
                 self.update_marks(engine);
             }
         }
@@ -361,7 +347,7 @@ impl MissedWrites {
 
     fn update_marks(&mut self, engine: &Engine) {
         let woken = self.woken;
-        let is_overdue = steady().since(woken) >= millis(MAX_DEFERRAL);
+        let is_overdue = monotonic().since(woken) >= millis(MAX_DEFERRAL);
         self.tables.retain(|id, peers| {
             let Some(table) = engine.table(*id) else { return false };
             let defers = !is_overdue && lacks_writes(engine, *id, peers, woken) && may_wait(&table);
@@ -373,10 +359,10 @@ impl MissedWrites {
 
 /// Removes the `peers` that the table has caught up with. Returns true if another one is awaited.
 fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: Millis) -> bool {
-    let now = steady();
+    let now = monotonic();
     let mut is_any_awaited = false;
     peers.retain(|peer, missing| {
-        let is_fresh = has_answered_since(engine, *peer, woken);
+        let is_fresh = has_replied_since(engine, *peer, woken);
         if is_fresh && engine.driver.lock().has_writes_of(id, *peer, &mut missing.report) {
             return false;
         }
@@ -396,22 +382,22 @@ fn may_wait(table: &RawTable) -> bool {
 }
 
 /// Returns true if the peer has answered a ping that was sent on the data lane after `woken`.
-pub(crate) fn has_answered(link: &Link, woken: Millis) -> bool {
-    link.counters.fresh.load(Relaxed) >= woken.0
+fn has_replied(link: &Link, woken: Millis) -> bool {
+    link.fresh_until() >= woken.0
 }
 
 /// Returns the same for the present link of `peer`, and false if there is none.
-pub(crate) fn has_answered_since(engine: &Engine, peer: Incarnation, woken: Millis) -> bool {
-    engine.mesh().link(peer).is_some_and(|link| has_answered(&link, woken))
+fn has_replied_since(engine: &Engine, peer: Incarnation, woken: Millis) -> bool {
+    engine.mesh().link(peer).is_some_and(|link| has_replied(&link, woken))
 }
 
 /// Returns true if `peer` may have writes that this node lacks, and is likely to send them.
 /// `is_current` is true if the writes that have come over its present link are complete.
-pub(crate) fn is_awaited(
+fn is_awaited(
     engine: &Engine,
     peer: Incarnation,
     woken: Millis,
-    asked: Millis,
+    probed_at: Millis,
     is_current: bool,
 ) -> bool {
     let link = engine.mesh().link(peer);
@@ -419,11 +405,11 @@ pub(crate) fn is_awaited(
     match node.liveness().state(peer) {
         PeerState::Connected => !is_current,
         // A link that is about to be replaced belongs to a peer that answers again.
-        PeerState::Unresponsive if link.is_none_or(|link| link.closed.is_cancelled()) => true,
+        PeerState::Unresponsive if link.is_none_or(|link| link.is_closing()) => true,
         // The peer may be suspended itself, and must not hold up the clients of this node.
         PeerState::Unresponsive => false,
         _ if node.liveness().has_ended(peer) => false,
-        _ => asked.since(woken) < millis(engine.links.timeouts().node_timeout),
+        _ => probed_at.since(woken) < millis(engine.links.timeouts().node_timeout),
     }
 }
 

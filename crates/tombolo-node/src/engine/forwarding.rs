@@ -2,9 +2,9 @@
 //! and the timeouts, so a caller only waits for its answer.
 
 use super::Engine;
-use crate::clock::steady;
+use crate::clock::monotonic;
 use crate::receipt::Ack;
-use crate::registry::Host;
+use crate::registry::RegistryHost;
 use crate::table::RawTable;
 use crate::table::forwarding::{Caller, SharedRequest, SingleRequest, UnsentRequest};
 use parking_lot::Mutex;
@@ -20,7 +20,217 @@ use tombolo_core::{
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
 /// Milliseconds for which the withdrawal of a request waits for a leader.
-const WITHDRAWAL_WAITS: u32 = 5_000;
+const CANCELLATION_TIMEOUT_MS: u32 = 5_000;
+
+// MERGED: Lets the concurrent calls of a follower share requests to the leader.
+//
+// A connection forwards the commands of a pipeline as one request. A Rust program has no pipeline:
+// it has many tasks, each with one call. With a request for each call, a follower spent most of
+// its time on numbering, sending and answering requests, and its threads fought for the lock of
+// the node machine.
+//
+// For example, 64 tasks on follower B call `insert_new`. The first call finds no request under
+// way, and is sent at once by itself. The second call opens a [`SharedRequest`]. The next calls
+// add their operations to that request, or to the next one when it is full. Once the ready tasks
+// of the program have run (`mesh/delegation.rs`), a [`SendTask`] on the node's runtime sends the
+// requests. So no call waits for an earlier reply, and requests grow with the load. [`SharedCall`]
+// describes the leader's side.
+//
+// Invariants:
+//
+// - A sender is started for each shared request, and sends all unsent requests of the table. A
+//   call with a request of its own sends them first too, or joins their queue if it has to wait.
+//   So calls reach the leader in their order.
+// - Once a call has been dropped, this node does not send its operations again, as for a request
+//   of its own. The other calls of the request go on.
+
+impl Engine {
+    /// Gives up a request whose caller has gone away: this node neither executes nor repeats it.
+    /// Another leader is told to drop it, but may have begun it by then.
+    fn cancel_abandoned(self: &Arc<Self>, table: TableId, id: RequestId) {
+        self.driver.lock_for(None).cancel_request(table, id);
+        self.spawn(Arc::clone(self).cancel_on_leader(table, id, None));
+    }
+
+    /// Tells the leader to drop a request that may wait there, or one `part` of a shared request.
+    /// Nobody waits for the reply.
+    async fn cancel_on_leader(self: Arc<Self>, table: TableId, id: RequestId, part: Option<usize>) {
+        let Some(table) = self.table(table) else { return };
+        table.congestion().released().await;
+        let mut node = self.driver.lock_for(Some(&table));
+        // A request outlasts a broken link. But it may wait behind others, and those behind the one
+        // to drop.
+        let call = Call::cancellation(id.number, part);
+        let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
+        let new_request = NewRequest {
+            call,
+            copies: Some(1),
+            timeout: CANCELLATION_TIMEOUT_MS,
+            after: table.acks().written(),
+        };
+        effects.extend(node.request(monotonic(), table.id(), new_request).1);
+        self.carry_out(&node, effects);
+        self.mesh().schedule_flush();
+    }
+
+    /// Has the leader of `table` execute an operation. When this returns, this node has the write
+    /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is
+    /// known.
+    ///
+    /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Again`], and the
+    /// wait for acknowledgements. It does not limit the leader's work.
+    pub(crate) async fn request(
+        self: &Arc<Self>,
+        table: &RawTable,
+        call: Arc<[u8]>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> (Reply, Option<String>) {
+        let sent = {
+            let mut turn = pin!(self.driver.request_turn(table));
+            if let Poll::Ready(_turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
+                let mut node = self.driver.lock_for(Some(table));
+                self.send_unsent_requests(&mut node, table);
+                self.send_request(&mut node, table, call, ack, timeout)
+            } else {
+                // Later calls that share a request do not wait for the turn, and must not overtake.
+                let queued =
+                    QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
+                let _turn = turn.await;
+                self.send_unsent_requests(&mut self.driver.lock_for(Some(table)), table);
+                queued.into_caller()
+            }
+        };
+        let Some(caller) = sent else { return (Reply::Retry, None) };
+        self.wait_for_reply(table, caller).await
+    }
+
+    /// Hands a request to the node machine, which queues it for the leader. `None` if the node has
+    /// ended. The caller must go on to [`Engine::wait_for_reply`], or withdraw the request.
+    fn send_request(
+        self: &Arc<Self>,
+        node: &mut Node<RegistryHost>,
+        table: &RawTable,
+        call: Arc<[u8]>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Option<Caller<Option<Incarnation>>> {
+        assert!(!table.is_strict(), "the requests of a strict table go through the log");
+        let copies = match ack {
+            Ack::All | Ack::Stable => None,
+            // The leader's own copy is enough.
+            Ack::Local => Some(1),
+            Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
+        };
+        let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let new_request = NewRequest { call, copies, timeout, after: table.acks().written() };
+        let (id, effects) = node.request(monotonic(), table.id(), new_request);
+        let Some(caller) = self.sequencer.callers().join(id) else {
+            node.cancel_request(table.id(), id);
+            return None;
+        };
+        self.carry_out(node, effects);
+        Some(caller)
+    }
+
+    /// Waits for the reply to a request. If the future is dropped, the request is withdrawn.
+    async fn wait_for_reply(
+        self: &Arc<Self>,
+        table: &RawTable,
+        caller: Caller<Option<Incarnation>>,
+    ) -> (Reply, Option<String>) {
+        let id = caller.id;
+        self.mesh().batching().note(caller.waiting_callers);
+        // Flush at once only if no other request would share the flush.
+        if caller.waiting_callers == 1 {
+            self.mesh().flush();
+        }
+        let outcome =
+            self.sequencer.callers().wait(caller, || self.cancel_abandoned(table.id(), id)).await;
+        // Without an answer the node has ended.
+        let Some((reply, executor)) = outcome else { return (Reply::Uncertain, None) };
+        let name = executor.filter(|_| reply == Reply::Uncertain).and_then(|executor| {
+            self.driver.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
+        });
+        (reply, name)
+    }
+
+    /// Does the same as [`Engine::request`] for operations, in a request that other calls share.
+    /// Returns `None` if nothing was sent, and the operations need a request of their own.
+    pub(crate) async fn request_shared(
+        self: &Arc<Self>,
+        table: &RawTable,
+        operations: &[AtomicOp],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Option<(Reply, Option<String>)> {
+        // A leader's own requests cost little.
+        if table.access().leads() {
+            return None;
+        }
+        // An unresolved conflict makes the leader refuse an entire request. And near a memory
+        // limit, some calls may fit although all of them together do not.
+        let rules = table.rules();
+        if rules.has_function
+            || rules.max_bytes < usize::MAX
+            || table.pressure() >= MemoryPressure::Full
+        {
+            return None;
+        }
+        let unsent = table.unsent_requests();
+        let is_alone = || unsent.is_empty() && self.sequencer.callers().is_empty();
+        if is_alone() || !SharedCall::accepts(operations) {
+            return None;
+        }
+        let claim = self.mesh().claim_flush();
+        let (request, index) = unsent.add(operations, ack, timeout);
+        let part = SharedPart { engine: self, table, request, index };
+        if index == 0 {
+            let sender = SendTask::new(self, table);
+            self.mesh().delegation().before_flush(Box::new(move || sender.start()));
+        } else if index + 1 == SharedCall::MAX_PARTS {
+            // The leader can work on this request while the other tasks fill the next one.
+            SendTask::new(self, table).start();
+        }
+        if let Some(claim) = claim {
+            claim.flush_with_others().await;
+        }
+        Some(part.reply().await)
+    }
+
+    /// Hands the table's unsent requests to the node machine, oldest first.
+    fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<RegistryHost>, table: &RawTable) {
+        while let Some(request) = table.unsent_requests().pop() {
+            match request {
+                UnsentRequest::Shared(request) => self.send_shared_request(node, table, request),
+                UnsentRequest::Single(request) => {
+                    // The lock is held, so that a call which goes away finds its request sent.
+                    let mut request = request.lock();
+                    if let SingleRequest::Unsent { call, ack, timeout } = take(&mut *request)
+                        && let Some(caller) = self.send_request(node, table, call, ack, timeout)
+                    {
+                        *request = SingleRequest::Sent(caller);
+                    }
+                }
+            }
+        }
+    }
+
+    fn send_shared_request(
+        self: &Arc<Self>,
+        node: &mut Node<RegistryHost>,
+        table: &RawTable,
+        request: Arc<SharedRequest>,
+    ) {
+        let receiver = ReplyTask { table: table.without_node(), request };
+        let request = &receiver.request;
+        let Some(call) = request.freeze(table.pressure()) else { return };
+        if let Some(caller) = self.send_request(node, table, call, request.ack, request.timeout) {
+            request.set_id(caller.id);
+            self.spawn(receiver.run(Arc::clone(self), caller));
+        }
+    }
+}
 
 /// The request of a call that waits for its turn at the node machine. Another task may send the
 /// request meanwhile. Dropping this cancels the request in either case.
@@ -54,7 +264,7 @@ impl Drop for QueuedRequest<'_> {
             }
             SingleRequest::Sent(caller) => {
                 if self.engine.sequencer.callers().leave(caller.id) {
-                    self.engine.give_up(self.table.id(), caller.id);
+                    self.engine.cancel_abandoned(self.table.id(), caller.id);
                 }
             }
             SingleRequest::Gone => {}
@@ -62,252 +272,22 @@ impl Drop for QueuedRequest<'_> {
     }
 }
 
-impl Engine {
-    /// Gives up a request whose caller has gone away: this node neither executes nor repeats it.
-    /// Another leader is told to drop it, but may have begun it by then.
-    fn give_up(self: &Arc<Self>, table: TableId, id: RequestId) {
-        self.driver.lock_for(None).cancel_request(table, id);
-        self.spawn(Arc::clone(self).withdraw(table, id, None));
-    }
-
-    /// Tells the leader to drop a request that may wait there, or one `part` of a shared request.
-    /// Nobody waits for the reply.
-    pub(crate) async fn withdraw(
-        self: Arc<Self>,
-        table: TableId,
-        id: RequestId,
-        part: Option<usize>,
-    ) {
-        let Some(table) = self.table(table) else { return };
-        table.congestion().eased().await;
-        let mut node = self.driver.lock_for(Some(&table));
-        // A request outlasts a broken link. But it may wait behind others, and those behind the one
-        // to drop.
-        let call = Call::cancellation(id.number, part);
-        let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
-        let asking = NewRequest {
-            call,
-            copies: Some(1),
-            timeout: WITHDRAWAL_WAITS,
-            after: table.acks().written(),
-        };
-        effects.extend(node.request(steady(), table.id(), asking).1);
-        self.carry_out(&node, effects);
-        self.mesh().schedule_flush();
-    }
-
-    /// Has the leader of `table` execute an operation. When this returns, this node has the write
-    /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is
-    /// known.
-    ///
-    /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Again`], and the
-    /// wait for acknowledgements. It does not limit the leader's work.
-    pub(crate) async fn request(
-        self: &Arc<Self>,
-        table: &RawTable,
-        call: Arc<[u8]>,
-        ack: Ack,
-        timeout: Duration,
-    ) -> (Reply, Option<String>) {
-        let sent = {
-            let mut turn = pin!(self.driver.turn(table));
-            if let Poll::Ready(_turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
-                let mut node = self.driver.lock_for(Some(table));
-                self.send_unsent_requests(&mut node, table);
-                self.send_request(&mut node, table, call, ack, timeout)
-            } else {
-                // Later calls that share a request do not wait for the turn, and must not overtake.
-                let queued =
-                    QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
-                let _turn = turn.await;
-                self.send_unsent_requests(&mut self.driver.lock_for(Some(table)), table);
-                queued.into_caller()
-            }
-        };
-        let Some(caller) = sent else { return (Reply::Retry, None) };
-        self.wait_for_reply(table, caller).await
-    }
-
-    /// Hands a request to the node machine, which queues it for the leader. `None` if the node has
-    /// ended. The caller must go on to [`Engine::wait_for_reply`], or withdraw the request.
-    pub(crate) fn send_request(
-        self: &Arc<Self>,
-        node: &mut Node<Host>,
-        table: &RawTable,
-        call: Arc<[u8]>,
-        ack: Ack,
-        timeout: Duration,
-    ) -> Option<Caller<Option<Incarnation>>> {
-        assert!(!table.is_strict(), "the requests of a strict table go through the log");
-        let copies = match ack {
-            Ack::All | Ack::Stable => None,
-            // The leader's own copy is enough.
-            Ack::Local => Some(1),
-            Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
-        };
-        let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let asking = NewRequest { call, copies, timeout, after: table.acks().written() };
-        let (id, effects) = node.request(steady(), table.id(), asking);
-        let Some(caller) = self.sequencer.callers().join(id) else {
-            node.cancel_request(table.id(), id);
-            return None;
-        };
-        self.carry_out(node, effects);
-        Some(caller)
-    }
-
-    /// Waits for the reply to a request. If the future is dropped, the request is withdrawn.
-    pub(crate) async fn wait_for_reply(
-        self: &Arc<Self>,
-        table: &RawTable,
-        caller: Caller<Option<Incarnation>>,
-    ) -> (Reply, Option<String>) {
-        let id = caller.id;
-        self.mesh().batching().note(caller.crowd);
-        // Flush at once only if no other request would share the flush.
-        if caller.crowd == 1 {
-            self.mesh().flush();
-        }
-        let answer = self.sequencer.callers().wait(caller, || self.give_up(table.id(), id)).await;
-        // Without an answer the node has ended.
-        let Some((reply, asked)) = answer else { return (Reply::Uncertain, None) };
-        let name = asked.filter(|_| reply == Reply::Uncertain).and_then(|asked| {
-            self.driver.lock().nodes().find(asked).map(|known| known.node.id.name.clone())
-        });
-        (reply, name)
-    }
-}
-
-// MERGED: Lets the concurrent calls of a follower share requests to the leader.
-//
-// A connection forwards the commands of a pipeline as one request. A Rust program has no pipeline:
-// it has many tasks, each with one call. With a request for each call, a follower spent most of
-// its time on numbering, sending and answering requests, and its threads fought for the lock of
-// the node machine.
-//
-// For example, 64 tasks on follower B call `insert_new`. The first call finds no request under
-// way, and is sent at once by itself. The second call opens a [`SharedRequest`]. The next calls
-// add their operations to that request, or to the next one when it is full. Once the ready tasks
-// of the program have run (`mesh/delegation.rs`), a [`Sender`] on the node's runtime sends the
-// requests. So no call waits for an earlier reply, and requests grow with the load. [`SharedCall`]
-// describes the leader's side.
-//
-// Invariants:
-//
-// - A sender is started for each shared request, and sends all unsent requests of the table. A
-//   call with a request of its own sends them first too, or joins their queue if it has to wait.
-//   So calls reach the leader in their order.
-// - Once a call has been dropped, this node does not send its operations again, as for a request
-//   of its own. The other calls of the request go on.
-
 /// The part of one call in a shared request. Dropping the part before the reply cancels it.
-struct Part<'a> {
+struct SharedPart<'a> {
     engine: &'a Arc<Engine>,
     table: &'a RawTable,
     request: Arc<SharedRequest>,
     index: usize,
 }
 
-/// The duty to send a table's unsent requests. If the node stops, the sender is dropped, and
-/// answers their calls with an error.
-struct Sender {
-    engine: Arc<Engine>,
-    table: RawTable,
-    has_sent: bool,
-}
-
-/// The duty to hand the reply to the calls of a request. Dropping it answers them with an error.
-struct Receiver {
-    table: RawTable,
-    request: Arc<SharedRequest>,
-}
-
-impl Engine {
-    /// Does the same as [`Engine::request`] for operations, in a request that other calls share.
-    /// Returns `None` if nothing was sent, and the operations need a request of their own.
-    pub(crate) async fn request_shared(
-        self: &Arc<Self>,
-        table: &RawTable,
-        operations: &[AtomicOp],
-        ack: Ack,
-        timeout: Duration,
-    ) -> Option<(Reply, Option<String>)> {
-        // A leader's own requests cost little.
-        if table.access().leads() {
-            return None;
-        }
-        // An unresolved conflict makes the leader refuse an entire request. And near a memory
-        // limit, some calls may fit although all of them together do not.
-        let rules = table.rules();
-        if rules.has_function
-            || rules.max_bytes < usize::MAX
-            || table.pressure() >= MemoryPressure::Full
-        {
-            return None;
-        }
-        let unsent = table.unsent_requests();
-        let is_alone = || unsent.is_empty() && self.sequencer.callers().is_empty();
-        if is_alone() || !SharedCall::accepts(operations) {
-            return None;
-        }
-        let claim = self.mesh().claim_flush();
-        let (request, index) = unsent.add(operations, ack, timeout);
-        let part = Part { engine: self, table, request, index };
-        if index == 0 {
-            let sender = Sender::new(self, table);
-            self.mesh().delegation().before_flush(Box::new(move || sender.start()));
-        } else if index + 1 == SharedCall::MAX_PARTS {
-            // The leader can work on this request while the other tasks fill the next one.
-            Sender::new(self, table).start();
-        }
-        if let Some(claim) = claim {
-            claim.flush_with_others().await;
-        }
-        Some(part.reply().await)
-    }
-
-    /// Hands the table's unsent requests to the node machine, oldest first.
-    pub(crate) fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<Host>, table: &RawTable) {
-        while let Some(request) = table.unsent_requests().pop() {
-            match request {
-                UnsentRequest::Shared(request) => self.send_shared_request(node, table, request),
-                UnsentRequest::Single(request) => {
-                    // The lock is held, so that a call which goes away finds its request sent.
-                    let mut request = request.lock();
-                    if let SingleRequest::Unsent { call, ack, timeout } = take(&mut *request)
-                        && let Some(caller) = self.send_request(node, table, call, ack, timeout)
-                    {
-                        *request = SingleRequest::Sent(caller);
-                    }
-                }
-            }
-        }
-    }
-
-    fn send_shared_request(
-        self: &Arc<Self>,
-        node: &mut Node<Host>,
-        table: &RawTable,
-        request: Arc<SharedRequest>,
-    ) {
-        let receiver = Receiver { table: table.without_node(), request };
-        let request = &receiver.request;
-        let Some(call) = request.seal(table.pressure()) else { return };
-        if let Some(caller) = self.send_request(node, table, call, request.ack, request.timeout) {
-            request.set_id(caller.id);
-            self.spawn(receiver.run(Arc::clone(self), caller));
-        }
-    }
-}
-
-impl Part<'_> {
+impl SharedPart<'_> {
     /// Waits for the reply to the request, and returns the share of this part.
     async fn reply(&self) -> (Reply, Option<String>) {
         let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
         self.table.mesh().delegation().wake_others();
         let (Reply::Executed(done), _) = reply else { return reply.clone() };
         let found =
-            done.payload.as_deref().and_then(|told| SharedCall::result_of(told, self.index));
+            done.payload.as_deref().and_then(|payload| SharedCall::result_of(payload, self.index));
         let result = match found {
             Some(Some(result)) => result,
             Some(None) => return (Reply::Refused(Refused::Memory), None),
@@ -321,16 +301,16 @@ impl Part<'_> {
                 );
             }
         };
-        let told = Some(result.encoded.into());
+        let payload = Some(result.encoded.into());
         let own = match result.has_written {
             true => ExecutedReply {
-                payload: told,
+                payload,
                 by: done.by.clone(),
                 missing: done.missing.clone(),
                 ..*done
             },
             false => ExecutedReply {
-                payload: told,
+                payload,
                 dot: None,
                 by: done.by.clone(),
                 missing: Vec::new(),
@@ -341,7 +321,7 @@ impl Part<'_> {
     }
 }
 
-impl Drop for Part<'_> {
+impl Drop for SharedPart<'_> {
     fn drop(&mut self) {
         if !self.request.cancel_part(self.index) {
             return;
@@ -351,13 +331,21 @@ impl Drop for Part<'_> {
         let mut node = self.engine.driver.lock_for(None);
         let Some(id) = self.request.id() else { return };
         node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
-        self.engine.spawn(Arc::clone(self.engine).withdraw(table, id, Some(self.index)));
+        self.engine.spawn(Arc::clone(self.engine).cancel_on_leader(table, id, Some(self.index)));
     }
 }
 
-impl Sender {
-    fn new(engine: &Arc<Engine>, table: &RawTable) -> Sender {
-        Sender { engine: Arc::clone(engine), table: table.without_node(), has_sent: false }
+/// The duty to send a table's unsent requests. If the node stops, the sender is dropped, and
+/// answers their calls with an error.
+struct SendTask {
+    engine: Arc<Engine>,
+    table: RawTable,
+    has_sent: bool,
+}
+
+impl SendTask {
+    fn new(engine: &Arc<Engine>, table: &RawTable) -> SendTask {
+        SendTask { engine: Arc::clone(engine), table: table.without_node(), has_sent: false }
     }
 
     fn start(self) {
@@ -369,27 +357,33 @@ impl Sender {
             // The node shares the program's runtime, whose ready tasks may still add their calls.
             tokio::task::yield_now().await;
         }
-        let Sender { engine, table, has_sent } = &mut self;
-        let _turn = engine.driver.turn(table).await;
+        let SendTask { engine, table, has_sent } = &mut self;
+        let _turn = engine.driver.request_turn(table).await;
         engine.send_unsent_requests(&mut engine.driver.lock_for(Some(table)), table);
         *has_sent = true;
     }
 }
 
-impl Drop for Sender {
+impl Drop for SendTask {
     fn drop(&mut self) {
         while !self.has_sent
             && let Some(request) = self.table.unsent_requests().pop()
         {
             // The call of a single request finds out by itself that the node has ended.
             if let UnsentRequest::Shared(request) = request {
-                drop(Receiver { table: self.table.clone(), request });
+                drop(ReplyTask { table: self.table.clone(), request });
             }
         }
     }
 }
 
-impl Receiver {
+/// The duty to hand the reply to the calls of a request. Dropping it answers them with an error.
+struct ReplyTask {
+    table: RawTable,
+    request: Arc<SharedRequest>,
+}
+
+impl ReplyTask {
     async fn run(self, engine: Arc<Engine>, caller: Caller<Option<Incarnation>>) {
         tokio::select! {
             biased;
@@ -401,7 +395,7 @@ impl Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for ReplyTask {
     fn drop(&mut self) {
         let reply = if self.request.id().is_some() { Reply::Uncertain } else { Reply::Retry };
         self.request.set_reply((reply, None), self.table.mesh().delegation());

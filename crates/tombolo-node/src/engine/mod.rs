@@ -15,22 +15,22 @@ mod strict_tables;
 pub(crate) mod tasks;
 
 use crate::callback::Callbacks;
-use crate::clock::{self, steady};
+use crate::clock::{self, monotonic};
 use crate::driver::Driver;
 use crate::error::StopReason;
 use crate::leader::Sequencer;
 use crate::leader::procedures::Procedures;
-use crate::lifecycle::Life;
+use crate::lifecycle::Lifecycle;
 use crate::links::{Links, Unflushed};
 use crate::membership::admission::Admission;
 use crate::membership::discovery::DiscoveryState;
 use crate::membership::upgrade::Upgrade;
-use crate::membership::{Expected, Membership, Past};
-use crate::registry::{Host, Registry, Tables};
-use crate::table::{Common, RawTable};
+use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
+use crate::registry::{RegistryHost, TableIndex, TableRegistry};
+use crate::table::{NodeResources, RawTable};
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
-use crate::transport::handshake::Local;
+use crate::transport::handshake::HandshakeConfig;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -43,11 +43,19 @@ use tombolo_core::{
 };
 use tombolo_platform::task::Runtime;
 
+// MERGED: Steps of the node machine: events and commands go in, and their effects reach the parts.
+
+// MERGED: Trace of what enters and leaves the node machine.
+//
+// Together with the messages, which links trace as they pass, it shows a sync as the dialogue of
+// `docs/internals/replication.md`. Keys and values are left out: a log is read by more people than
+// a table.
+
 /// One node, as a composition of parts. A part may only use those above it.
 pub(crate) struct Engine {
-    life: Life,
+    life: Lifecycle,
     callbacks: Callbacks,
-    tables: Tables,
+    tables: TableRegistry,
     driver: Driver,
     links: Links,
     admission: Admission,
@@ -58,28 +66,28 @@ pub(crate) struct Engine {
 }
 
 /// The settings of an engine, and the objects that its caller creates.
-pub(crate) struct Setup {
+pub(crate) struct EngineSetup {
     pub(crate) predecessor: Option<NodeId>,
-    pub(crate) local: Local,
-    pub(crate) common: Common,
-    pub(crate) registry: Arc<Registry>,
-    pub(crate) node: Node<Host>,
+    pub(crate) local: HandshakeConfig,
+    pub(crate) common: NodeResources,
+    pub(crate) registry: Arc<TableIndex>,
+    pub(crate) node: Node<RegistryHost>,
     pub(crate) throttle: Option<Throttle>,
     pub(crate) timeouts: LivenessTimeouts,
     pub(crate) bootstrap_timeout: Option<Duration>,
-    pub(crate) expected: Expected,
-    pub(crate) past: Past,
+    pub(crate) expected: ExpectedSize,
+    pub(crate) past: PriorKnowledge,
 }
 
 /// Work that an engine hands to its tasks.
-pub(crate) struct Orders {
+pub(crate) struct DialRequests {
     /// Addresses to dial. The node machine asks for one attempt at a time for each.
     addresses: UnboundedReceiver<String>,
 }
 
 impl Engine {
-    pub(crate) fn new(setup: Setup, runtime: Runtime) -> (Arc<Engine>, Orders) {
-        let Setup { local, common, node, .. } = setup;
+    pub(crate) fn new(setup: EngineSetup, runtime: Runtime) -> (Arc<Engine>, DialRequests) {
+        let EngineSetup { local, common, node, .. } = setup;
         let me = local.id.clone();
         assert_eq!(node.nodes().me().node.id, me, "machine and handshakes name one process");
         let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
@@ -89,10 +97,10 @@ impl Engine {
         let overdue_after = setup.timeouts.overdue_after();
         let procedures = Procedures::new(Arc::clone(&common.functions.tasks), overdue_after);
         let engine = Engine {
-            life: Life::new(me, setup.predecessor, runtime, common.running.clone()),
+            life: Lifecycle::new(me, setup.predecessor, runtime, common.running.clone()),
             callbacks: Callbacks::new(Arc::clone(&common.functions.tasks)),
-            tables: Tables::new(setup.registry, &common),
-            driver: Driver::new(node, common.lists.holds),
+            tables: TableRegistry::new(setup.registry, &common),
+            driver: Driver::new(node, common.lists.long_locks),
             links,
             admission,
             upgrade,
@@ -100,10 +108,10 @@ impl Engine {
             membership,
             sequencer: Sequencer::new(Arc::new(procedures)),
         };
-        (Arc::new(engine), Orders { addresses })
+        (Arc::new(engine), DialRequests { addresses })
     }
 
-    pub(crate) fn life(&self) -> &Life {
+    pub(crate) fn life(&self) -> &Lifecycle {
         &self.life
     }
 
@@ -111,7 +119,7 @@ impl Engine {
         &self.callbacks
     }
 
-    pub(crate) fn tables(&self) -> &Tables {
+    pub(crate) fn tables(&self) -> &TableRegistry {
         &self.tables
     }
 
@@ -181,9 +189,11 @@ impl Engine {
 
     /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if
     /// it has stopped.
-    pub(crate) fn gives_up(&self) -> bool {
+    pub(crate) fn stop_if_out_of_memory(&self) -> bool {
         self.links.measure_memory(&self.tables);
-        if let Some(reason) = self.tables.lack_of_memory().filter(|_| !self.driver.has_joined()) {
+        if let Some(reason) =
+            self.tables.out_of_memory_reason().filter(|_| !self.driver.has_joined())
+        {
             self.stop(reason);
         }
         self.life.has_ended()
@@ -200,11 +210,7 @@ impl Engine {
         self.tables.release_all();
         self.links.topics().end();
     }
-}
 
-// MERGED: Steps of the node machine: events and commands go in, and their effects reach the parts.
-
-impl Engine {
     /// Hands an event to the node machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
         let mut node = self.driver.lock_to_handle(&self.tables, &event);
@@ -212,10 +218,10 @@ impl Engine {
     }
 
     /// Handles an event with the node machine that the caller has locked.
-    pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<Host>, event: Event) {
+    pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<RegistryHost>, event: Event) {
         trace_event(&event);
-        let effects = node.handle(steady(), event);
-        clock::follow(node.clock());
+        let effects = node.handle(monotonic(), event);
+        clock::set_cluster_time(node.clock());
         self.carry_out(node, effects);
     }
 
@@ -224,10 +230,10 @@ impl Engine {
     pub(crate) fn create(
         self: &Arc<Self>,
         name: &str,
-        declaration: TableConfig,
+        config: TableConfig,
     ) -> Result<Option<RawTable>, CreateTableError> {
         // The node machine may wait for a large transaction, and most tables are open already.
-        let is_same = |table: &RawTable| table.declaration() == declaration;
+        let is_same = |table: &RawTable| table.config() == config;
         if let Some(table) = self.tables.named(name).filter(is_same) {
             return Ok(Some(table));
         }
@@ -236,18 +242,18 @@ impl Engine {
         if let Some(table) =
             self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
         {
-            if is_same(&table) || table.epochs().contains_config(&declaration) {
+            if is_same(&table) || table.config_history().contains_config(&config) {
                 return Ok(Some(table));
             }
-            let theirs = table.declaration();
+            let theirs = table.config();
             let peer = self.me().name.clone();
-            let found = TableConfigMismatch { table: name.into(), peer, ours: declaration, theirs };
+            let found = TableConfigMismatch { table: name.into(), peer, ours: config, theirs };
             return Err(CreateTableError::Mismatch(Box::new(found)));
         }
-        if node.declared(id).is_none() && (declaration.is_strict() || self.table(id).is_some()) {
+        if node.declared(id).is_none() && (config.is_strict() || self.table(id).is_some()) {
             return Ok(None);
         }
-        let (id, effects) = node.create(steady(), name, declaration)?;
+        let (id, effects) = node.create(monotonic(), name, config)?;
         self.carry_out(&node, effects);
         Ok(self.table(id))
     }
@@ -255,23 +261,23 @@ impl Engine {
     /// Returns the view of a table. `None` if the table is withdrawn.
     pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
         let node = self.driver.lock();
-        let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_logged(table));
-        (!table.is_withdrawn()).then(view)
+        let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_strict(table));
+        (!table.is_dropped()).then(view)
     }
 
     /// Returns the view of a strict table, which all nodes have by their log.
-    pub(crate) fn view_of_logged(&self, table: &RawTable) -> TableView {
+    pub(crate) fn view_of_strict(&self, table: &RawTable) -> TableView {
         TableView {
             id: table.id(),
             name: table.name().to_owned(),
-            config: table.declaration(),
+            config: table.config(),
             writable: table.is_writable(),
             missing: Vec::new(),
             merging: Vec::new(),
             mismatches: Vec::new(),
             blocked: Vec::new(),
-            config_version: table.epochs().current(),
-            carried_by: self.mesh().links().iter().map(|link| link.incarnation).collect(),
+            config_version: table.config_history().current(),
+            carried_by: self.mesh().links().iter().map(|link| link.incarnation()).collect(),
             paused: false,
         }
     }
@@ -279,17 +285,17 @@ impl Engine {
     /// Runs a command on the node machine, and carries out the effects.
     pub(crate) fn command<E>(
         self: &Arc<Self>,
-        ask: impl FnOnce(&mut Node<Host>, Millis) -> Result<Vec<Effect>, E>,
+        command: impl FnOnce(&mut Node<RegistryHost>, Millis) -> Result<Vec<Effect>, E>,
     ) -> Result<(), E> {
         let mut node = self.driver.lock();
-        let effects = ask(&mut node, steady())?;
+        let effects = command(&mut node, monotonic())?;
         self.carry_out(&node, effects);
         Ok(())
     }
 
     /// Carries out effects of `node`, which stays locked, so that the effects of two events do not
     /// mix.
-    pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<Host>, effects: Vec<Effect>) {
+    pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<RegistryHost>, effects: Vec<Effect>) {
         let mut unflushed = Unflushed::default();
         for effect in effects {
             trace_effect(&effect);
@@ -319,13 +325,13 @@ impl Engine {
                         tracing::info!(table = table.name(), "the table accepts writes");
                     }
                 }
-                Effect::Adopt { table, config: declaration, history: epochs } => {
+                Effect::Adopt { table, config, history } => {
                     if let Some(table) = self.table(table) {
-                        table.adopt(&declaration, epochs);
+                        table.adopt(&config, history);
                     }
                 }
                 Effect::ResolveConflicts { table, rank } => {
-                    self.tables.judge(&self.life, &self.callbacks, table, rank)
+                    self.tables.resolve_conflicts(&self.life, &self.callbacks, table, rank)
                 }
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {
@@ -340,8 +346,8 @@ impl Engine {
                     }
                 }
                 Effect::Serve { table, to, request } => self.serve(table, to, request),
-                Effect::Replied { id, reply, executor: asked } => {
-                    self.sequencer.callers().answer(id, reply, asked)
+                Effect::Replied { id, reply, executor } => {
+                    self.sequencer.callers().reply(id, reply, executor)
                 }
                 Effect::Notice(notice) => self.notice(node, notice),
             }
@@ -351,13 +357,13 @@ impl Engine {
     }
 
     /// Gives pub/sub the failure detector's paths, and the peers that subscriptions skip.
-    fn route_topics(&self, node: &Node<Host>) {
+    fn route_topics(&self, node: &Node<RegistryHost>) {
         let sites = self.membership.sites();
         let own = sites.get(&self.me().name).map_or("", String::as_str);
         // The site of a member that this node has never been linked with is unknown.
         let is_remote = |name: &str| sites.get(name).map_or(!own.is_empty(), |site| site != own);
-        let members = node.nodes().others().map(|known| &known.node.id);
-        let remote = members.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
+        let nodes = node.nodes().others().map(|known| &known.node.id);
+        let remote = nodes.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
         self.links.topics().set_paths(node.liveness().paths(), &remote);
         self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
     }
@@ -369,12 +375,6 @@ impl Engine {
         self.carry_out(&node, effects);
     }
 }
-
-// MERGED: Trace of what enters and leaves the node machine.
-//
-// Together with the messages, which links trace as they pass, it shows a sync as the dialogue of
-// `docs/internals/replication.md`. Keys and values are left out: a log is read by more people than
-// a table.
 
 /// Traces an event.
 fn trace_event(event: &Event) {

@@ -3,11 +3,11 @@
 use super::Engine;
 use crate::callback::events::NodeEvent;
 use crate::callback::policy::describe_missing_function;
-use crate::clock::steady;
+use crate::clock::monotonic;
 use crate::error::StopReason;
 use crate::membership;
 use crate::memory::warnings::cannot_merge;
-use crate::registry::Host;
+use crate::registry::RegistryHost;
 use crate::table::{FunctionState, RawTable};
 use std::sync::Arc;
 use tombolo_core::{
@@ -16,9 +16,276 @@ use tombolo_core::{
 };
 use tombolo_status::ClockOffset;
 
+/// Milliseconds for which a function may be absent without an alarm. A Lua text can arrive after
+/// its table, and a program opens its tables some time after it has started.
+const FUNCTION_GRACE_MS: u64 = 5_000;
+
+// MERGED: Raises an alarm for each table whose conflict function is missing.
+//
+// A table with `policy=lua(union@…)` or `policy=resolve(union)` works without its function until
+// the first conflict. Readers then see one side's value instead of the merged one, which is easy
+// to overlook. There are many causes: a backup that lacked the Lua text, a flushed table of texts,
+// or a retired program. So the alarm follows from the present state, and not from such an event.
+//
+// The ticker calls [`Engine::check_functions`] once a second. That tells each peer which functions
+// this node has, and looks for the function of each table:
+//
+// - A daemon must have the text of a Lua function itself, because all daemons get all texts.
+// - Otherwise it is enough that this node or a linked node has the function. For example, a daemon
+//   has no Rust resolvers, and leaves their conflicts to a program.
+//
+// The alarm is raised after the function has been absent for [`FUNCTION_GRACE_MS`]. It needs neither
+// a conflict nor stable writes, so it also works beside a dead node. It never makes the node
+// unready, because the program that brings the function must be able to join.
+
+impl Engine {
+    fn on_site_restarted(&self) {
+        self.membership.note_site_restart();
+        tracing::warn!(
+            "no running node of the cluster is reachable, so this site serves from its snapshots; \
+             its tables merge with those of the other sites when the network partition heals"
+        );
+    }
+
+    pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
+        match notice {
+            Notice::Joined { begun: true } => log_bootstrap(machine),
+            Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
+            Notice::SiteRestarted => self.on_site_restarted(),
+            Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
+            Notice::Adopted { table, peer } => {
+                tracing::info!(table, peer, "added a table that the peer has")
+            }
+            Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
+            Notice::Overruled(mismatch) => warn_of_overruled(mismatch),
+            Notice::Refused { table, peer, error } => {
+                if self.links.refuse_table(&peer, &table) {
+                    tracing::error!(
+                        table,
+                        peer,
+                        "cannot add the peer's table on this node: {error}"
+                    );
+                }
+            }
+            Notice::Flood { peer } => self.end_flood(&peer),
+            // There can be only one member of each name, so the older of the two processes ends
+            // (rule 1).
+            Notice::Superseded { by } => {
+                self.stop(StopReason::Superseded { by: by.to_string() });
+            }
+            Notice::Clock { node, ahead, wrong } => self.on_clock_checked(node.name, ahead, wrong),
+            // The safety net of rule 4: tables that have seen the same writes should be equal.
+            Notice::Differs { table, peer } => self.on_tables_differ(table, peer),
+            Notice::Lost { table, .. } => self.on_writes_lost(table),
+            Notice::Syncing { table, peer } => self.notify_resolver(table, peer, true),
+            Notice::PartReceived { table, peer, report } => self.record_sync(table, peer, report),
+            Notice::Synced { table, peer, report } => self.on_synced(table, peer, report),
+            Notice::Up { node } => self.on_node_up(node),
+            Notice::Down { node, cause } => self.on_node_down(machine, node, cause),
+            Notice::Forgotten { node, has_left } => self.on_forgotten(&node.name, has_left),
+            Notice::Altered { table, config } => {
+                let table = self.tables.name_of(table);
+                tracing::info!(table, config = %config, "the table was altered");
+                self.tables.save_soon(&table);
+                let config = config.to_string();
+                self.callbacks.emit(NodeEvent::Altered { table, declaration: config });
+            }
+            Notice::Dropped { table } => {
+                tracing::info!(table, "the table was dropped");
+                self.tables.note_dropped();
+                self.callbacks.emit(NodeEvent::Dropped { table });
+            }
+            Notice::MergeBlocked { table, peer } => self.on_merge_blocked(table, peer),
+            Notice::NotEnoughMemory { table, peer, shortfall } => {
+                self.on_memory_shortfall(table, peer, shortfall)
+            }
+            Notice::MergeUnblocked { table, peer } => {
+                let (table, peer) = self.names(table, peer);
+                tracing::info!(
+                    table,
+                    peer,
+                    "the merge is no longer blocked; merging the table with the peer's copy"
+                );
+                self.callbacks.emit(NodeEvent::MergeUnblocked { table, peer });
+            }
+        }
+    }
+
+    fn on_node_up(&self, node: NodeId) {
+        tracing::info!(node = node.name, "the node is up");
+        self.membership.down_history().up(&node.name);
+        self.discovery.recheck();
+        self.callbacks.emit(NodeEvent::NodeUp { node: node.name });
+    }
+
+    fn on_node_down(&self, machine: &Node<RegistryHost>, node: NodeId, cause: DownCause) {
+        let reason = self.membership.down_history().down(&node.name, cause);
+        if cause == DownCause::Left {
+            tracing::info!(node = node.name, %reason, "the node is down");
+        } else {
+            tracing::info!(
+                node = node.name,
+                "the node is down: {reason}. Tables that are not strict stay writable, and the \
+                 node gets the writes that it missed when it returns. Check that it is running \
+                 and reachable"
+            );
+        }
+        self.callbacks
+            .emit_node_down(|| membership::cleanup_guard(machine, &self.tables, self.me(), &node));
+        self.discovery.recheck();
+        let left = cause == DownCause::Left;
+        if machine.liveness().has_ended(node.incarnation()) {
+            self.links.end_source(&self.life, node.incarnation(), left);
+        }
+        self.callbacks.emit(NodeEvent::NodeDown { node: node.name, left });
+    }
+
+    fn on_merge_blocked(&self, table: TableId, peer: Incarnation) {
+        let (table, peer) = self.names(table, peer);
+        tracing::warn!(
+            table,
+            peer,
+            "the merge is blocked: this node and the peer both wrote to the table while they \
+             could not reach each other. Each side keeps serving its own data; run `tombolo \
+             preview` to see what the merge would change"
+        );
+        self.callbacks.emit(NodeEvent::MergeBlocked { table, peer });
+    }
+
+    fn on_memory_shortfall(&self, table: TableId, peer: Incarnation, shortfall: MemoryShortfall) {
+        let (table, peer) = self.names(table, peer);
+        let node = if shortfall.is_here { &self.me().name } else { &peer };
+        tracing::error!(table, peer, "{}", cannot_merge(&table, &peer, node, shortfall.bytes));
+        self.callbacks.emit(NodeEvent::MergeBlocked { table, peer });
+    }
+
+    fn on_tables_differ(&self, table: TableId, peer: Incarnation) {
+        let (table, peer) = self.names(table, peer);
+        tracing::warn!(
+            table,
+            peer,
+            "the table differs from the peer's copy although both have seen the same writes; \
+             comparing the copies to repair the difference"
+        );
+    }
+
+    fn on_writes_lost(&self, table: TableId) {
+        tracing::warn!(
+            table = self.table(table).map(|table| table.name().to_owned()),
+            "the table has stopped catching up, because no running node has the missing writes; \
+             it may contain only parts of their transactions"
+        );
+    }
+
+    /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.
+    fn on_forgotten(&self, node: &str, has_left: bool) {
+        if has_left {
+            tracing::info!(node, "the node is forgotten");
+        } else {
+            let text = "the node was down, and is now forgotten: the tables discard the \
+                        tombstones that they kept for it. If the node accepted writes meanwhile \
+                        and returns, deleted keys may reappear";
+            tracing::warn!(node, "{text}");
+        }
+        self.membership.down_history().forget(node);
+        self.membership.set_profile(node, None);
+        self.tables.forget_syncs(node);
+        // Each snapshot has the members.
+        self.tables.all().iter().for_each(|table| self.tables.save_soon(table.name()));
+    }
+
+    fn end_flood(&self, peer: &NodeId) {
+        self.admission.ban(&peer.name, "it reports more nodes than a cluster can have");
+        // The node is locked here, so the link's own tasks take it down.
+        self.mesh().link(peer.incarnation()).iter().for_each(|link| link.close());
+    }
+
+    fn on_clock_checked(&self, node: String, ahead: i64, wrong: bool) {
+        if wrong {
+            let text = "the node's clock differs from the clocks of the other nodes; synchronize \
+                        it, for example with NTP. Until then, the node uses the time of the other \
+                        nodes";
+            tracing::error!(node, ahead_ms = ahead, "{text}");
+        } else {
+            tracing::info!(node, "the node's clock is correct again");
+        }
+        self.callbacks.emit(NodeEvent::Clock {
+            node,
+            offset: ClockOffset::from_millis(ahead),
+            wrong,
+        });
+    }
+
+    fn on_synced(self: &Arc<Self>, id: TableId, incarnation: Incarnation, report: SyncReport) {
+        self.notify_resolver(id, incarnation, false);
+        let (table, peer) = self.names(id, incarnation);
+        let SyncReport { brought, removed, conflicts } = report;
+        tracing::debug!(table, peer, brought, removed, conflicts, "synced");
+        self.record_sync(id, incarnation, report);
+        let name = table.clone();
+        self.callbacks.emit(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
+        // Use another task, because the caller holds the node's lock, which `view_of` needs.
+        let engine = Arc::clone(self);
+        self.life.runtime().spawn(async move {
+            let view = engine.table(id).and_then(|it| engine.view_of(&it));
+            if view.is_some_and(|view| view.missing.is_empty()) {
+                engine.callbacks.emit(NodeEvent::Complete { table });
+            }
+        });
+    }
+
+    /// Keeps the report of a sync for the status.
+    fn record_sync(&self, id: TableId, peer: Incarnation, report: SyncReport) {
+        // The link may have ended with the last step of the sync.
+        if let Some(link) = self.mesh().link(peer) {
+            self.tables.remember_sync(id, &link.peer().name, report);
+        }
+    }
+
+    /// Tells the table's resolver, if it has one, that a sync begins or has ended.
+    fn notify_resolver(&self, id: TableId, peer: Incarnation, begins: bool) {
+        if let Some(resolver) =
+            self.table(id).and_then(|table| table.conflict_resolver().resolver())
+        {
+            self.callbacks.notify_sync(&self.life, resolver, self.names(id, peer), begins);
+        }
+    }
+
+    fn names(&self, table: TableId, peer: Incarnation) -> (String, String) {
+        (self.tables.name_of(table), self.links.name_of(peer))
+    }
+
+    /// Tells the peers which conflict functions this node has, and raises or ends the alarms.
+    pub(crate) fn check_functions(&self) {
+        let mut own = Vec::new();
+        for table in self.tables.all() {
+            let policy = table.conflict_resolver();
+            if policy.calls_application && !policy.lacks_function() {
+                own.push(table.id());
+            }
+            if self.has_function_of(&table) {
+                note_available(&table);
+            } else if table.is_writable() && self.driver.has_joined() {
+                note_absent(&table);
+            }
+        }
+        own.sort_unstable();
+        self.mesh().links().iter().for_each(|link| link.announce_functions(&own));
+    }
+
+    /// Returns true if the conflict function of a table is where it is needed, or if the policy
+    /// has no function.
+    pub(crate) fn has_function_of(&self, table: &RawTable) -> bool {
+        let policy = table.conflict_resolver();
+        !policy.lacks_function()
+            || !policy.needs_own_function()
+                && self.mesh().links().iter().any(|link| link.functions().peer_has(table.id()))
+    }
+}
+
 /// Logs the bootstrap. Nodes that start together all log it, so the line names the linked peers, to
 /// show that they form a single cluster.
-fn log_bootstrap(machine: &Node<Host>) {
+fn log_bootstrap(machine: &Node<RegistryHost>) {
     let mut peers: Vec<String> = machine.link_views().into_iter().map(|it| it.peer.name).collect();
     peers.sort();
     let what = if peers.is_empty() {
@@ -47,281 +314,16 @@ fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableCon
     );
 }
 
-impl Engine {
-    fn on_site_restarted(&self) {
-        self.membership.note_site_restart();
-        tracing::warn!(
-            "no running node of the cluster is reachable, so this site serves from its snapshots; \
-             its tables merge with those of the other sites when the network partition heals"
-        );
-    }
-
-    pub(crate) fn notice(self: &Arc<Self>, machine: &Node<Host>, notice: Notice) {
-        match notice {
-            Notice::Joined { begun: true } => log_bootstrap(machine),
-            Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
-            Notice::SiteRestarted => self.on_site_restarted(),
-            Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
-            Notice::Adopted { table, peer } => {
-                tracing::info!(table, peer, "added a table that the peer has")
-            }
-            Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),
-            Notice::Overruled(mismatch) => warn_of_overruled(mismatch),
-            Notice::Refused { table, peer, error } => {
-                if self.links.refuse_table(&peer, &table) {
-                    tracing::error!(
-                        table,
-                        peer,
-                        "cannot add the peer's table on this node: {error}"
-                    );
-                }
-            }
-            Notice::Flood { peer } => self.end_flood(&peer),
-            // There can be only one member of each name, so the older of the two processes ends
-            // (rule 1).
-            Notice::Superseded { by } => {
-                self.stop(StopReason::Superseded { by: by.to_string() });
-            }
-            Notice::Clock { node, ahead, wrong } => self.clock_judged(node.name, ahead, wrong),
-            // The safety net of rule 4: tables that have seen the same writes should be equal.
-            Notice::Differs { table, peer } => self.differs(table, peer),
-            Notice::Lost { table, .. } => self.lost(table),
-            Notice::Syncing { table, peer } => self.bracket(table, peer, true),
-            Notice::PartReceived { table, peer, report } => self.remember(table, peer, report),
-            Notice::Synced { table, peer, report } => self.synced(table, peer, report),
-            Notice::Up { node } => self.node_up(node),
-            Notice::Down { node, cause } => self.node_down(machine, node, cause),
-            Notice::Forgotten { node, has_left } => self.forgotten(&node.name, has_left),
-            Notice::Altered { table, config: declaration } => {
-                let table = self.tables.name_of(table);
-                tracing::info!(table, config = %declaration, "the table was altered");
-                self.tables.save_soon(&table);
-                let declaration = declaration.to_string();
-                self.callbacks.tell(NodeEvent::Altered { table, declaration });
-            }
-            Notice::Dropped { table } => {
-                tracing::info!(table, "the table was dropped");
-                self.tables.note_dropped();
-                self.callbacks.tell(NodeEvent::Dropped { table });
-            }
-            Notice::MergeBlocked { table, peer } => self.merge_blocked(table, peer),
-            Notice::NotEnoughMemory { table, peer, shortfall: shortage } => {
-                self.short(table, peer, shortage)
-            }
-            Notice::MergeUnblocked { table, peer } => {
-                let (table, peer) = self.names(table, peer);
-                tracing::info!(
-                    table,
-                    peer,
-                    "the merge is no longer blocked; merging the table with the peer's copy"
-                );
-                self.callbacks.tell(NodeEvent::MergeUnblocked { table, peer });
-            }
-        }
-    }
-
-    fn node_up(&self, node: NodeId) {
-        tracing::info!(node = node.name, "the node is up");
-        self.membership.downs().up(&node.name);
-        self.discovery.recheck();
-        self.callbacks.tell(NodeEvent::NodeUp { node: node.name });
-    }
-
-    fn node_down(&self, machine: &Node<Host>, node: NodeId, cause: DownCause) {
-        let reason = self.membership.downs().down(&node.name, cause);
-        if cause == DownCause::Left {
-            tracing::info!(node = node.name, %reason, "the node is down");
-        } else {
-            tracing::info!(
-                node = node.name,
-                "the node is down: {reason}. Tables that are not strict stay writable, and the \
-                 node gets the writes that it missed when it returns. Check that it is running \
-                 and reachable"
-            );
-        }
-        self.callbacks
-            .tell_departure(|| membership::guard(machine, &self.tables, self.me(), &node));
-        self.discovery.recheck();
-        let left = cause == DownCause::Left;
-        if machine.liveness().has_ended(node.incarnation()) {
-            self.links.end_source(&self.life, node.incarnation(), left);
-        }
-        self.callbacks.tell(NodeEvent::NodeDown { node: node.name, left });
-    }
-
-    fn merge_blocked(&self, table: TableId, peer: Incarnation) {
-        let (table, peer) = self.names(table, peer);
-        tracing::warn!(
-            table,
-            peer,
-            "the merge is blocked: this node and the peer both wrote to the table while they \
-             could not reach each other. Each side keeps serving its own data; run `tombolo \
-             preview` to see what the merge would change"
-        );
-        self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
-    }
-
-    fn short(&self, table: TableId, peer: Incarnation, shortage: MemoryShortfall) {
-        let (table, peer) = self.names(table, peer);
-        let node = if shortage.is_here { &self.me().name } else { &peer };
-        tracing::error!(table, peer, "{}", cannot_merge(&table, &peer, node, shortage.bytes));
-        self.callbacks.tell(NodeEvent::MergeBlocked { table, peer });
-    }
-
-    fn differs(&self, table: TableId, peer: Incarnation) {
-        let (table, peer) = self.names(table, peer);
-        tracing::warn!(
-            table,
-            peer,
-            "the table differs from the peer's copy although both have seen the same writes; \
-             comparing the copies to repair the difference"
-        );
-    }
-
-    fn lost(&self, table: TableId) {
-        tracing::warn!(
-            table = self.table(table).map(|table| table.name().to_owned()),
-            "the table has stopped catching up, because no running node has the missing writes; \
-             it may contain only parts of their transactions"
-        );
-    }
-
-    /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.
-    fn forgotten(&self, node: &str, has_left: bool) {
-        if has_left {
-            tracing::info!(node, "the node is forgotten");
-        } else {
-            let text = "the node was down, and is now forgotten: the tables discard the \
-                        tombstones that they kept for it. If the node accepted writes meanwhile \
-                        and returns, deleted keys may reappear";
-            tracing::warn!(node, "{text}");
-        }
-        self.membership.downs().forget(node);
-        self.membership.set_profile(node, None);
-        self.tables.forget_syncs(node);
-        // Each snapshot has the members.
-        self.tables.all().iter().for_each(|table| self.tables.save_soon(table.name()));
-    }
-
-    fn end_flood(&self, peer: &NodeId) {
-        self.admission.bar(&peer.name, "it reports more nodes than a cluster can have");
-        // The node is locked here, so the link's own tasks take it down.
-        self.mesh().link(peer.incarnation()).iter().for_each(|link| link.closed.cancel());
-    }
-
-    fn clock_judged(&self, node: String, ahead: i64, wrong: bool) {
-        if wrong {
-            let text = "the node's clock differs from the clocks of the other nodes; synchronize \
-                        it, for example with NTP. Until then, the node uses the time of the other \
-                        nodes";
-            tracing::error!(node, ahead_ms = ahead, "{text}");
-        } else {
-            tracing::info!(node, "the node's clock is correct again");
-        }
-        self.callbacks.tell(NodeEvent::Clock {
-            node,
-            offset: ClockOffset::from_millis(ahead),
-            wrong,
-        });
-    }
-
-    fn synced(self: &Arc<Self>, id: TableId, incarnation: Incarnation, report: SyncReport) {
-        self.bracket(id, incarnation, false);
-        let (table, peer) = self.names(id, incarnation);
-        let SyncReport { brought, removed, conflicts } = report;
-        tracing::debug!(table, peer, brought, removed, conflicts, "synced");
-        self.remember(id, incarnation, report);
-        let name = table.clone();
-        self.callbacks.tell(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // Use another task, because the caller holds the node's lock, which `view_of` needs.
-        let engine = Arc::clone(self);
-        self.life.runtime().spawn(async move {
-            let view = engine.table(id).and_then(|it| engine.view_of(&it));
-            if view.is_some_and(|view| view.missing.is_empty()) {
-                engine.callbacks.tell(NodeEvent::Complete { table });
-            }
-        });
-    }
-
-    /// Keeps the report of a sync for the status.
-    fn remember(&self, id: TableId, peer: Incarnation, report: SyncReport) {
-        // The link may have ended with the last step of the sync.
-        if let Some(link) = self.mesh().link(peer) {
-            self.tables.remember_sync(id, &link.peer.name, report);
-        }
-    }
-
-    /// Tells the table's resolver, if it has one, that a sync begins or has ended.
-    fn bracket(&self, id: TableId, peer: Incarnation, begins: bool) {
-        if let Some(resolver) = self.table(id).and_then(|table| table.judge().resolver()) {
-            self.callbacks.bracket(&self.life, resolver, self.names(id, peer), begins);
-        }
-    }
-
-    fn names(&self, table: TableId, peer: Incarnation) -> (String, String) {
-        (self.tables.name_of(table), self.links.name_of(peer))
-    }
-}
-
-// MERGED: Raises an alarm for each table whose conflict function is missing.
-//
-// A table with `policy=lua(union@…)` or `policy=resolve(union)` works without its function until
-// the first conflict. Readers then see one side's value instead of the merged one, which is easy
-// to overlook. There are many causes: a backup that lacked the Lua text, a flushed table of texts,
-// or a retired program. So the alarm follows from the present state, and not from such an event.
-//
-// The ticker calls [`Engine::check_functions`] once a second. That tells each peer which functions
-// this node has, and looks for the function of each table:
-//
-// - A daemon must have the text of a Lua function itself, because all daemons get all texts.
-// - Otherwise it is enough that this node or a linked node has the function. For example, a daemon
-//   has no Rust resolvers, and leaves their conflicts to a program.
-//
-// The alarm is raised after the function has been absent for [`FUNCTION_GRACE`]. It needs neither
-// a conflict nor stable writes, so it also works beside a dead node. It never makes the node
-// unready, because the program that brings the function must be able to join.
-
-/// Milliseconds for which a function may be absent without an alarm. A Lua text can arrive after
-/// its table, and a program opens its tables some time after it has started.
-const FUNCTION_GRACE: u64 = 5_000;
-
-impl Engine {
-    /// Tells the peers which conflict functions this node has, and raises or ends the alarms.
-    pub(crate) fn check_functions(&self) {
-        let mut own = Vec::new();
-        for table in self.tables.all() {
-            let judge = table.judge();
-            if judge.calls_program && !judge.lacks_function() {
-                own.push(table.id());
-            }
-            if self.has_function_of(&table) {
-                note_available(&table);
-            } else if table.is_writable() && self.driver.has_joined() {
-                note_absent(&table);
-            }
-        }
-        own.sort_unstable();
-        self.mesh().links().iter().for_each(|link| link.announce_functions(&own));
-    }
-
-    /// Returns true if the conflict function of a table is where it is needed, or if the policy
-    /// has no function.
-    pub(crate) fn has_function_of(&self, table: &RawTable) -> bool {
-        let judge = table.judge();
-        !judge.lacks_function()
-            || !judge.needs_own_function()
-                && self.mesh().links().iter().any(|link| link.functions.peer_has(table.id()))
-    }
-}
-
 fn note_absent(table: &RawTable) {
-    let judging = table.judging();
-    let now = steady();
-    match judging.function_state() {
-        FunctionState::Available => judging.set_function_state(FunctionState::AwaitedSince(now)),
-        FunctionState::AwaitedSince(since) if now.since(since) >= FUNCTION_GRACE => {
-            judging.set_function_state(FunctionState::Missing);
-            let alarm = describe_missing_function(table.name(), &table.declaration().policy);
+    let resolution_passes = table.resolution_passes();
+    let now = monotonic();
+    match resolution_passes.function_state() {
+        FunctionState::Available => {
+            resolution_passes.set_function_state(FunctionState::AwaitedSince(now))
+        }
+        FunctionState::AwaitedSince(since) if now.since(since) >= FUNCTION_GRACE_MS => {
+            resolution_passes.set_function_state(FunctionState::Missing);
+            let alarm = describe_missing_function(table.name(), &table.config().policy);
             tracing::error!(table = table.name(), "{alarm}");
         }
         FunctionState::AwaitedSince(_) | FunctionState::Missing => {}
@@ -329,23 +331,23 @@ fn note_absent(table: &RawTable) {
 }
 
 fn note_available(table: &RawTable) {
-    let judging = table.judging();
-    if !judging.is_function_missing() {
-        return judging.set_function_state(FunctionState::Available);
+    let resolution_passes = table.resolution_passes();
+    if !resolution_passes.is_function_missing() {
+        return resolution_passes.set_function_state(FunctionState::Available);
     }
     // Keys became unresolved while the Lua text was missing, and must be judged again. For a Rust
     // function, its registration does that.
-    if matches!(table.declaration().policy, Policy::Lua(_)) {
+    if matches!(table.config().policy, Policy::Lua(_)) {
         // A resolution pass that began without the text could still raise the alarm of a key. So
         // no pass may run now. If one does, the next check tries again.
-        if !judging.begin(table.judge().stuck_calls()) {
+        if !resolution_passes.try_start(table.conflict_resolver().stuck_calls()) {
             return;
         }
-        judging.set_function_state(FunctionState::Available);
-        table.with(|machine| machine.end_alarms());
-        judging.end(false);
+        resolution_passes.set_function_state(FunctionState::Available);
+        table.with_core(|machine| machine.end_alarms());
+        resolution_passes.finish(false);
     } else {
-        judging.set_function_state(FunctionState::Available);
+        resolution_passes.set_function_state(FunctionState::Available);
     }
     tracing::info!(table = table.name(), "the conflict function is no longer missing");
 }

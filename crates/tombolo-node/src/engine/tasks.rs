@@ -1,62 +1,42 @@
 //! Tasks that drive a node: ticks, syncs, upkeep and the watch on its memory.
 
 use super::failure_detection::{self, LinkMonitor};
-use super::{Engine, Orders, connections};
-use crate::blocking::give_way;
-use crate::clock::{steady, wall};
-use crate::registry::maintenance::{Resting, Watch};
+use super::{DialRequests, Engine, connections};
+use crate::blocking::yield_cpu;
+use crate::clock::{monotonic, wall};
+use crate::registry::maintenance::{IdleTables, MemoryMonitor};
 use crate::schedule;
-use crate::transport::heartbeat::Pulse;
+use crate::timeouts::{
+    CONFLICT_FUNCTION_POLL_INTERVAL, GC_INTERVAL, JOINING_MEMORY_POLL_INTERVAL,
+    MEMORY_POLL_INTERVAL, NAME_REFUSAL_EXPIRY, STALENESS_PING_INTERVAL, SYNC_TIME_SLICE,
+};
+use crate::transport::heartbeat::HeartbeatThread;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_discovery::Discovery;
 use tombolo_platform::net::Listener;
 
-/// Interval of additional pings on the data lane while the program asks how old the data is.
-const FRESH: Duration = Duration::from_millis(200);
-
-/// Interval at which the node looks for the conflict functions of its tables.
-const FUNCTION_CHECK: Duration = Duration::from_secs(1);
-
-/// Time without another refusal after which the node's name counts as free. The peer that refused
-/// it is gone then.
-const REFUSAL_OVER: Duration = Duration::from_secs(6);
-
-/// Time for which syncs are advanced without yielding. A step on a small table takes less time than
-/// yielding does.
-const SYNC_TURN: Duration = Duration::from_micros(100);
-
-/// Interval between the starts of two rounds of upkeep.
-const UPKEEP: Duration = Duration::from_millis(100);
-
 /// Number of rounds of upkeep after which the store's cache of free blocks is emptied.
-const CACHED_ROUNDS: u8 = 150;
-
-/// Interval at which memory usage is measured.
-const LOOK: Duration = Duration::from_millis(100);
-
-/// The same while the node joins. A sync can then fill a small container between two usual looks.
-const LOOK_WHILE_JOINING: Duration = Duration::from_millis(10);
+const CLEAR_CACHE_EVERY: u8 = 150;
 
 /// Starts all tasks of a node. They end with it.
 pub(crate) fn start(
     engine: &Arc<Engine>,
     listener: Listener,
-    orders: Orders,
-    pulse: Pulse,
+    dial_requests: DialRequests,
+    pulse: HeartbeatThread,
     backends: Vec<Box<dyn Discovery>>,
 ) {
-    let port = connections::Port::new(&engine.life, listener);
+    let port = connections::PeerPort::new(&engine.life, listener);
     spawn(engine, |engine| connections::accept_links(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
-    spawn(engine, |engine| connections::dial_addresses(engine, orders.addresses));
+    spawn(engine, |engine| connections::dial_addresses(engine, dial_requests.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
     spawn(engine, failure_detection::catch_up_after_pauses);
     spawn(engine, run_syncs);
-    spawn(engine, run_upkeep);
+    spawn(engine, run_garbage_collection);
     engine.spawn_vital(Arc::clone(engine.links.topics()).run());
     spawn(engine, watch_memory);
     spawn(engine, |engine| async move { engine.tables.report_uses().await });
@@ -67,11 +47,11 @@ pub(crate) fn start(
         let running = engine.life.running();
         let mesh = Arc::clone(engine.mesh());
         // Only a handshake checks a certificate. So the peers must link again, if they still can.
-        let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
+        let relink = move || mesh.links().iter().for_each(|link| link.close());
         engine.spawn_vital(async move { certificate.follow(running, relink).await });
     }
-    let told = Arc::clone(engine);
-    let report = move |event| told.handle(event);
+    let receiver = Arc::clone(engine);
+    let report = move |event| receiver.handle(event);
     engine.discovery.start(&engine.life, &engine.callbacks, local, backends, report);
 }
 
@@ -83,34 +63,34 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// Ticks the node machine, and measures the links for its failure detector.
-async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
-    let rest = engine.links.timeouts().idle_tick();
+async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
+    let idle_period = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();
     let mut last_function_check = Instant::now();
     let mut monitor = LinkMonitor::new();
     loop {
-        schedule::next(TICK, rest, busy(&engine, &monitor)).await;
-        pulse.note_round();
+        schedule::next(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
+        pulse.note_tick();
         monitor.measure(&engine);
-        if last_fresh.elapsed() >= FRESH {
+        if last_fresh.elapsed() >= STALENESS_PING_INTERVAL {
             last_fresh = Instant::now();
             engine.membership.refresh_ages(&engine.links);
         }
-        if last_function_check.elapsed() >= FUNCTION_CHECK {
+        if last_function_check.elapsed() >= CONFLICT_FUNCTION_POLL_INTERVAL {
             last_function_check = Instant::now();
             engine.check_functions();
         }
-        engine.forget_name_refusal(REFUSAL_OVER);
-        engine.membership.check_unsure(&engine.driver);
+        engine.forget_name_refusal(NAME_REFUSAL_EXPIRY);
+        engine.membership.may_miss_tables(&engine.driver);
         let awaits_peers = {
             let mut node = engine.driver.lock();
-            node.set_stalled(engine.mesh().has_stalled(steady()));
+            node.set_stalled(engine.mesh().has_stalled(monotonic()));
             // A reading from before a long wait for the lock would look like a jump of the clock.
             engine.handle_in(&mut node, Event::Tick { wall: wall() });
-            node.awaits_peers(steady())
+            node.awaits_peers(monotonic())
         };
         // Writers that have waited since the last tick set their timeouts only now.
-        let awaited = engine.tables.nudge_awaited();
+        let awaited = engine.tables.request_ack_timers();
         monitor.probe(&engine, awaited, awaits_peers);
         engine.mesh().batching().tick();
         engine.mesh().schedule_flush();
@@ -118,13 +98,13 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
 }
 
 /// Waits until there is something to do in a tick.
-async fn busy(engine: &Engine, monitor: &LinkMonitor) {
+async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
     if monitor.needs_tick() || engine.links.topics().has_waiters() {
         return;
     }
     tokio::select! {
-        () = engine.tables.stirred() => {}
-        () = engine.tables.awaited() => {}
+        () = engine.tables.dirty() => {}
+        () = engine.tables.awaiting_acks() => {}
         () = engine.links.topics().wait_began() => {}
         () = engine.driver.needs_tick() => {}
     }
@@ -135,14 +115,14 @@ async fn run_syncs(engine: Arc<Engine>) {
     loop {
         tokio::select! {
             () = engine.driver.has_syncs() => {}
-            () = engine.mesh().room_noted() => {}
+            () = engine.mesh().sync_capacity_noted() => {}
         }
         let mut turn = Instant::now();
         while advance_syncs(&engine) {
             match engine.links.pause_of_syncs() {
                 Some(wait) => tokio::time::sleep(wait).await,
-                None if turn.elapsed() < SYNC_TURN => continue,
-                None => give_way().await,
+                None if turn.elapsed() < SYNC_TIME_SLICE => continue,
+                None => yield_cpu().await,
             }
             turn = Instant::now();
         }
@@ -156,33 +136,33 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     {
         let mut node = engine.driver.lock();
         // Ends of syncs to this node (step 4d of rule 4) need no room on a link.
-        if let Some(effects) = node.finish_sync_step(steady()) {
+        if let Some(effects) = node.finish_sync_step(monotonic()) {
             engine.carry_out(&node, effects);
             busy = true;
         }
     }
-    let asking = engine.driver.lock().requesting_peers();
+    let requesters = engine.driver.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
         // Each table whose ops were dropped tells the peer with which op it continues.
-        if link.data.has_resumed() {
-            link.data.announce_gaps(|table| {
+        if link.data().has_resumed() {
+            link.data().announce_gaps(|table| {
                 engine.table(table).inspect(|table| table.resume(link));
-                engine.handle(Event::Resumed { peer: link.incarnation, table });
+                engine.handle(Event::Resumed { peer: link.incarnation(), table });
             });
             engine.mesh().flush_data(link);
         }
-        if !asking.contains(&link.incarnation) {
+        if !requesters.contains(&link.incarnation()) {
             continue;
         }
-        let Some(window) = engine.links.make_room_for_piece(link) else { continue };
+        let Some(window) = engine.links.sync_window(link) else { continue };
         let mut node = engine.driver.lock();
         // Links and sync responses change together under this lock. Without the check, a piece for
         // a peer's new link could go to the link that it replaced.
         if !engine.mesh().has(link) {
             continue;
         }
-        let has_room = |table| link.data.has_room_for_piece(table);
-        match node.respond_step_within(link.incarnation, window, has_room) {
+        let has_room = |table| link.data().can_queue_piece(table);
+        match node.respond_step_within(link.incarnation(), window, has_room) {
             ResponseProgress::Idle => continue,
             ResponseProgress::Walked => busy = true,
             ResponseProgress::Send(message) => {
@@ -197,33 +177,33 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 }
 
 /// Drops stable tombstones and ends expired values.
-async fn run_upkeep(engine: Arc<Engine>) {
-    let rest = engine.links.timeouts().idle_tick();
-    let mut resting = Resting::default();
-    for round in (1..=CACHED_ROUNDS).cycle() {
-        if round == CACHED_ROUNDS {
+async fn run_garbage_collection(engine: Arc<Engine>) {
+    let idle_period = engine.links.timeouts().idle_tick();
+    let mut resting = IdleTables::default();
+    for pass in (1..=CLEAR_CACHE_EVERY).cycle() {
+        if pass == CLEAR_CACHE_EVERY {
             tombolo_store::clear_cache();
         }
-        schedule::next(UPKEEP, rest, engine.tables.unkept()).await;
-        let may_sweep = engine.driver.lock().may_sweep(steady());
-        engine.tables.keep_up(&engine.life, &mut resting, may_sweep).await;
+        schedule::next(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
+        let may_sweep = engine.driver.lock().may_sweep(monotonic());
+        engine.tables.collect_garbage(&engine.life, &mut resting, may_sweep).await;
     }
 }
 
 /// Measures the memory, and stops a joining node that has too little.
 async fn watch_memory(engine: Arc<Engine>) {
-    let rest = engine.links.timeouts().idle_tick();
-    let mut watch = Watch::default();
+    let idle_period = engine.links.timeouts().idle_tick();
+    let mut watch = MemoryMonitor::default();
     let mut is_joining = true;
     loop {
-        let look = if is_joining { LOOK_WHILE_JOINING } else { LOOK };
+        let interval = if is_joining { JOINING_MEMORY_POLL_INTERVAL } else { MEMORY_POLL_INTERVAL };
         // Measure often only while tables change, because they are what makes memory grow.
-        schedule::next(look, rest, engine.tables.unkept()).await;
+        schedule::next(interval, idle_period, engine.tables.gc_due()).await;
         is_joining = is_joining && !engine.driver.has_joined();
         engine.links.measure_memory(&engine.tables);
         let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);
         if is_limited && is_joining {
-            engine.gives_up();
+            engine.stop_if_out_of_memory();
         }
     }
 }

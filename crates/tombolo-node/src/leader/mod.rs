@@ -12,13 +12,14 @@ pub(crate) mod queue;
 
 pub(crate) use queue::Job;
 
-use crate::blocking::aside;
+use crate::blocking::block_in_place;
 use crate::memory::Account;
-use crate::table::long_transaction::Progress;
+use crate::table::long_transaction::JobProgress;
 use crate::table::{Execution, RawTable};
+use crate::timeouts::{GROUP_COMMIT_WINDOW, LEADER_TIME_SLICE, LONG_JOB_POLL_INTERVAL};
 use parking_lot::Mutex;
 use procedures::Procedures;
-use queue::{Callers, Plan, Queue, Waiting};
+use queue::{BatchPlan, Callers, JobQueue, QueuedJob};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,25 +29,32 @@ use tombolo_core::{ExecutedReply, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Transaction};
 use tombolo_platform::task;
 
-// MERGED: The sequencer as its back ends see it, and what it asks of them.
-
 /// Size in bytes from which the call of a peer counts for the budget of clients. The asker's own
 /// budget covers smaller ones, of which each caller has one.
-const LARGE_CALL: usize = 4_096;
+const LARGE_CALL_BYTES: usize = 4_096;
+
+/// Number of hanging runs from which a table refuses long jobs. Each keeps a thread, and the disks
+/// and links of all tables need the same threads.
+const MAX_HUNG_CALLS: usize = 4;
+
+/// Size in bytes from which a short job takes milliseconds. A proposal is short at any size.
+const LARGE_JOB_BYTES: usize = 256 << 10;
+
+// MERGED: The sequencer as its back ends see it, and what it asks of them.
 
 /// A protocol that makes the rounds of a leader durable, and executes each request at most once.
 pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// The part of a request that only this back end reads.
     type Ticket: Send + Sync;
     /// The detail that a caller gets beside its reply.
-    type Note: Send;
+    type ReplyDetail: Send;
     /// Work without a call that needs a round. The default value is no work.
-    type Chores: Default + PartialEq + Send;
+    type BackgroundWork: Default + PartialEq + Send;
     /// A round that is computed, and waits for its commit.
     type Computed: Send;
 
     /// Number of calls in a round from which the next round waits a moment for their callers.
-    const CROWD: usize = usize::MAX;
+    const GATHER_THRESHOLD: usize = usize::MAX;
 
     fn sequencer(&self) -> &Sequencer<Self>;
 
@@ -69,17 +77,17 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     }
 
     /// Waits until a round can be computed. Returns false to have it planned anew.
-    fn prepare(self: &Arc<Self>, _round: &Round<Self>) -> impl Future<Output = bool> + Send {
+    fn prepare(self: &Arc<Self>, _batch: &JobBatch<Self>) -> impl Future<Output = bool> + Send {
         async { true }
     }
 
     /// Executes the jobs of a round. It may block if the round is long, and never otherwise.
-    fn compute(self: &Arc<Self>, round: &mut Round<Self>) -> Self::Computed;
+    fn compute(self: &Arc<Self>, batch: &mut JobBatch<Self>) -> Self::Computed;
 
     /// Completes a round, and has its jobs answered. The table's next round begins only after that.
     fn commit(
         self: &Arc<Self>,
-        round: &Round<Self>,
+        batch: &JobBatch<Self>,
         computed: Self::Computed,
     ) -> impl Future<Output = ()> + Send;
 
@@ -90,12 +98,13 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     fn note_hanging(self: &Arc<Self>, _table: &RawTable) {}
 }
 
-type Queues<B> = BTreeMap<TableId, Queue<<B as Backend>::Ticket, <B as Backend>::Chores>>;
+type Queues<B> =
+    BTreeMap<TableId, JobQueue<<B as Backend>::Ticket, <B as Backend>::BackgroundWork>>;
 
 /// The requests of one node that go through the back end `B`.
 pub(crate) struct Sequencer<B: Backend> {
     procedures: Arc<Procedures>,
-    callers: Callers<B::Note>,
+    callers: Callers<B::ReplyDetail>,
     /// The tables that have work. Each has one task, which removes its queue when it ends.
     queues: Mutex<Queues<B>>,
 }
@@ -109,7 +118,7 @@ impl<B: Backend> Sequencer<B> {
         &self.procedures
     }
 
-    pub(crate) fn callers(&self) -> &Callers<B::Note> {
+    pub(crate) fn callers(&self) -> &Callers<B::ReplyDetail> {
         &self.callers
     }
 
@@ -119,7 +128,7 @@ impl<B: Backend> Sequencer<B> {
         if let Some((number, part)) = call.cancelled_request() {
             let id = RequestId { number, ..job.id };
             if let Some(queue) = self.queues.lock().get_mut(&table.id()) {
-                queue.withdraw(id, part);
+                queue.cancel(id, part);
             }
             return backend.reply(table, &job, Reply::Executed(ExecutedReply::default()));
         }
@@ -131,22 +140,24 @@ impl<B: Backend> Sequencer<B> {
         {
             return;
         }
-        let is_counted = job.id.origin != table.me() && job.call.len() > LARGE_CALL;
+        let is_counted = job.id.origin != table.me() && job.call.len() > LARGE_CALL_BYTES;
         let memory = is_counted.then(|| Account::of_peers(table.memory()));
-        memory.iter().for_each(|memory| _ = memory.hold(job.call.len()));
-        self.change(backend, table, |queue| queue.push(Waiting { job, is_long, _memory: memory }));
+        memory.iter().for_each(|memory| _ = memory.set_usage(job.call.len()));
+        self.change(backend, table, |queue| {
+            queue.push(QueuedJob { job, is_long, _memory: memory })
+        });
     }
 
     /// Changes the chores of a table. `change` also gets true during the round of a long job.
-    pub(crate) fn change_chores<R>(
+    pub(crate) fn change_background_work<R>(
         &self,
         backend: &Arc<B>,
         table: &RawTable,
-        change: impl FnOnce(&mut B::Chores, bool) -> R,
+        change: impl FnOnce(&mut B::BackgroundWork, bool) -> R,
     ) -> R {
         self.change(backend, table, |queue| {
-            let (chores, is_held_up) = queue.chores();
-            change(chores, is_held_up)
+            let (background_work, runs_long_job) = queue.background_work();
+            change(background_work, runs_long_job)
         })
     }
 
@@ -155,19 +166,15 @@ impl<B: Backend> Sequencer<B> {
         &self,
         backend: &Arc<B>,
         table: &RawTable,
-        change: impl FnOnce(&mut Queue<B::Ticket, B::Chores>) -> R,
+        change: impl FnOnce(&mut JobQueue<B::Ticket, B::BackgroundWork>) -> R,
     ) -> R {
         let mut queues = self.queues.lock();
         let queue = queues.entry(table.id()).or_insert_with(|| {
-            backend.spawn(run_rounds(Arc::clone(backend), table.id()));
-            Queue::new(table)
+            backend.spawn(run_batches(Arc::clone(backend), table.id()));
+            JobQueue::new(table)
         });
         queue.follow(table);
         change(queue)
-    }
-
-    fn queues(&self) -> &Mutex<Queues<B>> {
-        &self.queues
     }
 
     /// Calls `execute` with the means to execute the call of the request `id`.
@@ -177,14 +184,14 @@ impl<B: Backend> Sequencer<B> {
         table: &RawTable,
         id: RequestId,
         call: &Call<'_>,
-        progress: Option<&Arc<Progress>>,
+        progress: Option<&Arc<JobProgress>>,
         execute: impl FnOnce(&Execution<'_>) -> R,
     ) -> R {
         let run =
             |at: &mut Transaction<'_>, _: &[u8]| self.procedures.run(table, call, progress, at);
         // A caller that has given up must not find its write after a later one.
         let is_wanted = || {
-            progress.is_none_or(|progress| progress.goes_on())
+            progress.is_none_or(|progress| progress.report_progress())
                 && (id.origin != table.me() || self.callers.has(id))
         };
         execute(&Execution { call, run: &run, is_wanted: &is_wanted })
@@ -193,39 +200,17 @@ impl<B: Backend> Sequencer<B> {
 
 // MERGED: The rounds of one table.
 
-/// Time after which a round takes no further job, so that its thread can serve others.
-const TURN: Duration = Duration::from_millis(2);
-
-/// Longest time for which a round waits for the callers of the one before.
-const GATHERING: Duration = Duration::from_millis(1);
-
-/// Interval at which the progress of a long job is checked.
-const LOOK: Duration = Duration::from_millis(100);
-
-/// Number of hanging runs from which a table refuses long jobs. Each keeps a thread, and the disks
-/// and links of all tables need the same threads.
-const MOST_HANGING: usize = 4;
-
-/// Size in bytes from which a short job takes milliseconds. A proposal is short at any size.
-const LARGE_JOB: usize = 256 << 10;
-
 /// The jobs that are committed together: one long job, or else the short ones before that.
-pub(crate) struct Round<B: Backend> {
+pub(crate) struct JobBatch<B: Backend> {
     backend: Arc<B>,
-    plan: Plan,
+    plan: BatchPlan,
     /// The job of a long round, which has left the queue.
-    long: Option<Arc<Long<B::Ticket>>>,
+    long: Option<Arc<LongJob<B::Ticket>>>,
     /// Number of the jobs that were executed.
     executed: usize,
 }
 
-/// A long job, as its thread and the task that watches it share it.
-struct Long<T> {
-    waiting: Waiting<T>,
-    progress: Arc<Progress>,
-}
-
-impl<B: Backend> Round<B> {
+impl<B: Backend> JobBatch<B> {
     pub(crate) fn table(&self) -> &RawTable {
         &self.plan.table
     }
@@ -238,7 +223,7 @@ impl<B: Backend> Round<B> {
         self.plan.is_long
     }
 
-    /// Returns true if [`Round::execute`] may find a job.
+    /// Returns true if [`JobBatch::execute`] may find a job.
     pub(crate) fn has_jobs(&self) -> bool {
         self.long.is_some() || self.with_queue(|queue| queue.has_jobs()) == Some(true)
     }
@@ -265,69 +250,80 @@ impl<B: Backend> Round<B> {
         while let Some(waiting) = self.with_queue(|queue| queue.pop(&self.plan)).flatten() {
             self.executed += 1;
             let mut step = || execute(&waiting.job, None);
-            let flow = if waiting.job.call.len() > LARGE_JOB { aside(step) } else { step() };
-            if flow.is_break() || began.elapsed() >= TURN {
+            let flow = if waiting.job.call.len() > LARGE_JOB_BYTES {
+                block_in_place(step)
+            } else {
+                step()
+            };
+            if flow.is_break() || began.elapsed() >= LEADER_TIME_SLICE {
                 break;
             }
         }
     }
 
-    /// Takes the waiting jobs that `is_meant` out of the queue. The caller answers them.
+    /// Takes the waiting jobs that `matches` out of the queue. The caller answers them.
     pub(crate) fn take_waiting(
         &self,
-        is_meant: impl Fn(&Job<B::Ticket>) -> bool,
+        matches: impl Fn(&Job<B::Ticket>) -> bool,
     ) -> impl Iterator<Item = Job<B::Ticket>> {
-        self.with_queue(|queue| queue.take(is_meant)).into_iter().flatten().map(|it| it.job)
+        self.with_queue(|queue| queue.take(matches)).into_iter().flatten().map(|it| it.job)
     }
 
     /// Runs a step on the queue of the table. Only a round that was given up may find none.
-    fn with_queue<R>(&self, step: impl FnOnce(&mut Queue<B::Ticket, B::Chores>) -> R) -> Option<R> {
-        self.backend.sequencer().queues().lock().get_mut(&self.plan.table.id()).map(step)
+    fn with_queue<R>(
+        &self,
+        step: impl FnOnce(&mut JobQueue<B::Ticket, B::BackgroundWork>) -> R,
+    ) -> Option<R> {
+        self.backend.sequencer().queues.lock().get_mut(&self.plan.table.id()).map(step)
     }
 
     /// Plans the next round of a table. If there is no work, it removes the queue instead.
-    fn next(backend: &Arc<B>, table: TableId) -> Option<Round<B>> {
-        let mut queues = backend.sequencer().queues().lock();
+    fn next(backend: &Arc<B>, table: TableId) -> Option<JobBatch<B>> {
+        let mut queues = backend.sequencer().queues.lock();
         let queue = queues.get_mut(&table).expect("only the table's task removes its queue");
         // The term is read under the lock, so that no job of a later one is dropped.
         let Some(plan) = queue.plan(|table| backend.term(table)) else {
             queues.remove(&table);
             return None;
         };
-        Some(Round { backend: Arc::clone(backend), plan, long: None, executed: 0 })
+        Some(JobBatch { backend: Arc::clone(backend), plan, long: None, executed: 0 })
     }
 
     /// Computes the round of a long job on a thread. `None` if the job has left the queue, or was
     /// refused: it has written nothing then.
     async fn compute_long(&self) -> Option<B::Computed> {
-        let Round { backend, plan, .. } = self;
+        let JobBatch { backend, plan, .. } = self;
         let table = &plan.table;
         let waiting = self.with_queue(|queue| queue.pop(plan))??;
-        let long = Arc::new(Long { waiting, progress: Arc::default() });
+        let long = Arc::new(LongJob { waiting, progress: Arc::default() });
         let refuse = |refused| {
-            self.with_queue(Queue::end_round);
+            self.with_queue(JobQueue::end_batch);
             backend.reply(table, &long.waiting.job, Reply::Refused(refused));
         };
         let procedures = backend.sequencer().procedures();
-        if procedures.hanging_on(table.id()) >= MOST_HANGING {
+        if procedures.hanging_on(table.id()) >= MAX_HUNG_CALLS {
             refuse(Refused::Overdue);
             return None;
         }
-        let mut round = Round {
+        let mut batch = JobBatch {
             backend: Arc::clone(backend),
             plan: plan.clone(),
             long: Some(Arc::clone(&long)),
             executed: 0,
         };
         let mut thread =
-            task::spawn_blocking(move || Arc::clone(&round.backend).compute(&mut round));
+            task::spawn_blocking(move || Arc::clone(&batch.backend).compute(&mut batch));
         // Looks are counted, and not the time: a process that stood still has made no progress.
         let mut idle = Duration::ZERO;
-        while idle < procedures.overdue_after() || !table.give_up(&long.progress) {
-            if let Ok(computed) = timeout(LOOK, &mut thread).await {
+        while idle < procedures.overdue_after() || !table.cancel_if_idle(&long.progress) {
+            if let Ok(computed) = timeout(LONG_JOB_POLL_INTERVAL, &mut thread).await {
                 return computed.inspect_err(|_| refuse(Refused::Panicked)).ok();
             }
-            idle = if long.progress.take_news() { Duration::ZERO } else { idle + LOOK };
+            idle = if long.progress.take_progress() {
+                Duration::ZERO
+            } else {
+                idle + LONG_JOB_POLL_INTERVAL
+            };
         }
         tracing::error!(
             table = table.name(),
@@ -336,12 +332,12 @@ impl<B: Backend> Round<B> {
         let hanging = procedures.hang(table, idle);
         backend.note_hanging(table);
         refuse(Refused::Overdue);
-        let told = Arc::clone(backend);
+        let notified_backend = Arc::clone(backend);
         let table = table.clone();
         backend.spawn(async move {
             drop(thread.await);
             drop(hanging);
-            told.note_hanging(&table);
+            notified_backend.note_hanging(&table);
         });
         None
     }
@@ -349,33 +345,39 @@ impl<B: Backend> Round<B> {
     /// Gives the callers of this round a moment to join the next. Otherwise busy callers form two
     /// halves that take turns, and each half pays for a commit.
     async fn gather(&self) {
-        if self.executed >= B::CROWD
+        if self.executed >= B::GATHER_THRESHOLD
             && let Some(have_come) = self.with_queue(|it| it.await_jobs(self.executed * 3 / 4))
         {
-            _ = timeout(GATHERING, have_come).await;
+            _ = timeout(GROUP_COMMIT_WINDOW, have_come).await;
         } else {
             tokio::task::yield_now().await;
         }
     }
 }
 
+/// A long job, as its thread and the task that watches it share it.
+struct LongJob<T> {
+    waiting: QueuedJob<T>,
+    progress: Arc<JobProgress>,
+}
+
 /// Runs the rounds of a table, one after the other, until nothing waits.
-async fn run_rounds<B: Backend>(backend: Arc<B>, table: TableId) {
+async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
     // The tasks that are ready may have further jobs for the first round.
     tokio::task::yield_now().await;
-    while let Some(mut round) = Round::next(&backend, table) {
-        if !backend.prepare(&round).await {
+    while let Some(mut batch) = JobBatch::next(&backend, table) {
+        if !backend.prepare(&batch).await {
             continue;
         }
-        let computed = match round.is_long() {
-            true => round.compute_long().await,
-            false => Some(backend.compute(&mut round)),
+        let computed = match batch.is_long() {
+            true => batch.compute_long().await,
+            false => Some(backend.compute(&mut batch)),
         };
         // This comes before the answers, so that an asker's next request finds the table free.
-        round.with_queue(Queue::end_round);
+        batch.with_queue(JobQueue::end_batch);
         if let Some(computed) = computed {
-            backend.commit(&round, computed).await;
+            backend.commit(&batch, computed).await;
         }
-        round.gather().await;
+        batch.gather().await;
     }
 }

@@ -1,9 +1,9 @@
 //! The procedures of the program, and their runs.
 
-use crate::callback::functions::Tasks;
-use crate::clock::{millis, steady};
+use crate::callback::functions::CallbackRunner;
+use crate::clock::{millis, monotonic};
 use crate::table::RawTable;
-use crate::table::long_transaction::{Progress, overseen};
+use crate::table::long_transaction::{JobProgress, supervised_meter};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -18,14 +18,14 @@ pub(crate) type Procedure = Arc<dyn Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> +
 /// The procedures of a node by their names, for all its tables.
 pub(crate) struct Procedures {
     named: ArcSwap<BTreeMap<String, Procedure>>,
-    tasks: Arc<Tasks>,
+    tasks: Arc<CallbackRunner>,
     overdue_after: Duration,
     /// The runs that were given up, the oldest first. Each counts until its thread comes back.
-    hanging: Mutex<Vec<Weak<Hanging>>>,
+    hanging: Mutex<Vec<Weak<HungCall>>>,
 }
 
 /// A run that was given up.
-pub(crate) struct Hanging {
+pub(crate) struct HungCall {
     id: TableId,
     /// The name of its table.
     pub(crate) table: String,
@@ -34,7 +34,7 @@ pub(crate) struct Hanging {
 }
 
 impl Procedures {
-    pub(crate) fn new(tasks: Arc<Tasks>, overdue_after: Duration) -> Procedures {
+    pub(crate) fn new(tasks: Arc<CallbackRunner>, overdue_after: Duration) -> Procedures {
         Procedures { named: ArcSwap::default(), tasks, overdue_after, hanging: Mutex::default() }
     }
 
@@ -56,32 +56,32 @@ impl Procedures {
         &self,
         table: &RawTable,
         call: &Call<'_>,
-        progress: Option<&Arc<Progress>>,
+        progress: Option<&Arc<JobProgress>>,
         transaction: &mut Transaction<'_>,
     ) -> Result<Vec<u8>, Refused> {
         if call.is_long {
-            transaction.set_meter(overseen(table.memory(), progress));
+            transaction.set_meter(supervised_meter(table.memory(), progress));
         }
-        let answer = match call.built_in() {
+        let output = match call.built_in() {
             Some(procedure) => procedure(transaction, call.argument)?,
             None => {
                 let procedure = self.find(call.procedure).ok_or(Refused::NoProcedure)?;
                 transaction.show_sets();
                 let run = || procedure(transaction, call.argument);
-                let answer = match call.is_long {
+                let output = match call.is_long {
                     true => self.tasks.call("procedure", Some(table.name()), run),
                     false => self.tasks.call_short("procedure", Some(table.name()), run),
                 };
-                answer.or(Err(Refused::Panicked))?
+                output.or(Err(Refused::Panicked))?
             }
         };
         if call.is_long {
             transaction.charge_commit();
         }
         // The asker would close a link that brings more than its memory holds.
-        let fits = answer.len() <= table.memory().room();
+        let fits = output.len() <= table.memory().max_request_bytes();
         let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(HaltReason::Denied));
-        if fits && !is_denied { Ok(answer) } else { Err(Refused::TooLarge) }
+        if fits && !is_denied { Ok(output) } else { Err(Refused::TooLarge) }
     }
 
     /// Returns the time without progress after which a long run is given up.
@@ -90,9 +90,9 @@ impl Procedures {
     }
 
     /// Notes a run that has been `idle` for too long. It hangs until the result is dropped.
-    pub(super) fn hang(&self, table: &RawTable, idle: Duration) -> Arc<Hanging> {
-        let since = Millis(steady().0.saturating_sub(millis(idle)));
-        let new = Arc::new(Hanging { id: table.id(), table: table.name().to_owned(), since });
+    pub(super) fn hang(&self, table: &RawTable, idle: Duration) -> Arc<HungCall> {
+        let since = Millis(monotonic().0.saturating_sub(millis(idle)));
+        let new = Arc::new(HungCall { id: table.id(), table: table.name().to_owned(), since });
         let mut hanging = self.hanging.lock();
         hanging.retain(|run| run.strong_count() > 0);
         hanging.push(Arc::downgrade(&new));
@@ -100,7 +100,7 @@ impl Procedures {
     }
 
     /// Returns the run that has been hanging for longest.
-    pub(crate) fn oldest_hanging(&self) -> Option<Arc<Hanging>> {
+    pub(crate) fn oldest_hanging(&self) -> Option<Arc<HungCall>> {
         self.hanging.lock().iter().find_map(Weak::upgrade)
     }
 

@@ -4,7 +4,8 @@ use crate::clock::{after_epoch, moment, now};
 use crate::driver::Driver;
 use crate::error::StopReason;
 use crate::links::Links;
-use crate::transport::handshake::Local;
+use crate::timeouts::PEER_BAN_DURATION;
+use crate::transport::handshake::HandshakeConfig;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,12 +17,31 @@ use tombolo_core::{Incarnation, NodeInfo};
 use tombolo_status::Refusal as RefusalStatus;
 use tombolo_wire::hello::{Hello, Refusal};
 
+/// Maximum number of banned names that are remembered.
+const MAX_BANNED_NAMES: usize = 1_000;
+
+/// Number of links that a node dials at a time, not counting addresses that accept no connection.
+///
+/// If many nodes start at once and each dials all others, the handshakes delay each other until
+/// they time out, and most pairs of nodes dial each other.
+const MAX_CONCURRENT_DIALS: usize = 4;
+
+/// Milliseconds after which a repeated refusal is logged again.
+const LOG_WINDOW_MILLIS: u64 = 30_000;
+
+/// Maximum number of refusals logged within [`LOG_WINDOW_MILLIS`]. A stranger can give another name with
+/// every connection, and must not fill the disk with the log.
+const MAX_LOG_LINES: usize = 20;
+
+/// Number of refusals that are kept for the status.
+const MAX_REFUSALS: usize = 32;
+
 /// The state that links pass before they are up.
 pub(crate) struct Admission {
-    local: Local,
-    gate: Gate,
+    local: HandshakeConfig,
+    gate: LinkGate,
     /// Links that were refused.
-    refusals: Refusals,
+    refusals: RefusalLog,
     /// Times of the first and the last refusal of this node's name by a peer.
     name_refused: Mutex<Option<(Instant, Instant)>>,
     dials: UnboundedSender<String>,
@@ -29,13 +49,13 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Returns the part, and the addresses that it will be asked to dial.
-    pub(crate) fn new(local: Local) -> (Admission, UnboundedReceiver<String>) {
+    pub(crate) fn new(local: HandshakeConfig) -> (Admission, UnboundedReceiver<String>) {
         assert!(!local.clusters.is_empty(), "a node accepts at least one cluster name");
         let (dials, addresses) = unbounded_channel();
         let admission = Admission {
             local,
-            gate: Gate::default(),
-            refusals: Refusals::default(),
+            gate: LinkGate::default(),
+            refusals: RefusalLog::default(),
             name_refused: Mutex::new(None),
             dials,
         };
@@ -43,11 +63,11 @@ impl Admission {
     }
 
     /// Returns this node's side of a handshake.
-    pub(crate) fn local(&self) -> &Local {
+    pub(crate) fn local(&self) -> &HandshakeConfig {
         &self.local
     }
 
-    pub(crate) fn gate(&self) -> &Gate {
+    pub(crate) fn gate(&self) -> &LinkGate {
         &self.gate
     }
 
@@ -65,11 +85,11 @@ impl Admission {
         hello: &Hello,
     ) -> Result<Vec<NodeInfo>, Refusal> {
         let id = &hello.id;
-        let taken = |started, address: &str, heard_millis_ago| Refusal::NameTaken {
+        let taken = |started, address: &str, last_seen_millis_ago| Refusal::NameTaken {
             name: id.name.clone(),
             started,
             address: address.to_owned(),
-            last_seen_millis_ago: heard_millis_ago,
+            last_seen_millis_ago,
         };
         if id.name == self.local.id.name && *id != self.local.id {
             return Err(taken(self.local.id.started, &self.local.address, 0));
@@ -82,9 +102,9 @@ impl Admission {
         if let Some(known) = node.nodes().named(&id.name) {
             // Only a live link proves that the name is taken. A killed process may still count as
             // up when its successor arrives.
-            if let Some(link) = links.mesh().named(&id.name).filter(|link| link.peer != *id) {
-                let silent = link.silent_millis();
-                return Err(taken(link.peer.started, &known.node.address, silent));
+            if let Some(link) = links.mesh().named(&id.name).filter(|link| link.peer() != id) {
+                let last_seen = link.millis_since_received();
+                return Err(taken(link.peer().started, &known.node.address, last_seen));
             }
             if known.node.id.supersedes(id) {
                 return Err(Refusal::Superseded {
@@ -94,12 +114,12 @@ impl Admission {
             }
         }
         drop(node);
-        Ok(driver.members_for(hello.connection))
+        Ok(driver.nodes_for_handshake(hello.connection))
     }
 
     /// Refuses new links of a peer for a while, and names it in the status and the log.
-    pub(crate) fn bar(&self, peer: &str, why: &str) {
-        self.gate.bar(peer);
+    pub(crate) fn ban(&self, peer: &str, why: &str) {
+        self.gate.ban(peer);
         self.refused(peer, &format!("blocked for a minute: {why}"));
     }
 
@@ -162,83 +182,70 @@ impl Admission {
 
 // MERGED: The peers that are kept out, and the order of links that come up at once.
 
-/// Duration of a ban. Without a ban, the peer would link again at once, and each attempt would add
-/// lines to the log.
-const KEPT_OUT: Duration = Duration::from_secs(60);
-
-/// Maximum number of banned names that are remembered.
-const NAMES: usize = 1_000;
-
-/// Number of links that a node dials at a time, not counting addresses that accept no connection.
-///
-/// If many nodes start at once and each dials all others, the handshakes delay each other until
-/// they time out, and most pairs of nodes dial each other.
-const HANDSHAKES: usize = 4;
-
 /// The state that decides whether a link may come up.
-pub(crate) struct Gate {
+pub(crate) struct LinkGate {
     /// Admits the handshakes that this node begins.
     handshakes: Semaphore,
     /// Processes that this node is dialling, each with the stage of its unfinished link.
-    dialling: Mutex<BTreeMap<Incarnation, Stage>>,
+    dialling: Mutex<BTreeMap<Incarnation, DialStage>>,
     /// Names of the members that a drill cuts off from this node.
     cuts: Mutex<BTreeSet<String>>,
     /// Names of the peers that violated the protocol, each with the time at which its ban began.
-    barred: Mutex<BTreeMap<String, Instant>>,
+    banned: Mutex<BTreeMap<String, Instant>>,
 }
 
 /// State of a link that this node dialled and that is not up yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum DialStage {
     /// Either side may still refuse the link.
-    Asked,
+    Requested,
     /// This node has agreed. The peer may have the link up already.
     Confirmed,
 }
 
 /// Exclusive right to add and remove links.
-pub(crate) struct Linking<'a>(MutexGuard<'a, BTreeMap<Incarnation, Stage>>);
+pub(crate) struct LinkingGuard<'a>(MutexGuard<'a, BTreeMap<Incarnation, DialStage>>);
 
 /// Exclusive right to dial a process. Without it, two addresses of one process would be dialled at
 /// the same time, and their links would replace each other.
-pub(crate) struct Turn<'a> {
-    gate: &'a Gate,
+pub(crate) struct DialTurn<'a> {
+    gate: &'a LinkGate,
     peer: Incarnation,
 }
 
-impl Default for Gate {
-    fn default() -> Gate {
-        Gate {
-            handshakes: Semaphore::new(HANDSHAKES),
+impl Default for LinkGate {
+    fn default() -> LinkGate {
+        LinkGate {
+            handshakes: Semaphore::new(MAX_CONCURRENT_DIALS),
             dialling: Mutex::default(),
             cuts: Mutex::default(),
-            barred: Mutex::default(),
+            banned: Mutex::default(),
         }
     }
 }
 
-impl Gate {
+impl LinkGate {
     /// Refuses a peer that is cut off or banned.
     pub(crate) fn admit(&self, name: &str) -> Result<(), Refusal> {
         if self.is_cut(name) {
             return Err(Refusal::Cut);
         }
-        if self.barred.lock().get(name).is_some_and(|since| since.elapsed() < KEPT_OUT) {
+        if self.banned.lock().get(name).is_some_and(|since| since.elapsed() < PEER_BAN_DURATION) {
             return Err(Refusal::Barred);
         }
         Ok(())
     }
 
     /// Bans the peer called `name`, starting now.
-    fn bar(&self, name: &str) {
-        let mut names = self.barred.lock();
-        names.retain(|_, since| since.elapsed() < KEPT_OUT);
-        if names.len() < NAMES {
+    fn ban(&self, name: &str) {
+        let mut names = self.banned.lock();
+        names.retain(|_, since| since.elapsed() < PEER_BAN_DURATION);
+        if names.len() < MAX_BANNED_NAMES {
             names.insert(name.to_owned(), Instant::now());
         }
     }
 
-    /// Keeps out the peer called `name` until [`Gate::heal`]. No link to it is added after this.
+    /// Keeps out the peer called `name` until [`LinkGate::heal`]. No link to it is added after this.
     pub(crate) fn cut(&self, name: &str) {
         let _linking = self.linking();
         self.cuts.lock().insert(name.to_owned());
@@ -268,27 +275,27 @@ impl Gate {
     }
 
     /// Waits until no other thread adds or removes a link. Take it before the node's lock.
-    pub(crate) fn linking(&self) -> Linking<'_> {
-        Linking(self.dialling.lock())
+    pub(crate) fn linking(&self) -> LinkingGuard<'_> {
+        LinkingGuard(self.dialling.lock())
     }
 
     /// Returns the turn to dial `peer`, unless another task has it.
-    pub(crate) fn turn(&self, peer: Incarnation) -> Option<Turn<'_>> {
+    pub(crate) fn turn(&self, peer: Incarnation) -> Option<DialTurn<'_>> {
         let mut dialling = self.dialling.lock();
         let Entry::Vacant(free) = dialling.entry(peer) else { return None };
-        free.insert(Stage::Asked);
-        Some(Turn { gate: self, peer })
+        free.insert(DialStage::Requested);
+        Some(DialTurn { gate: self, peer })
     }
 }
 
-impl Linking<'_> {
+impl LinkingGuard<'_> {
     /// Returns true if this node has dialled `peer`, and has confirmed that link.
     pub(crate) fn has_confirmed(&self, peer: Incarnation) -> bool {
-        self.0.get(&peer) == Some(&Stage::Confirmed)
+        self.0.get(&peer) == Some(&DialStage::Confirmed)
     }
 }
 
-impl Turn<'_> {
+impl DialTurn<'_> {
     /// Confirms the link, whose other lanes are connected. If the peer has linked meanwhile, that
     /// link stays: writers may wait for its acknowledgements.
     pub(crate) fn confirm(&self, is_linked: impl FnOnce() -> bool) -> Result<(), Refusal> {
@@ -297,13 +304,13 @@ impl Turn<'_> {
         if is_linked() {
             return Err(Refusal::AlreadyLinked);
         }
-        let before = linking.0.insert(self.peer, Stage::Confirmed);
-        assert_eq!(before, Some(Stage::Asked), "a link is confirmed once, during its turn");
+        let before = linking.0.insert(self.peer, DialStage::Confirmed);
+        assert_eq!(before, Some(DialStage::Requested), "a link is confirmed once, during its turn");
         Ok(())
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for DialTurn<'_> {
     fn drop(&mut self) {
         self.gate.dialling.lock().remove(&self.peer);
     }
@@ -311,38 +318,28 @@ impl Drop for Turn<'_> {
 
 // MERGED: Links that were refused, for the status and the log.
 
-/// Milliseconds after which a repeated refusal is logged again.
-const LOG_AGAIN: u64 = 30_000;
-
-/// Maximum number of refusals logged within [`LOG_AGAIN`]. A stranger can give another name with
-/// every connection, and must not fill the disk with the log.
-const LOGGED: usize = 20;
-
-/// Number of refusals that are kept for the status.
-const KEPT: usize = 32;
-
 /// The newest refusals.
 #[derive(Default)]
-struct Refusals(Mutex<Newest>);
+struct RefusalLog(Mutex<RecentRefusals>);
 
 #[derive(Default)]
-struct Newest {
+struct RecentRefusals {
     /// Each refusal with the time at which it was logged.
     refusals: VecDeque<(RefusalStatus, u64)>,
-    /// The times of the last [`LOGGED`] log lines.
+    /// The times of the last [`MAX_LOG_LINES`] log lines.
     lines: VecDeque<u64>,
 }
 
 /// Decision about the log line of a refusal.
 #[derive(PartialEq, Eq, Debug)]
-enum Line {
+enum LogDecision {
     Refusal,
     /// Log that there are too many refusals, and then stop logging them for a while.
-    Many,
+    TooMany,
     Nothing,
 }
 
-impl Refusals {
+impl RefusalLog {
     /// Returns the newest refusals, the latest last.
     fn all(&self) -> Vec<RefusalStatus> {
         self.0.lock().refusals.iter().map(|(refusal, _)| refusal.clone()).collect()
@@ -353,43 +350,45 @@ impl Refusals {
     fn add(&self, refusal: RefusalStatus) {
         let RefusalStatus { peer, reason, .. } = refusal.clone();
         match self.0.lock().add(refusal) {
-            Line::Refusal => tracing::warn!(peer, "{reason}"),
-            Line::Many => tracing::warn!(
-                "{LOGGED} different connections were refused within {} s; for a while, further \
+            LogDecision::Refusal => tracing::warn!(peer, "{reason}"),
+            LogDecision::TooMany => tracing::warn!(
+                "{MAX_LOG_LINES} different connections were refused within {} s; for a while, further \
                  refusals appear only in the status, and not in the log",
-                LOG_AGAIN / 1000
+                LOG_WINDOW_MILLIS / 1000
             ),
-            Line::Nothing => {}
+            LogDecision::Nothing => {}
         }
     }
 }
 
-impl Newest {
-    fn add(&mut self, refusal: RefusalStatus) -> Line {
+impl RecentRefusals {
+    fn add(&mut self, refusal: RefusalStatus) -> LogDecision {
         let at = crate::clock::millis_at(refusal.at).0;
         let repeated = self.refusals.iter().position(|(known, _)| is_same(known, &refusal));
         // Remove the earlier entry. The refusal is added again below, since the newest must come
         // last.
         let repeated = repeated.and_then(|index| self.refusals.remove(index));
         let (line, logged) = match repeated {
-            Some((_, logged)) if at.saturating_sub(logged) < LOG_AGAIN => (Line::Nothing, logged),
+            Some((_, logged)) if at.saturating_sub(logged) < LOG_WINDOW_MILLIS => {
+                (LogDecision::Nothing, logged)
+            }
             _ => (self.line(at), at),
         };
         self.refusals.push_back((refusal, logged));
-        if self.refusals.len() > KEPT {
+        if self.refusals.len() > MAX_REFUSALS {
             self.refusals.pop_front();
         }
         line
     }
 
     /// Decides if a new refusal gets a line in the log.
-    fn line(&mut self, at: u64) -> Line {
-        self.lines.retain(|logged| at.saturating_sub(*logged) < LOG_AGAIN);
-        if self.lines.len() > LOGGED {
-            return Line::Nothing;
+    fn line(&mut self, at: u64) -> LogDecision {
+        self.lines.retain(|logged| at.saturating_sub(*logged) < LOG_WINDOW_MILLIS);
+        if self.lines.len() > MAX_LOG_LINES {
+            return LogDecision::Nothing;
         }
         self.lines.push_back(at);
-        if self.lines.len() > LOGGED { Line::Many } else { Line::Refusal }
+        if self.lines.len() > MAX_LOG_LINES { LogDecision::TooMany } else { LogDecision::Refusal }
     }
 }
 
@@ -414,24 +413,28 @@ mod tests {
 
     #[test]
     fn a_repeated_refusal_is_logged_again_after_a_while() {
-        let mut newest = Newest::default();
-        assert_eq!(newest.add(refusal(1_000, "other secret")), Line::Refusal);
-        assert_eq!(newest.add(refusal(2_000, "other secret")), Line::Nothing);
-        assert_eq!(newest.add(refusal(2_000, "other cluster")), Line::Refusal);
-        assert_eq!(newest.add(refusal(1_000 + LOG_AGAIN, "other secret")), Line::Refusal);
-        assert_eq!(newest.refusals.len(), 2);
+        let mut recent = RecentRefusals::default();
+        assert_eq!(recent.add(refusal(1_000, "other secret")), LogDecision::Refusal);
+        assert_eq!(recent.add(refusal(2_000, "other secret")), LogDecision::Nothing);
+        assert_eq!(recent.add(refusal(2_000, "other cluster")), LogDecision::Refusal);
+        assert_eq!(
+            recent.add(refusal(1_000 + LOG_WINDOW_MILLIS, "other secret")),
+            LogDecision::Refusal
+        );
+        assert_eq!(recent.refusals.len(), 2);
     }
 
     #[test]
     fn made_up_names_do_not_fill_the_log() {
-        let mut newest = Newest::default();
+        let mut recent = RecentRefusals::default();
         // Words, because digits do not make a difference.
         let name = |n: usize| "x".repeat(n);
-        let lines: Vec<Line> = (0..300).map(|n| newest.add(refusal(1_000, &name(n)))).collect();
-        assert!(lines[..LOGGED].iter().all(|line| *line == Line::Refusal));
-        assert_eq!(lines[LOGGED], Line::Many);
-        assert!(lines[LOGGED + 1..].iter().all(|line| *line == Line::Nothing));
-        assert_eq!(newest.refusals.len(), KEPT);
-        assert_eq!(newest.add(refusal(1_000 + LOG_AGAIN, "later")), Line::Refusal);
+        let lines: Vec<LogDecision> =
+            (0..300).map(|n| recent.add(refusal(1_000, &name(n)))).collect();
+        assert!(lines[..MAX_LOG_LINES].iter().all(|line| *line == LogDecision::Refusal));
+        assert_eq!(lines[MAX_LOG_LINES], LogDecision::TooMany);
+        assert!(lines[MAX_LOG_LINES + 1..].iter().all(|line| *line == LogDecision::Nothing));
+        assert_eq!(recent.refusals.len(), MAX_REFUSALS);
+        assert_eq!(recent.add(refusal(1_000 + LOG_WINDOW_MILLIS, "later")), LogDecision::Refusal);
     }
 }

@@ -1,10 +1,14 @@
 //! Queries to the discovery back-ends, and the results of dialling the addresses that they found.
 
 use crate::callback::Callbacks;
-use crate::callback::functions::Tasks;
-use crate::clock::steady_moment;
-use crate::lifecycle::Life;
-use crate::transport::handshake::{HandshakeError, Local};
+use crate::callback::functions::CallbackRunner;
+use crate::clock::monotonic_system_time;
+use crate::lifecycle::Lifecycle;
+use crate::timeouts::{
+    DISCOVERY_INTERVALS, DNS_LOOKUP_INTERVALS, MAX_DISCOVERY_BACKOFF, MIN_DISCOVERY_INTERVAL,
+    SLOW_DISCOVERY_THRESHOLD,
+};
+use crate::transport::handshake::{HandshakeConfig, HandshakeError};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,50 +24,37 @@ use tombolo_platform::task::{self, Runtime};
 use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
 use tombolo_wire::hello::Refusal;
 
-/// Time after which a back-end that has not answered is reported. The node keeps waiting for it.
-const ANSWER: Duration = Duration::from_secs(1);
-
-/// Pause between two queries to a back-end. The first value applies after an error and while the
-/// back-end has found no other node, the second one otherwise.
-const PACE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
-
-/// Longest pause after repeated panics of a back-end.
-const LONGEST: Duration = Duration::from_secs(32);
-
 /// Number of consecutive answers without another node that prove that there is none. A single
 /// answer is not enough: the list that the back-end reads may be incomplete, with only this node in
 /// it so far. A list that does not even have this node must also last for `bootstrap_timeout`.
-const EMPTY_ANSWERS: u32 = 3;
-
-/// Shortest pause before a back-end is queried again because a node came up or went down.
-const SOON: Duration = Duration::from_millis(100);
+const MIN_EMPTY_REPLIES: u32 = 3;
 
 /// Number of addresses whose dial results are kept.
-const KEPT: usize = 4_096;
+const MAX_DIAL_RESULTS: usize = 4_096;
 
 /// State of the discovery: the back-ends, the addresses that they found, and the results of
 /// dialling.
 #[derive(Default)]
 pub(crate) struct DiscoveryState {
-    backends: Mutex<Vec<State>>,
+    backends: Mutex<Vec<BackendState>>,
     /// The addresses behind host names.
-    names: Names,
+    names: HostLookups,
     /// Discovery result that was last reported to the node machine and the log.
-    told: Mutex<Told>,
+    reported: Mutex<LastReported>,
     /// Number of times that a node came up or went down. Each change makes the back-ends be queried
     /// again early.
     recheck: watch::Sender<u64>,
     /// For each address: the result of dialling it, and true for a refusal that will not pass.
-    reached: Mutex<BTreeMap<String, (Reach, bool)>>,
+    dial_results: Mutex<BTreeMap<String, (Reach, bool)>>,
     /// See [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
     bootstrap_timeout: Option<Duration>,
 }
 
 /// Everything that the tasks of the discovery know of their node.
-struct Search {
+struct DiscoveryContext {
     state: Arc<DiscoveryState>,
     me: Registration,
-    tasks: Arc<Tasks>,
+    tasks: Arc<CallbackRunner>,
     runtime: Runtime,
     running: CancellationToken,
     /// Hands an event to the node machine.
@@ -77,19 +68,19 @@ pub(crate) struct Discovered {
 }
 
 #[derive(Default)]
-struct Told {
+struct LastReported {
     addresses: Vec<String>,
     /// True once every back-end has answered, and every name was looked up.
     complete: bool,
     error: Option<String>,
 }
 
-struct State {
+struct BackendState {
     status: BackendStatus,
-    /// True once the back-end has named another node, or has answered [`EMPTY_ANSWERS`] times in a
+    /// True once the back-end has named another node, or has answered [`MIN_EMPTY_REPLIES`] times in a
     /// row that there is none.
-    answered: bool,
-    empty_answers: u32,
+    is_complete: bool,
+    empty_replies: u32,
     /// The time since which the back-end has named no other node, and has had no problem.
     empty_since: Instant,
     problems: Vec<String>,
@@ -103,14 +94,14 @@ impl DiscoveryState {
     /// Starts the queries. `report` hands their results to the node machine.
     pub(crate) fn start(
         self: &Arc<Self>,
-        life: &Life,
+        life: &Lifecycle,
         callbacks: &Callbacks,
-        local: &Local,
+        local: &HandshakeConfig,
         backends: Vec<Box<dyn Discovery>>,
         report: impl Fn(Event) + Send + Sync + 'static,
     ) {
         assert!(self.backends.lock().is_empty(), "discovery starts once");
-        let search = Search {
+        let context = DiscoveryContext {
             state: Arc::clone(self),
             me: Registration {
                 name: local.id.name.clone(),
@@ -122,7 +113,7 @@ impl DiscoveryState {
             running: life.running(),
             report: Box::new(report),
         };
-        spawn(&Arc::new(search), backends);
+        spawn(&Arc::new(context), backends);
     }
 
     pub(crate) fn bootstrap_timeout(&self) -> Option<Duration> {
@@ -165,18 +156,21 @@ impl DiscoveryState {
     }
 
     /// Returns the result of the last attempt to dial an address.
-    pub(crate) fn reach(&self, address: &str) -> Reach {
-        self.reached.lock().get(address).map_or(Reach::Unknown, |(reach, _)| reach.clone())
+    pub(crate) fn dial_result(&self, address: &str) -> Reach {
+        self.dial_results
+            .lock()
+            .get(address)
+            .map_or(Reach::Unknown, |(dial_result, _)| dial_result.clone())
     }
 
     /// Returns true if the node at an address is refused until one of the two is set up otherwise.
-    pub(crate) fn is_refused_for_good(&self, address: &str) -> bool {
-        self.reached.lock().get(address).is_some_and(|(_, lasts)| *lasts)
+    pub(crate) fn is_refused_permanently(&self, address: &str) -> bool {
+        self.dial_results.lock().get(address).is_some_and(|(_, lasts)| *lasts)
     }
 
     /// Notes the result of an attempt to dial an address.
     pub(crate) fn dialled(&self, address: &str, outcome: &Result<NodeId, HandshakeError>) {
-        let reach = match outcome {
+        let dial_result = match outcome {
             Ok(peer) => Reach::Node(peer.name.clone()),
             Err(error) => match (error.refusal(), error) {
                 (Some(refusal @ Refusal::NotTombolo), _) => Reach::NotTombolo(refusal.to_string()),
@@ -193,22 +187,22 @@ impl DiscoveryState {
                 use Refusal::{Certificate, Cluster, Protocol, Secret};
                 matches!(refusal, Secret | Certificate | Cluster { .. } | Protocol { .. })
             });
-        let mut reached = self.reached.lock();
+        let mut dial_results = self.dial_results.lock();
         // Bound the map, which would grow for ever if each restart of a node brings a new address.
-        if reached.len() >= KEPT && !reached.contains_key(address) {
-            reached.clear();
+        if dial_results.len() >= MAX_DIAL_RESULTS && !dial_results.contains_key(address) {
+            dial_results.clear();
         }
-        reached.insert(address.to_owned(), (reach, lasts));
+        dial_results.insert(address.to_owned(), (dial_result, lasts));
     }
 
-    fn change(&self, index: usize, change: impl FnOnce(&mut State)) {
+    fn change(&self, index: usize, change: impl FnOnce(&mut BackendState)) {
         change(self.backends.lock().get_mut(index).expect("no back-end is ever removed"));
     }
 }
 
 /// Queries the back-ends for as long as the node runs, each at its own pace. They may block, fail
 /// or panic: the node keeps using the addresses that each found last.
-fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
+fn spawn(context: &Arc<DiscoveryContext>, backends: Vec<Box<dyn Discovery>>) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     for backend in &backends {
         // The status and the log tell back-ends apart by their names.
@@ -220,49 +214,55 @@ fn spawn(search: &Arc<Search>, backends: Vec<Box<dyn Discovery>>) {
             name = format!("{called} ({number})");
         }
         let status = BackendStatus { name, ..BackendStatus::default() };
-        let state = State {
+        let state = BackendState {
             status,
-            answered: false,
-            empty_answers: 0,
+            is_complete: false,
+            empty_replies: 0,
             empty_since: Instant::now(),
             problems: Vec::new(),
         };
-        search.state.backends.lock().push(state);
+        context.state.backends.lock().push(state);
     }
     // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
     // report.
-    tell(search);
+    report_changes(context);
     for (index, backend) in backends.into_iter().enumerate() {
-        let asking = run(Arc::clone(search), index, backend);
-        search.runtime.spawn(search.running.clone().run_until_cancelled_owned(asking));
+        let querying = poll_backend(Arc::clone(context), index, backend);
+        context.runtime.spawn(context.running.clone().run_until_cancelled_owned(querying));
     }
 }
 
 /// Result of a query. The inner error is the back-end's own, the outer one is its panic.
-type Asked = Result<Result<Found, DiscoveryError>, String>;
+type QueryResult = Result<Result<Found, DiscoveryError>, String>;
 
-async fn run(search: Arc<Search>, index: usize, mut backend: Box<dyn Discovery>) {
-    backend.register(&search.me);
-    let mut recheck = search.state.recheck.subscribe();
+async fn poll_backend(
+    context: Arc<DiscoveryContext>,
+    index: usize,
+    mut backend: Box<dyn Discovery>,
+) {
+    backend.register(&context.me);
+    let mut recheck = context.state.recheck.subscribe();
     // `spawn` added a state for each back-end, and none is ever removed.
-    let name = search.state.backends.lock()[index].status.name.clone();
+    let name = context.state.backends.lock()[index].status.name.clone();
     let mut ready = false;
     let mut panics = 0_u32;
     // Each query moves the back-end to a thread that may block, and gives it back.
-    while let Some((answer, is_ready, asked)) = ask(&search, index, &name, backend, ready).await {
-        backend = asked;
+    while let Some((reply, is_ready, returned)) =
+        query(&context, index, &name, backend, ready).await
+    {
+        backend = returned;
         ready = is_ready;
-        panics = if answer.is_err() { panics + 1 } else { 0 };
-        let pause = match &answer {
+        panics = if reply.is_err() { panics + 1 } else { 0 };
+        let pause = match &reply {
             // The pauses are 1, 2, 4, 8, 16 and 32 s. After a panic `panics` is at least 1.
-            Err(_) => LONGEST.min(PACE.0 * (1 << (panics - 1).min(5))),
-            Ok(Ok(found)) if names_others(&search, &found.addresses) => PACE.1,
-            Ok(_) => PACE.0,
+            Err(_) => MAX_DISCOVERY_BACKOFF.min(DISCOVERY_INTERVALS.0 * (1 << (panics - 1).min(5))),
+            Ok(Ok(found)) if has_other_nodes(&context, &found.addresses) => DISCOVERY_INTERVALS.1,
+            Ok(_) => DISCOVERY_INTERVALS.0,
         };
-        note(&search, index, answer, pause);
+        record_reply(&context, index, reply, pause);
         let rechecked = async {
             // Nodes often come or go together, and one query is enough for all of them.
-            tokio::time::sleep(SOON).await;
+            tokio::time::sleep(MIN_DISCOVERY_INTERVAL).await;
             // The sender lives as long as the node, so this cannot fail.
             let _ = recheck.changed().await;
         };
@@ -275,19 +275,19 @@ async fn run(search: Arc<Search>, index: usize, mut backend: Box<dyn Discovery>)
 }
 
 /// Queries a back-end on a thread that may block. Returns `None` if the node's runtime ends.
-async fn ask(
-    search: &Arc<Search>,
+async fn query(
+    context: &Arc<DiscoveryContext>,
     index: usize,
     name: &str,
     mut backend: Box<dyn Discovery>,
     ready: bool,
-) -> Option<(Asked, bool, Box<dyn Discovery>)> {
-    search.state.change(index, |state| state.status.asked = Some(steady_moment()));
-    let tasks = Arc::clone(&search.tasks);
+) -> Option<(QueryResult, bool, Box<dyn Discovery>)> {
+    context.state.change(index, |state| state.status.asked = Some(monotonic_system_time()));
+    let tasks = Arc::clone(&context.tasks);
     let what = format!("discovery by {name}");
-    let mut asking = task::spawn_blocking(move || {
+    let mut querying = task::spawn_blocking(move || {
         let mut is_ready = ready;
-        let answer = tasks.call(&what, None, || {
+        let reply = tasks.call(&what, None, || {
             if !is_ready {
                 backend.init()?;
                 is_ready = true;
@@ -295,16 +295,16 @@ async fn ask(
             backend.nodes()
         });
         // A back-end that panicked may be in any state, so it is initialised again.
-        (is_ready && answer.is_ok(), answer, backend)
+        (is_ready && reply.is_ok(), reply, backend)
     });
     // A blocking call cannot be cancelled. So a back-end that hangs is reported and waited for.
     loop {
-        if let Ok(asked) = tokio::time::timeout(ANSWER, &mut asking).await {
-            search.state.change(index, |state| state.status.asked = None);
-            let (ready, answer, backend) = asked.ok()?;
-            return Some((answer, ready, backend));
+        if let Ok(returned) = tokio::time::timeout(SLOW_DISCOVERY_THRESHOLD, &mut querying).await {
+            context.state.change(index, |state| state.status.asked = None);
+            let (ready, reply, backend) = returned.ok()?;
+            return Some((reply, ready, backend));
         }
-        search.state.change(index, |state| {
+        context.state.change(index, |state| {
             // Keep an earlier error, which is more informative. Otherwise the log would alternate
             // between the two messages while a slow back-end keeps failing.
             if state.status.error.is_none() {
@@ -312,36 +312,41 @@ async fn ask(
                 fail(&mut state.status, error);
             }
         });
-        tell(search);
+        report_changes(context);
     }
 }
 
 /// True if one of the addresses is not this node's own.
-fn names_others(search: &Search, addresses: &[String]) -> bool {
-    addresses.iter().any(|address| *address != search.me.address)
+fn has_other_nodes(context: &DiscoveryContext, addresses: &[String]) -> bool {
+    addresses.iter().any(|address| *address != context.me.address)
 }
 
-fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
-    search.state.change(index, |state| {
-        if let Ok(Ok(found)) = &answer {
-            let others = names_others(search, &found.addresses);
+fn record_reply(
+    context: &Arc<DiscoveryContext>,
+    index: usize,
+    reply: QueryResult,
+    pause: Duration,
+) {
+    context.state.change(index, |state| {
+        if let Ok(Ok(found)) = &reply {
+            let others = has_other_nodes(context, &found.addresses);
             // An answer with problems does not prove that there is no other node, and this node
             // must not begin a second cluster (rule 1).
             let empty = !others && found.problems.is_empty();
-            state.empty_answers = if empty { state.empty_answers + 1 } else { 0 };
-            if state.empty_answers <= 1 {
+            state.empty_replies = if empty { state.empty_replies + 1 } else { 0 };
+            if state.empty_replies <= 1 {
                 state.empty_since = Instant::now();
             }
             let is_over = |after: Duration| state.empty_since.elapsed() >= after;
             let waited =
-                !found.addresses.is_empty() || search.state.bootstrap_timeout.is_some_and(is_over);
+                !found.addresses.is_empty() || context.state.bootstrap_timeout.is_some_and(is_over);
             // A back-end that fails after its first answer does not hold up the node any more.
-            state.answered |= others || state.empty_answers >= EMPTY_ANSWERS && waited;
+            state.is_complete |= others || state.empty_replies >= MIN_EMPTY_REPLIES && waited;
         }
         let status = &mut state.status;
-        let error = match answer {
+        let error = match reply {
             Ok(Ok(found)) => {
-                status.answered = Some(steady_moment());
+                status.answered = Some(monotonic_system_time());
                 state.problems = found.problems.iter().map(ToString::to_string).collect();
                 status.addresses = found.addresses;
                 None
@@ -360,40 +365,42 @@ fn note(search: &Arc<Search>, index: usize, answer: Asked, pause: Duration) {
                 status.failing_since = None;
             }
         }
-        status.phase = match (&status.error, names_others(search, &status.addresses)) {
+        status.phase = match (&status.error, has_other_nodes(context, &status.addresses)) {
             (Some(_), _) => DiscoveryPhase::Retrying,
             (None, false) => DiscoveryPhase::StartUp,
             (None, true) => DiscoveryPhase::Regular,
         };
     });
-    tell(search);
+    report_changes(context);
 }
 
 /// Tells the node machine and the log if addresses or errors have changed.
-fn tell(search: &Arc<Search>) {
+fn report_changes(context: &Arc<DiscoveryContext>) {
     // The lock is held to the end: otherwise an older result of one caller could overwrite the
     // newer one of another.
-    let mut told = search.state.told.lock();
-    let found = search.state.discovered();
-    if let Some(error) = found.error.as_ref().filter(|error| told.error.as_ref() != Some(error)) {
+    let mut reported = context.state.reported.lock();
+    let found = context.state.discovered();
+    if let Some(error) = found.error.as_ref().filter(|error| reported.error.as_ref() != Some(error))
+    {
         tracing::warn!("discovery: {error}");
     }
-    told.error = found.error;
-    follow(search, &found.addresses);
-    let (addresses, looked_up) = search.state.names.resolved(&found.addresses, &search.me.address);
-    let complete = looked_up && search.state.backends.lock().iter().all(|state| state.answered);
-    if complete != told.complete || addresses != told.addresses {
+    reported.error = found.error;
+    update_lookups(context, &found.addresses);
+    let (addresses, looked_up) =
+        context.state.names.resolved(&found.addresses, &context.me.address);
+    let complete = looked_up && context.state.backends.lock().iter().all(|state| state.is_complete);
+    if complete != reported.complete || addresses != reported.addresses {
         tracing::debug!(?addresses, complete, "discovery");
-        told.complete = complete;
-        told.addresses.clone_from(&addresses);
-        (search.report)(Event::Discovered { addresses, complete });
+        reported.complete = complete;
+        reported.addresses.clone_from(&addresses);
+        (context.report)(Event::Discovered { addresses, complete });
     }
 }
 
 /// Records a failed request. `failing_since` keeps the time of the first failure in a series.
 fn fail(status: &mut BackendStatus, error: String) {
     status.error = Some(error);
-    status.failing_since.get_or_insert_with(steady_moment);
+    status.failing_since.get_or_insert_with(monotonic_system_time);
 }
 
 // MERGED: Lookups of the host names that discovery gives.
@@ -402,13 +409,9 @@ fn fail(status: &mut BackendStatus, error: String) {
 // So each name is looked up repeatedly, and each of its addresses is dialled as if discovery had
 // given it.
 
-/// Pause before a name is looked up again. The first value applies until the name was found
-/// [`EMPTY_ANSWERS`] times in a row, the second one afterwards.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
-
 /// The names that discovery currently gives, with their lookups.
 #[derive(Default)]
-struct Names(Mutex<BTreeMap<String, Lookup>>);
+struct HostLookups(Mutex<BTreeMap<String, Lookup>>);
 
 /// State of the lookups of one name.
 #[derive(Clone, Default)]
@@ -418,12 +421,12 @@ struct Lookup {
     /// True once a lookup has finished, with or without an address.
     ended: bool,
     /// Number of lookups in a row that found an address.
-    answers: u32,
+    successes: u32,
     /// The addresses that were found last.
     addresses: Vec<String>,
 }
 
-impl Names {
+impl HostLookups {
     fn addresses(&self, name: &str) -> Vec<String> {
         self.0.lock().get(name).map(|lookup| lookup.addresses.clone()).unwrap_or_default()
     }
@@ -447,48 +450,52 @@ impl Names {
         }
         // Wait for repeated answers if only this node was found: DNS may list it before the others.
         let is_alone = addresses.iter().all(|address| address == own);
-        let is_enough = |it: &Lookup| it.ended && (!is_alone || it.answers >= EMPTY_ANSWERS);
+        let is_enough = |it: &Lookup| it.ended && (!is_alone || it.successes >= MIN_EMPTY_REPLIES);
         (addresses, names.values().all(is_enough))
     }
 }
 
 /// Looks up each name among `given` for as long as discovery gives it. The node's own address needs
 /// no lookup.
-fn follow(search: &Arc<Search>, given: &[String]) {
+fn update_lookups(context: &Arc<DiscoveryContext>, given: &[String]) {
     let is_name = |address: &&String| {
-        **address != search.me.address && address.parse::<SocketAddr>().is_err()
+        **address != context.me.address && address.parse::<SocketAddr>().is_err()
     };
-    let mut names = search.state.names.0.lock();
+    let mut names = context.state.names.0.lock();
     // Removing a name also ends its `look_up` task.
     names.retain(|name, _| given.contains(name));
     for name in given.iter().filter(is_name) {
         if !names.contains_key(name) {
             let lookup = Lookup::default();
-            let lookups = look_up(Arc::clone(search), name.clone(), Arc::clone(&lookup.task));
+            let lookups = look_up(Arc::clone(context), name.clone(), Arc::clone(&lookup.task));
             names.insert(name.clone(), lookup);
-            search.runtime.spawn(search.running.clone().run_until_cancelled_owned(lookups));
+            context.runtime.spawn(context.running.clone().run_until_cancelled_owned(lookups));
         }
     }
 }
 
-async fn look_up(search: Arc<Search>, name: String, task: Arc<()>) {
+async fn look_up(context: Arc<DiscoveryContext>, name: String, task: Arc<()>) {
     loop {
         let found = addresses(&name).await;
         let pause = {
-            let mut names = search.state.names.0.lock();
+            let mut names = context.state.names.0.lock();
             // Stop if the name was removed, or was removed and added again with a new task.
             let lookup = names.get_mut(&name).filter(|lookup| Arc::ptr_eq(&lookup.task, &task));
             let Some(lookup) = lookup else { return };
             lookup.ended = true;
-            lookup.answers = if found.is_ok() { lookup.answers.saturating_add(1) } else { 0 };
+            lookup.successes = if found.is_ok() { lookup.successes.saturating_add(1) } else { 0 };
             // A failed lookup keeps the earlier addresses: the nodes are still there if only the
             // DNS server is down.
             if let Ok(found) = found {
                 lookup.addresses = found.iter().map(ToString::to_string).collect();
             }
-            if lookup.answers < EMPTY_ANSWERS { AGAIN.0 } else { AGAIN.1 }
+            if lookup.successes < MIN_EMPTY_REPLIES {
+                DNS_LOOKUP_INTERVALS.0
+            } else {
+                DNS_LOOKUP_INTERVALS.1
+            }
         };
-        tell(&search);
+        report_changes(&context);
         tokio::time::sleep(pause).await;
     }
 }
@@ -510,7 +517,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_comes_and_goes_is_looked_up_by_one_task() {
-        let search = &Arc::new(Search {
+        let context = &Arc::new(DiscoveryContext {
             state: Arc::default(),
             me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
             tasks: Arc::default(),
@@ -521,13 +528,13 @@ mod tests {
         // Without a port a lookup fails at once, and is repeated after a second.
         let name = ["nowhere".to_owned()];
         for _ in 0..50 {
-            follow(search, &name);
-            while !search.state.names.resolved(&name, "").1 {
+            update_lookups(context, &name);
+            while !context.state.names.resolved(&name, "").1 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            follow(search, &[]);
+            update_lookups(context, &[]);
         }
-        follow(search, &name);
+        update_lookups(context, &name);
         let begun = Instant::now();
         while tokio::runtime::Handle::current().metrics().num_alive_tasks() > 1 {
             assert!(begun.elapsed() < Duration::from_secs(30), "all tasks go on");
@@ -537,7 +544,7 @@ mod tests {
 
     #[test]
     fn a_name_stands_for_each_of_its_addresses() {
-        let names = Names::default();
+        let names = HostLookups::default();
         let given = ["service:1".to_owned(), "10.0.0.9:1".to_owned()];
         let resolved = || names.resolved(&given, "10.0.0.1:1");
         names.0.lock().insert(given[0].clone(), Lookup::default());
@@ -552,14 +559,14 @@ mod tests {
 
     #[test]
     fn a_name_that_leads_only_to_this_node_is_looked_up_again_before_that_is_believed() {
-        let names = Names::default();
+        let names = HostLookups::default();
         let own = "10.0.0.1:1".to_owned();
-        for answers in 0..=EMPTY_ANSWERS {
+        for successes in 0..=MIN_EMPTY_REPLIES {
             let addresses = vec![own.clone()];
-            let found = Lookup { ended: true, answers, addresses, ..Lookup::default() };
+            let found = Lookup { ended: true, successes, addresses, ..Lookup::default() };
             names.0.lock().insert("service:1".to_owned(), found);
             let resolved = names.resolved(&["service:1".to_owned()], &own);
-            assert_eq!(resolved, (vec![own.clone()], answers == EMPTY_ANSWERS));
+            assert_eq!(resolved, (vec![own.clone()], successes == MIN_EMPTY_REPLIES));
         }
     }
 }

@@ -6,13 +6,13 @@ pub(crate) mod admission;
 pub(crate) mod discovery;
 pub(crate) mod upgrade;
 
-use crate::callback::events::Guard;
-use crate::clock::{steady, steady_moment};
+use crate::callback::events::CleanupGuard;
+use crate::clock::{monotonic, monotonic_system_time};
 use crate::driver::Driver;
 use crate::links::Links;
-use crate::registry::{Host, Tables};
+use crate::registry::{RegistryHost, TableRegistry};
 use crate::table::RawTable;
-use crate::transport::handshake::{Local, Profile};
+use crate::transport::handshake::{HandshakeConfig, NodeProfile};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,18 +22,30 @@ use tokio::sync::Notify;
 use tombolo_core::{DownCause, Incarnation, Node, NodeId, PeerState};
 use tombolo_status::{DownReason, Freshness, NodeDown, NodeFreshness};
 
+/// Milliseconds for which peers are pinged often after the program asked for the age of the data.
+const FRESHNESS_WATCH_MILLIS: u64 = 10_000;
+
+/// Age in milliseconds from which a peer is pinged, if the program has ever asked for the age.
+const STALE_PONG_MILLIS: u64 = 1_000;
+
+/// Milliseconds within which a node reports its writes.
+const REPORT_DELAY_MILLIS: u64 = 200;
+
+/// Number of entries that the history keeps.
+const MAX_DOWN_HISTORY: usize = 256;
+
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
-pub(crate) struct Expected {
+pub(crate) struct ExpectedSize {
     /// Number of nodes that the cluster has at least. Any discovery implies a second node.
-    pub(crate) least: usize,
+    pub(crate) min_nodes: usize,
     /// Number of nodes that the settings name: `expect`, or else the addresses to join.
-    pub(crate) named: usize,
+    pub(crate) configured: usize,
 }
 
 /// The knowledge of its cluster with which a process starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Past {
+pub(crate) enum PriorKnowledge {
     /// The operator has said that there is no cluster yet.
     None,
     /// The data directory is empty, and may have been lost.
@@ -46,15 +58,15 @@ pub(crate) enum Past {
 pub(crate) struct Membership {
     /// History of the nodes that went down, with the reasons.
     down_history: DownHistory,
-    expected: Expected,
-    past: Past,
+    expected: ExpectedSize,
+    past: PriorKnowledge,
     /// True until this node has met enough of its cluster to know all tables.
-    is_unsure: AtomicBool,
+    may_miss_tables: AtomicBool,
     /// True if this node has restarted its site from its snapshots, and has not met a majority of
     /// its cluster since.
     has_restarted_site: AtomicBool,
     /// The profiles of this node and of the members that it has been linked with, by name.
-    profiles: Mutex<BTreeMap<String, Profile>>,
+    profiles: Mutex<BTreeMap<String, NodeProfile>>,
     /// The sites of those, and of the members that an earlier process has been linked with.
     sites: Mutex<BTreeMap<String, String>>,
     /// True if this node had no majority when the program last asked.
@@ -66,16 +78,20 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    pub(crate) fn new(local: &Local, expected: Expected, past: Past) -> Membership {
+    pub(crate) fn new(
+        local: &HandshakeConfig,
+        expected: ExpectedSize,
+        past: PriorKnowledge,
+    ) -> Membership {
         assert!(
-            (1..=expected.least).contains(&expected.named),
+            (1..=expected.min_nodes).contains(&expected.configured),
             "a cluster has the nodes that are named"
         );
         Membership {
             down_history: DownHistory::default(),
             expected,
             past,
-            is_unsure: AtomicBool::new(past != Past::None),
+            may_miss_tables: AtomicBool::new(past != PriorKnowledge::None),
             has_restarted_site: AtomicBool::new(false),
             profiles: Mutex::new([(local.id.name.clone(), local.profile.clone())].into()),
             sites: Mutex::new([(local.id.name.clone(), local.profile.site().to_owned())].into()),
@@ -85,24 +101,24 @@ impl Membership {
         }
     }
 
-    pub(crate) fn expected(&self) -> Expected {
+    pub(crate) fn expected(&self) -> ExpectedSize {
         self.expected
     }
 
-    pub(crate) fn downs(&self) -> &DownHistory {
+    pub(crate) fn down_history(&self) -> &DownHistory {
         &self.down_history
     }
 
     /// Returns true if the last profile of this node or of another member has a function.
     pub(crate) fn has_function(&self, name: &str) -> bool {
-        self.profiles.lock().values().any(|it| it.functions.contains(&Profile::number_of(name)))
+        self.profiles.lock().values().any(|it| it.functions.contains(&NodeProfile::number_of(name)))
     }
 
-    pub(crate) fn profiles(&self) -> BTreeMap<String, Profile> {
+    pub(crate) fn profiles(&self) -> BTreeMap<String, NodeProfile> {
         self.profiles.lock().clone()
     }
 
-    pub(crate) fn set_profile(&self, name: &str, profile: Option<Profile>) {
+    pub(crate) fn set_profile(&self, name: &str, profile: Option<NodeProfile>) {
         match &profile {
             Some(profile) => self.sites.lock().insert(name.to_owned(), profile.site().to_owned()),
             None => self.sites.lock().remove(name),
@@ -138,7 +154,7 @@ impl Membership {
 
     /// Returns true if the last profile of a member lacks a number.
     #[cfg(feature = "strict")]
-    pub(crate) fn may_give_away(&self, name: &str, number: u8) -> bool {
+    pub(crate) fn lacks_strict_number(&self, name: &str, number: u8) -> bool {
         self.profiles.lock().get(name).is_some_and(|it| !it.strict_numbers.contains(&number))
     }
 
@@ -151,12 +167,12 @@ impl Membership {
     /// node that was stopped last says that all others have left.
     ///
     /// Closed ports do not end this doubt, because a firewall may be rejecting the connections.
-    pub(crate) fn may_lack_members(&self, driver: &Driver) -> bool {
+    pub(crate) fn may_lack_nodes(&self, driver: &Driver) -> bool {
         if !self.has_restarted_site.load(Relaxed) {
             return false;
         }
-        let has_majority = self.is_linked_with_most(&driver.lock_for(None));
-        if !has_majority || self.check_unsure(driver) {
+        let has_majority = self.is_linked_with_majority(&driver.lock_for(None));
+        if !has_majority || self.may_miss_tables(driver) {
             return true;
         }
         self.has_restarted_site.store(false, Relaxed);
@@ -165,24 +181,24 @@ impl Membership {
 
     /// Returns true if this node and its linked peers are more than half of the members, and of the
     /// nodes that the settings expect.
-    fn is_linked_with_most(&self, node: &Node<Host>) -> bool {
-        let all = self.expected.least.max(1 + node.nodes().awaited().len());
+    fn is_linked_with_majority(&self, node: &Node<RegistryHost>) -> bool {
+        let all = self.expected.min_nodes.max(1 + node.nodes().awaited().len());
         2 * (1 + node.liveness().linked().count()) > all
     }
 
     /// Returns true while the cluster may have tables that this node has not heard of. That ends
     /// once it is synced with a majority, or with all nodes that run unless its disk may be lost.
-    pub(crate) fn check_unsure(&self, driver: &Driver) -> bool {
-        if !self.is_unsure.load(Relaxed) {
+    pub(crate) fn may_miss_tables(&self, driver: &Driver) -> bool {
+        if !self.may_miss_tables.load(Relaxed) {
             return false;
         }
         let node = driver.lock();
-        let has_majority = self.is_linked_with_most(&node);
-        let has_all = self.past == Past::Outdated && !node.may_miss_nodes();
-        let is_unsure = !has_majority && !has_all
+        let has_majority = self.is_linked_with_majority(&node);
+        let has_all = self.past == PriorKnowledge::Outdated && !node.may_miss_nodes();
+        let may_miss_tables = !has_majority && !has_all
             || node.table_views().iter().any(|view| !view.missing.is_empty());
-        self.is_unsure.store(is_unsure, Relaxed);
-        is_unsure
+        self.may_miss_tables.store(may_miss_tables, Relaxed);
+        may_miss_tables
     }
 
     /// Makes [`Membership::absent_majority`] count only peers that are synced.
@@ -195,15 +211,15 @@ impl Membership {
         &self.peer_lost
     }
 
-    /// Returns the absent ones among the sorted `members`, if the rest are no majority. See
+    /// Returns the absent ones among the sorted `nodes`, if the rest are no majority. See
     /// [`Node::lacks_majority`](crate::Node::lacks_majority).
     pub(crate) fn absent_majority<'m>(
         &self,
-        tables: &Tables,
+        tables: &TableRegistry,
         driver: &Driver,
         links: &Links,
         me: &str,
-        members: &'m [String],
+        nodes: &'m [String],
     ) -> Option<Vec<&'m str>> {
         let mut present: Vec<String> = {
             let node = driver.lock_for(None);
@@ -226,46 +242,27 @@ impl Membership {
         }
         present.push(me.to_owned());
         let absent: Vec<&str> =
-            members.iter().filter(|name| !present.contains(name)).map(String::as_str).collect();
-        let is_minority = 2 * absent.len() > members.len()
-            || 2 * absent.len() == members.len() && absent[0] == members[0];
+            nodes.iter().filter(|name| !present.contains(name)).map(String::as_str).collect();
+        let is_minority = 2 * absent.len() > nodes.len()
+            || 2 * absent.len() == nodes.len() && absent[0] == nodes[0];
         self.was_cut_off.store(is_minority, Relaxed);
         is_minority.then_some(absent)
     }
-}
 
-// MERGED: Age of the tables' data, derived from pings whose answers each peer queues behind its
-// ops.
+    // Freshness
 
-/// Milliseconds for which peers are pinged often after the program asked for the age of the data.
-const WATCHED: u64 = 10_000;
-
-/// Age in milliseconds from which a peer is pinged, if the program has ever asked for the age.
-const OLD: u64 = 1_000;
-
-/// Milliseconds within which a node reports its writes.
-const REPORTED: u64 = 200;
-
-/// Freshness data of a member that is the same for all tables.
-struct Peer {
-    incarnation: Incarnation,
-    reachable: bool,
-    /// Time up to which this node has the member's writes, by the steady clock.
-    fresh: Option<u64>,
-    name: String,
-}
-
-impl Membership {
     /// Pings the peers whose answers the program needs for the age of the data.
     pub(crate) fn refresh_ages(&self, links: &Links) {
         let read = self.freshness_read.load(Relaxed);
-        let now = steady().0;
+        let now = monotonic().0;
         for link in links.mesh().links().iter().filter(|_| read > 0) {
             // A large idle cluster probes its links rarely. A program that has asked once may ask
             // again at any time.
-            let is_old = now.saturating_sub(link.counters.fresh.load(Relaxed)) >= OLD;
-            if now.saturating_sub(read) < WATCHED || is_old && link.unanswered_millis() == 0 {
-                link.ask_fresh();
+            let is_old = now.saturating_sub(link.fresh_until()) >= STALE_PONG_MILLIS;
+            if now.saturating_sub(read) < FRESHNESS_WATCH_MILLIS
+                || is_old && link.data_ping_age() == 0
+            {
+                link.ping_data();
             }
         }
     }
@@ -278,7 +275,7 @@ impl Membership {
         links: &Links,
         tables: &[RawTable],
     ) -> Freshness {
-        self.freshness_read.store(steady().0, Relaxed);
+        self.freshness_read.store(monotonic().0, Relaxed);
         self.freshness(driver, links, tables)
     }
 
@@ -299,64 +296,81 @@ impl Membership {
                 ages.fill(None);
             }
             // Ask outside of `with`, because the lock order puts the node's lock before a table's.
-            let apart = driver.lock().unsynced_peers(table.id());
-            table.with(|machine| {
+            let unsynced = driver.lock().unsynced_peers(table.id());
+            table.with_core(|machine| {
                 for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
                     let is_relayed = machine.gateway_to(peer.incarnation).is_some();
                     let current = is_relayed || machine.is_current(peer.incarnation);
-                    let known = current && !apart.contains(&peer.incarnation);
+                    let known = current && !unsynced.contains(&peer.incarnation);
                     // The peer may have reported events whose ops have not arrived here. `behind`
                     // is the time since that report.
-                    let behind = machine.behind(peer.incarnation, steady());
+                    let behind = machine.behind(peer.incarnation, monotonic());
                     // A ping does not follow the ops that go through the leader. Only reports tell
                     // of those.
-                    let pinged = peer.fresh.map_or(0, |fresh| steady().0.saturating_sub(fresh));
-                    let behind = if is_relayed { pinged + REPORTED + behind } else { behind };
+                    let pinged = peer
+                        .fresh_until
+                        .map_or(0, |fresh_until| monotonic().0.saturating_sub(fresh_until));
+                    let behind =
+                        if is_relayed { pinged + REPORT_DELAY_MILLIS + behind } else { behind };
                     *age = age.filter(|_| known).map(|age| age.max(behind));
                 }
             });
         }
-        let now = steady().0;
-        let members = peers.into_iter().zip(ages).map(|(peer, age)| {
-            let fresh = peer.fresh.map(|fresh| now.saturating_sub(fresh));
-            let age = fresh.and_then(|fresh| age.map(|age| age.max(fresh)));
+        let now = monotonic().0;
+        let nodes = peers.into_iter().zip(ages).map(|(peer, age)| {
+            let fresh_until = peer.fresh_until.map(|fresh_until| now.saturating_sub(fresh_until));
+            let age = fresh_until.and_then(|fresh_until| age.map(|age| age.max(fresh_until)));
             NodeFreshness {
                 node: peer.name,
                 reachable: peer.reachable,
                 age: age.map(Duration::from_millis),
             }
         });
-        Freshness { nodes: members.collect() }
+        Freshness { nodes: nodes.collect() }
     }
 
-    fn peers(&self, driver: &Driver, links: &Links) -> Vec<Peer> {
+    fn peers(&self, driver: &Driver, links: &Links) -> Vec<PeerFreshness> {
         let node = driver.lock();
         let others = node.nodes().others().filter(|known| !known.node.left);
         let peers = others.map(|known| {
             let id = &known.node.id;
-            let linked =
-                links.mesh().link(id.incarnation()).map(|it| it.counters.fresh.load(Relaxed));
+            let linked = links.mesh().link(id.incarnation()).map(|it| it.fresh_until());
             // Without a link, the last one counts. 0 means that the peer has answered no ping.
-            let fresh = linked.or_else(|| self.down_history.fresh(&id.name)).filter(|it| *it > 0);
+            let fresh_until =
+                linked.or_else(|| self.down_history.fresh_until(&id.name)).filter(|it| *it > 0);
             let reachable = node.liveness().is_linked(id) && !links.mesh().has_ended();
-            Peer { incarnation: id.incarnation(), reachable, fresh, name: id.name.clone() }
+            PeerFreshness {
+                incarnation: id.incarnation(),
+                reachable,
+                fresh_until,
+                name: id.name.clone(),
+            }
         });
         peers.collect()
     }
 }
 
-// MERGED: History of the nodes that went down, with the reasons.
+// MERGED: Age of the tables' data, derived from pings whose answers each peer queues behind its
+// ops.
 
-/// Number of entries that the history keeps.
-const KEPT: usize = 256;
+/// Freshness data of a member that is the same for all tables.
+struct PeerFreshness {
+    incarnation: Incarnation,
+    reachable: bool,
+    /// Time up to which this node has the member's writes, by the steady clock.
+    fresh_until: Option<u64>,
+    name: String,
+}
+
+// MERGED: History of the nodes that went down, with the reasons.
 
 /// History of the nodes that went down, oldest first, and the link state from which reasons are
 /// derived.
 #[derive(Default)]
-pub(crate) struct DownHistory(Mutex<History>);
+pub(crate) struct DownHistory(Mutex<DownHistoryState>);
 
 #[derive(Default)]
-struct History {
+struct DownHistoryState {
     downs: VecDeque<NodeDown>,
     /// The time at which each member came up.
     up: BTreeMap<String, SystemTime>,
@@ -366,15 +380,15 @@ struct History {
 
 impl DownHistory {
     /// Notes that the link to `peer` ended, and why. This node has the peer's writes up to the time
-    /// `fresh`.
-    pub(crate) fn link_ended(&self, peer: &str, why: &str, fresh: u64) {
-        self.0.lock().links.insert(peer.to_owned(), (why.to_owned(), fresh));
+    /// `fresh_until`.
+    pub(crate) fn link_ended(&self, peer: &str, why: &str, fresh_until: u64) {
+        self.0.lock().links.insert(peer.to_owned(), (why.to_owned(), fresh_until));
     }
 
     /// Returns the time up to which this node has the writes of a member without a link. `None` if
     /// the member was never linked.
-    fn fresh(&self, node: &str) -> Option<u64> {
-        self.0.lock().links.get(node).map(|(_, fresh)| *fresh)
+    fn fresh_until(&self, node: &str) -> Option<u64> {
+        self.0.lock().links.get(node).map(|(_, fresh_until)| *fresh_until)
     }
 
     /// Returns the reason why the last link to a node ended.
@@ -388,7 +402,7 @@ impl DownHistory {
 
     /// Notes that a member is up.
     pub(crate) fn up(&self, node: &str) {
-        self.0.lock().up.insert(node.to_owned(), steady_moment());
+        self.0.lock().up.insert(node.to_owned(), monotonic_system_time());
     }
 
     /// Drops what is known of the last link of a member.
@@ -398,7 +412,7 @@ impl DownHistory {
 
     /// Adds a member that is down to the history, and returns the reason.
     pub(crate) fn down(&self, node: &str, cause: DownCause) -> DownReason {
-        let at = steady_moment();
+        let at = monotonic_system_time();
         let mut history = self.0.lock();
         let reason = match cause {
             DownCause::Left => DownReason::Left,
@@ -412,7 +426,7 @@ impl DownHistory {
         // A member that this node never saw up gets an uptime of zero.
         let since = history.up.remove(node).unwrap_or(at);
         let up_for = at.duration_since(since).unwrap_or_default();
-        if history.downs.len() == KEPT {
+        if history.downs.len() == MAX_DOWN_HISTORY {
             history.downs.pop_front();
         }
         history.downs.push_back(NodeDown {
@@ -427,25 +441,30 @@ impl DownHistory {
 
 // MERGED: The state of the members, as the clean-up after a node needs it.
 
-/// Time between two looks at the members. News of a process reach every linked node within it.
-pub(crate) const LOOK: Duration = Duration::from_secs(1);
-
 /// Returns the state of the newest process of each other member, and of the latest former members.
-pub(crate) fn of(machine: &Node<Host>, me: &NodeId) -> BTreeMap<NodeId, PeerState> {
-    let others = machine.nodes().to_gossip().into_iter().filter(|member| member.id != *me);
+pub(crate) fn node_states(
+    machine: &Node<RegistryHost>,
+    me: &NodeId,
+) -> BTreeMap<NodeId, PeerState> {
+    let others = machine.nodes().to_gossip().into_iter().filter(|info| info.id != *me);
     others.map(|it| (it.id.clone(), machine.liveness().state(it.id.incarnation()))).collect()
 }
 
 /// Returns the guard for a clean-up after `node`, which is not up now.
-pub(crate) fn guard(machine: &Node<Host>, tables: &Tables, me: &NodeId, node: &NodeId) -> Guard {
-    let members = machine.nodes();
-    let ids = members.others().map(|known| &known.node.id).chain([me]);
+pub(crate) fn cleanup_guard(
+    machine: &Node<RegistryHost>,
+    tables: &TableRegistry,
+    me: &NodeId,
+    node: &NodeId,
+) -> CleanupGuard {
+    let nodes = machine.nodes();
+    let ids = nodes.others().map(|known| &known.node.id).chain([me]);
     let tables = tables.all();
     let this = me.supersedes(node).then(|| me.clone());
-    Guard {
+    CleanupGuard {
         node: node.clone(),
-        successor: this.or_else(|| members.successor(node)),
+        successor: this.or_else(|| nodes.successor(node)),
         others: ids.filter(|id| id.name != node.name).map(NodeId::incarnation).collect(),
-        seen: tables.iter().map(|table| (table.id(), table.peek(|it| it.seen()))).collect(),
+        seen: tables.iter().map(|table| (table.id(), table.peek_core(|it| it.seen()))).collect(),
     }
 }

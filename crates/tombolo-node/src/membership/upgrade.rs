@@ -16,10 +16,10 @@
 //! - A node without files starts at the lowest version of its release, so joining a cluster never
 //!   raises the level of that cluster.
 
-use crate::blocking::aside;
+use crate::blocking::block_in_place;
 use crate::driver::Driver;
 use crate::links::Links;
-use crate::transport::handshake::Local;
+use crate::transport::handshake::HandshakeConfig;
 use crate::transport::link::Link;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,64 +43,38 @@ pub(crate) const FILE: &str = "level";
 pub(crate) struct Upgrade {
     me: Incarnation,
     /// The level, which the handshakes read too.
-    level: Arc<AtomicU16>,
+    protocol: Arc<AtomicU16>,
     /// The protocol versions of this release.
     speaks: RangeInclusive<u16>,
     /// Releases of the other members. A process never changes its release.
-    heard: Mutex<BTreeMap<Incarnation, Release>>,
+    releases: Mutex<BTreeMap<Incarnation, Release>>,
     /// The data directory. The lock is held while the level is raised.
     dir: Mutex<Option<PathBuf>>,
 }
 
-/// Writes the level, so that a power cut leaves either the old or the new one.
-pub(crate) fn save_level(dir: &Path, level: u16) -> io::Result<()> {
-    disk::save(&dir.join(FILE), format!("{level}\n").as_bytes())
-}
-
-/// Returns the level that finishes an upgrade, given the release of each member by its name.
-fn finishing_level(level: u16, members: &[(String, Option<Release>)]) -> Result<u16, String> {
-    let highest = members.iter().filter_map(|(_, release)| Some(release.as_ref()?.highest));
-    let Some(goal) = highest.max().filter(|goal| *goal > level) else { return Ok(level) };
-    let behind = members.iter().filter_map(|(name, release)| match release {
-        Some(release) if release.highest == goal => None,
-        Some(release) => Some(format!("{name} runs release {}", release.name)),
-        None => Some(format!("the release of {name} is not known")),
-    });
-    let behind: Vec<String> = behind.collect();
-    if behind.is_empty() {
-        return Ok(goal);
-    }
-    Err(format!(
-        "not every node supports protocol version {goal}, so the cluster stays at version \
-         {level}: {}. Make sure that each of these nodes runs the new release and can be reached, \
-         and try again",
-        behind.join(", ")
-    ))
-}
-
 impl Upgrade {
-    pub(crate) fn new(local: &Local) -> Upgrade {
-        let level = Arc::clone(&local.level);
+    pub(crate) fn new(local: &HandshakeConfig) -> Upgrade {
+        let protocol = Arc::clone(&local.protocol);
         assert!(
-            local.speaks.contains(&level.load(Acquire)),
+            local.speaks.contains(&protocol.load(Acquire)),
             "a node starts at a level that it speaks"
         );
         Upgrade {
             me: local.id.incarnation(),
-            level,
+            protocol,
             speaks: local.speaks.clone(),
-            heard: Mutex::default(),
+            releases: Mutex::default(),
             dir: Mutex::default(),
         }
     }
 
     /// Returns the version of the protocol that this node writes.
-    pub(crate) fn level(&self) -> u16 {
-        self.level.load(Acquire)
+    pub(crate) fn protocol(&self) -> u16 {
+        self.protocol.load(Acquire)
     }
 
     /// Keeps the level in the data directory from now on.
-    pub(crate) fn keep_level_in(&self, dir: PathBuf) {
+    pub(crate) fn keep_protocol_in(&self, dir: PathBuf) {
         *self.dir.lock() = Some(dir);
     }
 
@@ -110,12 +84,12 @@ impl Upgrade {
     pub(crate) fn replace_missing_file(&self) -> io::Result<()> {
         let dir = self.dir.lock();
         let lacking = dir.as_deref().filter(|dir| !disk::exists(&dir.join(FILE)));
-        lacking.map_or(Ok(()), |dir| save_level(dir, self.level()))
+        lacking.map_or(Ok(()), |dir| save_protocol(dir, self.protocol()))
     }
 
     /// Adopts the level of a peer, if that is higher than the level of this node.
-    pub(crate) fn follow(&self, links: &Links, level: u16) {
-        if let Err(error) = self.raise(links, level) {
+    pub(crate) fn follow(&self, links: &Links, protocol: u16) {
+        if let Err(error) = self.raise(links, protocol) {
             tracing::error!("{error}");
         }
     }
@@ -130,45 +104,51 @@ impl Upgrade {
                 highest: *self.speaks.end(),
             });
         }
-        self.heard.lock().get(&process).cloned()
+        self.releases.lock().get(&process).cloned()
     }
 
     /// Returns the members that the status lists, this node first. Until the level is the highest,
     /// that includes those which left before this node started: they may return with any release.
-    pub(crate) fn listed(&self, members: &MembershipList) -> Vec<NodeEntry> {
-        let mut all: Vec<_> = [members.me()].into_iter().chain(members.others()).cloned().collect();
-        if self.level() < *self.speaks.end() {
-            all.extend(members.departed());
+    pub(crate) fn listed(&self, nodes: &MembershipList) -> Vec<NodeEntry> {
+        let mut all: Vec<_> = [nodes.me()].into_iter().chain(nodes.others()).cloned().collect();
+        if self.protocol() < *self.speaks.end() {
+            all.extend(nodes.departed());
         }
         all
     }
 
     /// Tells a peer the level, and all releases that this node knows.
-    pub(crate) fn tell_releases(&self, link: &Link) {
-        let mut processes: Vec<_> = self.heard.lock().clone().into_iter().collect();
+    pub(crate) fn send_releases(&self, link: &Link) {
+        let mut processes: Vec<_> = self.releases.lock().clone().into_iter().collect();
         processes.extend(self.release_of(self.me).map(|release| (self.me, release)));
-        let releases = Releases { protocol: self.level(), processes };
-        link.control.push_message(|out| tombolo_wire::encode_releases(out, &releases));
+        let releases = Releases { protocol: self.protocol(), processes };
+        link.control().push_message(|out| tombolo_wire::encode_releases(out, &releases));
         link.flush_control();
     }
 
     /// Takes in the level and the releases that a peer has told.
-    pub(crate) fn on_releases(&self, driver: &Driver, links: &Links, link: &Link, told: Releases) {
+    pub(crate) fn on_releases(
+        &self,
+        driver: &Driver,
+        links: &Links,
+        link: &Link,
+        received: Releases,
+    ) {
         let node = driver.lock();
-        let members = node.nodes().others().map(|known| known.node.id.incarnation());
-        let mut wanted: BTreeSet<Incarnation> = members.collect();
+        let nodes = node.nodes().others().map(|known| known.node.id.incarnation());
+        let mut wanted: BTreeSet<Incarnation> = nodes.collect();
         wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
         // A forgotten process that returns is linked before it is a member again.
-        wanted.extend(links.mesh().links().iter().map(|link| link.incarnation));
-        let mut heard = self.heard.lock();
-        heard.extend(told.processes);
-        heard.retain(|process, _| wanted.contains(process));
-        drop((heard, node));
-        if told.protocol > *self.speaks.end() {
+        wanted.extend(links.mesh().links().iter().map(|link| link.incarnation()));
+        let mut releases = self.releases.lock();
+        releases.extend(received.processes);
+        releases.retain(|process, _| wanted.contains(process));
+        drop((releases, node));
+        if received.protocol > *self.speaks.end() {
             // The next handshake is refused, and tells both sides what to do.
-            link.closed.cancel();
+            link.close();
         } else {
-            self.follow(links, told.protocol);
+            self.follow(links, received.protocol);
         }
     }
 
@@ -184,59 +164,85 @@ impl Upgrade {
         }
         let all = self.listed(node.nodes());
         let ids = all.iter().map(|known| &known.node.id);
-        let members: Vec<_> =
+        let nodes: Vec<_> =
             ids.map(|id| (id.name.clone(), self.release_of(id.incarnation()))).collect();
         drop(node);
-        let level = finishing_level(self.level(), &members)?;
-        self.raise(links, level).map(|()| level)
+        let protocol = target_protocol(self.protocol(), &nodes)?;
+        self.raise(links, protocol).map(|()| protocol)
     }
 
     /// Raises the level: on disk, here, and then on the peers.
-    fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
-        let is_done = || level <= self.level();
+    fn raise(&self, links: &Links, protocol: u16) -> Result<(), String> {
+        let is_done = || protocol <= self.protocol();
         // A disk that hangs keeps the lock.
         if is_done() {
             return Ok(());
         }
-        let dir = aside(|| self.dir.lock());
+        let dir = block_in_place(|| self.dir.lock());
         if is_done() {
             return Ok(());
         }
         assert!(
-            self.speaks.contains(&level),
+            self.speaks.contains(&protocol),
             "the level is raised only to one that this release speaks"
         );
         if let Some(dir) = &*dir {
-            aside(|| save_level(dir, level)).map_err(|error| {
+            block_in_place(|| save_protocol(dir, protocol)).map_err(|error| {
                 let dir = dir.display();
                 format!(
-                    "cannot save protocol version {level} in {dir}: {error}. Fix the cause, and \
+                    "cannot save protocol version {protocol} in {dir}: {error}. Fix the cause, and \
                      run `tombolo upgrade finish` on this node"
                 )
             })?;
         }
-        self.level.store(level, Publish);
+        self.protocol.store(protocol, Publish);
         tracing::info!(
-            protocol_version = level,
+            protocol_version = protocol,
             "the upgrade is finished: this node now writes the new protocol version"
         );
-        links.mesh().links().iter().for_each(|link| self.tell_releases(link));
+        links.mesh().links().iter().for_each(|link| self.send_releases(link));
         Ok(())
     }
+}
+
+/// Writes the level, so that a power cut leaves either the old or the new one.
+pub(crate) fn save_protocol(dir: &Path, protocol: u16) -> io::Result<()> {
+    disk::save(&dir.join(FILE), format!("{protocol}\n").as_bytes())
+}
+
+/// Returns the level that finishes an upgrade, given the release of each member by its name.
+fn target_protocol(protocol: u16, nodes: &[(String, Option<Release>)]) -> Result<u16, String> {
+    let highest = nodes.iter().filter_map(|(_, release)| Some(release.as_ref()?.highest));
+    let Some(goal) = highest.max().filter(|goal| *goal > protocol) else { return Ok(protocol) };
+    let behind = nodes.iter().filter_map(|(name, release)| match release {
+        Some(release) if release.highest == goal => None,
+        Some(release) => Some(format!("{name} runs release {}", release.name)),
+        None => Some(format!("the release of {name} is not known")),
+    });
+    let behind: Vec<String> = behind.collect();
+    if behind.is_empty() {
+        return Ok(goal);
+    }
+    Err(format!(
+        "not every node supports protocol version {goal}, so the cluster stays at version \
+         {protocol}: {}. Make sure that each of these nodes runs the new release and can be reached, \
+         and try again",
+        behind.join(", ")
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn finish(level: u16, highest: &[Option<u16>]) -> Result<u16, String> {
+    fn finish(protocol: u16, highest: &[Option<u16>]) -> Result<u16, String> {
         let release = |highest| Release { name: format!("r{highest}"), lowest: 1, highest };
-        let members = highest.iter().zip(1..).map(|(it, n)| (format!("n{n}"), it.map(release)));
-        finishing_level(level, &members.collect::<Vec<_>>())
+        let nodes = highest.iter().zip(1..).map(|(it, n)| (format!("n{n}"), it.map(release)));
+        target_protocol(protocol, &nodes.collect::<Vec<_>>())
     }
 
     #[test]
-    fn an_upgrade_is_finished_only_if_every_member_has_announced_the_new_version() {
+    fn an_upgrade_is_finished_only_if_every_node_has_announced_the_new_version() {
         assert_eq!(finish(1, &[Some(2), Some(2)]), Ok(2));
         assert_eq!(finish(2, &[Some(2), None]), Ok(2), "there is nothing to finish");
         let refusal = finish(1, &[Some(1), Some(2), None]).unwrap_err();

@@ -20,32 +20,15 @@ use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 // MERGED: The memory limit of a node, and the sums of its accounts.
 
 /// Bytes that clients may always hold, however low the limit is.
-const LEAST_FOR_CLIENTS: usize = 8 << 20;
+const MIN_CLIENT_RESERVE: usize = 8 << 20;
 
 /// Bytes that removals may borrow however low the limit is, if the process may have them.
-const LEAST_FOR_LOANS: usize = 512 << 20;
+const MIN_LOAN_LIMIT: usize = 512 << 20;
 
 /// Returns the bytes of the records of this process.
 #[inline]
 fn records() -> usize {
     tombolo_platform::current().own_records(allocated_records())
-}
-
-/// The state of an [`Account`](crate::memory::Account).
-struct Entry {
-    number: u64,
-    bytes: AtomicUsize,
-    /// Bytes that are not allocated yet.
-    promised: AtomicUsize,
-    is_closed: AtomicBool,
-    /// `None` if the account is never closed.
-    on_close: Option<Box<dyn Fn() + Send + Sync>>,
-}
-
-impl Entry {
-    fn size(&self) -> usize {
-        self.bytes.load(Relaxed) + self.promised.load(Relaxed)
-    }
 }
 
 /// The memory limit of a node, which all its tables check.
@@ -58,21 +41,21 @@ pub(crate) struct Memory {
     /// no limit.
     limit: AtomicU64,
     /// Bytes allocated for anything but records and clients, as of the last measurement.
-    rest: AtomicU64,
+    non_record_bytes: AtomicU64,
     /// Bytes that the buffers of clients and links may have taken then.
     buffers: AtomicUsize,
     /// Resident bytes that are not allocated, as of the last measurement.
-    gaps: AtomicUsize,
+    fragmentation: AtomicUsize,
     /// Number of records that were evicted.
     evicted: AtomicU64,
     /// All accounts, by their numbers.
-    accounts: Mutex<HashMap<u64, Arc<Entry>>>,
+    accounts: Mutex<HashMap<u64, Arc<AccountState>>>,
     /// Number of accounts that were ever opened.
     opened: AtomicU64,
     /// Sum of the bytes of all accounts, the promised ones included.
     claimed: AtomicUsize,
     /// Held by an account between its look at the room and its claim.
-    trying: Mutex<()>,
+    admission_lock: Mutex<()>,
     /// Sum of the promised bytes.
     promised: AtomicUsize,
     /// Bytes that the system grants to the process; 0 if that is unknown.
@@ -103,23 +86,24 @@ impl Memory {
 
     /// Measures the data, and closes accounts if it has left them too little. `queued` bytes wait
     /// for peers. The node does so about ten times a second.
-    pub(crate) fn look(&self, queued: usize) {
+    pub(crate) fn measure(&self, queued: usize) {
         let claimed = self.claimed.load(Relaxed);
         // A buffer is copied on its way, and may outlast its account for a moment. Counting too
         // little data is the lesser evil: the sum of all memory is limited all the same.
         let buffers =
             self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
         self.buffers.store(2 * buffers, Relaxed);
-        self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
-        self.gaps.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
-        self.enforce();
+        self.non_record_bytes
+            .store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
+        self.fragmentation.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
+        self.enforce_budget();
     }
 
     /// Returns the number of bytes of the data. The part outside of records is from the last
     /// measurement, because every write calls this and measuring is slow.
     #[inline]
     pub(crate) fn used(&self) -> u64 {
-        records() as u64 + self.rest.load(Relaxed)
+        records() as u64 + self.non_record_bytes.load(Relaxed)
     }
 
     /// Returns the part of [`Memory::used`] that is records.
@@ -150,13 +134,13 @@ impl Memory {
     /// Returns the number of bytes that a single transaction, request or answer may take. A peer
     /// with the same limit closes a link that brings more.
     #[inline]
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn max_request_bytes(&self) -> usize {
         usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
     }
 
     /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
     /// up.
-    pub(crate) fn is_very_short(&self) -> bool {
+    pub(crate) fn is_nearly_full(&self) -> bool {
         let limit = self.limit.load(Relaxed);
         self.used() >= limit - limit / 128
     }
@@ -186,9 +170,9 @@ impl Memory {
         let limit = self.limit.load(Relaxed).max(self.used()) as usize;
         let usual = limit.saturating_add(self.reserved_for_clients());
         // The code and the gaps in the heaps need some of the memory too.
-        let spare = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
+        let available = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
         // Other programs may share the machine.
-        spare.min(limit.max(LEAST_FOR_LOANS))
+        available.min(limit.max(MIN_LOAN_LIMIT))
     }
 
     /// Takes back bytes that were lent.
@@ -200,7 +184,7 @@ impl Memory {
 /// The budget of clients.
 impl Memory {
     /// Returns the bytes that all accounts hold.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn client_bytes(&self) -> usize {
         self.claimed.load(Relaxed).saturating_sub(self.promised.load(Relaxed))
     }
 
@@ -212,15 +196,16 @@ impl Memory {
     /// Returns the bytes that clients may hold however large the data is.
     #[inline]
     pub(crate) fn reserved_for_clients(&self) -> usize {
-        ((self.limit.load(Relaxed) / 8) as usize).max(LEAST_FOR_CLIENTS)
+        ((self.limit.load(Relaxed) / 8) as usize).max(MIN_CLIENT_RESERVE)
     }
 
     /// Returns the bytes that clients may hold now.
     fn budget(&self) -> usize {
         let reserved = self.reserved_for_clients();
         // The system counts gaps too. A few are normal, and the default limit leaves room for them.
-        let gaps = self.gaps.load(Relaxed).saturating_sub(reserved / 2);
-        let others = records() + allocated_elsewhere().saturating_sub(self.held()) + gaps;
+        let fragmentation = self.fragmentation.load(Relaxed).saturating_sub(reserved / 2);
+        let others =
+            records() + allocated_elsewhere().saturating_sub(self.client_bytes()) + fragmentation;
         (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
     }
 
@@ -234,9 +219,9 @@ impl Memory {
         self.closing.load(Relaxed) > 0 && self.left_for_clients() == 0
     }
 
-    fn enter(&self, on_close: Option<Box<dyn Fn() + Send + Sync>>) -> Arc<Entry> {
+    fn add_account(&self, on_close: Option<Box<dyn Fn() + Send + Sync>>) -> Arc<AccountState> {
         let number = self.opened.fetch_add(1, Relaxed);
-        let entry = Entry {
+        let entry = AccountState {
             number,
             bytes: 0.into(),
             promised: 0.into(),
@@ -248,15 +233,15 @@ impl Memory {
         entry
     }
 
-    fn leave(&self, entry: &Arc<Entry>) {
+    fn remove_account(&self, entry: &Arc<AccountState>) {
         self.accounts.lock().remove(&entry.number);
-        self.change(entry, 0, 0);
+        self.update_account(entry, 0, 0);
         self.closing.fetch_sub(entry.is_closed.load(Relaxed).into(), Relaxed);
     }
 
     /// Sets the bytes of an account, and closes accounts if there is no room for them.
     #[inline]
-    fn change(&self, entry: &Entry, bytes: usize, promised: usize) {
+    fn update_account(&self, entry: &AccountState, bytes: usize, promised: usize) {
         if entry.bytes.load(Relaxed) == bytes && entry.promised.load(Relaxed) == promised {
             return;
         }
@@ -271,13 +256,13 @@ impl Memory {
             self.peak.store(claimed, Relaxed);
         }
         if growth.cast_signed() > 0 && claimed > self.reserved_for_clients() {
-            self.enforce();
+            self.enforce_budget();
         }
     }
 
     /// Closes the largest accounts until the others fit the budget.
     #[cold]
-    fn enforce(&self) {
+    fn enforce_budget(&self) {
         let budget = self.budget();
         if self.claimed.load(Relaxed) <= budget {
             return;
@@ -313,8 +298,25 @@ impl Memory {
 /// the limit. If they exceed it, the largest are closed. Dropping an account gives its bytes back.
 pub struct Account {
     memory: Arc<Memory>,
-    entry: Arc<Entry>,
+    entry: Arc<AccountState>,
     loan: Option<Loan>,
+}
+
+/// The state of an [`Account`](crate::memory::Account).
+struct AccountState {
+    number: u64,
+    bytes: AtomicUsize,
+    /// Bytes that are not allocated yet.
+    promised: AtomicUsize,
+    is_closed: AtomicBool,
+    /// `None` if the account is never closed.
+    on_close: Option<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl AccountState {
+    fn size(&self) -> usize {
+        self.bytes.load(Relaxed) + self.promised.load(Relaxed)
+    }
 }
 
 impl fmt::Debug for Account {
@@ -328,14 +330,14 @@ impl Account {
     pub(crate) fn open(memory: &Arc<Memory>, on_close: impl Fn() + Send + Sync + 'static) -> Self {
         Account {
             memory: Arc::clone(memory),
-            entry: memory.enter(Some(Box::new(on_close))),
+            entry: memory.add_account(Some(Box::new(on_close))),
             loan: None,
         }
     }
 
     /// Opens an account that is never closed, for what the clients of other nodes make this hold.
     pub(crate) fn of_peers(memory: &Arc<Memory>) -> Account {
-        Account { memory: Arc::clone(memory), entry: memory.enter(None), loan: None }
+        Account { memory: Arc::clone(memory), entry: memory.add_account(None), loan: None }
     }
 
     /// Says that the client holds `bytes` bytes in all. That may close other accounts. While the
@@ -346,30 +348,33 @@ impl Account {
     /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are
     /// over their budget and none holds more. The caller must free the memory then.
     #[inline]
-    pub fn hold(&self, bytes: usize) -> io::Result<()> {
-        self.hold_and_promise(bytes.saturating_sub(self.loan.as_ref().map_or(0, Loan::bytes)), 0)
+    pub fn set_usage(&self, bytes: usize) -> io::Result<()> {
+        self.set_usage_and_promise(
+            bytes.saturating_sub(self.loan.as_ref().map_or(0, Loan::bytes)),
+            0,
+        )
     }
 
-    /// Does the same as [`Account::hold`], before work that cannot be interrupted. Returns false,
+    /// Does the same as [`Account::set_usage`], before work that cannot be interrupted. Returns false,
     /// and changes nothing, if `bytes` are many and the budget has no room for them. Closing the
     /// account of other such work would not free its memory in time.
-    pub fn try_hold(&self, bytes: usize) -> bool {
+    pub fn try_set_usage(&self, bytes: usize) -> bool {
         if bytes <= self.memory.reserved_for_clients() / 8 {
-            return self.hold(bytes).is_ok();
+            return self.set_usage(bytes).is_ok();
         }
-        let _alone = self.memory.trying.lock();
+        let _alone = self.memory.admission_lock.lock();
         let more = bytes.saturating_sub(self.entry.bytes.load(Relaxed));
-        more <= self.memory.left_for_clients() && self.hold(bytes).is_ok()
+        more <= self.memory.left_for_clients() && self.set_usage(bytes).is_ok()
     }
 
-    /// Does the same as [`Account::hold`], for a client that will allocate `promised` bytes more.
+    /// Does the same as [`Account::set_usage`], for a client that will allocate `promised` bytes more.
     #[inline]
-    pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
-        self.memory.change(&self.entry, bytes, promised);
+    pub(crate) fn set_usage_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
+        self.memory.update_account(&self.entry, bytes, promised);
         if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
-    /// Leaves `bytes` bytes out of every further [`Account::hold`]; 0 ends that. It is for memory
+    /// Leaves `bytes` bytes out of every further [`Account::set_usage`]; 0 ends that. It is for memory
     /// that cannot be refused any more, such as the answer to a write that is made. Removals can
     /// borrow that much less meanwhile.
     pub fn set_borrowed(&mut self, bytes: usize) {
@@ -385,7 +390,7 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        self.memory.leave(&self.entry);
+        self.memory.remove_account(&self.entry);
     }
 }
 
@@ -441,21 +446,21 @@ mod tests {
     #[test]
     fn the_largest_account_is_closed_whoever_grows() {
         let (_, [hoarder, honest]) = accounts(800 * MIB);
-        hoarder.hold(600 * MIB).unwrap();
-        honest.hold(400 * MIB).unwrap();
+        hoarder.set_usage(600 * MIB).unwrap();
+        honest.set_usage(400 * MIB).unwrap();
         assert!(hoarder.is_closed());
-        assert!(honest.hold(950 * MIB).is_err());
+        assert!(honest.set_usage(950 * MIB).is_err());
     }
 
     #[test]
     fn memory_that_is_about_to_be_freed_closes_no_further_account() {
         let (memory, [first, second, third]) = accounts(800 * MIB);
-        first.hold(600 * MIB).and(second.hold(400 * MIB)).unwrap();
-        third.hold(MIB).unwrap();
+        first.set_usage(600 * MIB).and(second.set_usage(400 * MIB)).unwrap();
+        third.set_usage(MIB).unwrap();
         assert!(!second.is_closed());
         assert_eq!(memory.closed_accounts(), 1);
         drop((first, second, third));
-        assert_eq!(memory.held(), 0);
+        assert_eq!(memory.client_bytes(), 0);
     }
 
     #[test]
@@ -474,7 +479,7 @@ mod tests {
     fn what_peers_hold_is_at_the_expense_of_clients() {
         let (memory, [client]) = accounts(800 * MIB);
         let peers = Account::of_peers(&memory);
-        client.hold(100 * MIB).and(peers.hold(850 * MIB)).unwrap();
+        client.set_usage(100 * MIB).and(peers.set_usage(850 * MIB)).unwrap();
         assert!(client.is_closed());
     }
 }

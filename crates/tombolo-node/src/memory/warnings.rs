@@ -3,20 +3,20 @@
 use tombolo_status::MemoryStatus;
 
 /// Percentage of the memory limit at which a node starts to warn.
-pub(crate) const WARNS_AT: u64 = 80;
+pub(crate) const WARN_PERCENT: u64 = 80;
 
 /// Returns the memory warning as a suffix for the verdict line; empty if there is none.
-pub(crate) fn remark(memory: &MemoryStatus, has_caches: bool) -> String {
-    warning(memory, has_caches).map_or_else(String::new, |warning| format!("; {warning}"))
+pub(crate) fn summary_suffix(memory: &MemoryStatus, has_evicting_table: bool) -> String {
+    warning(memory, has_evicting_table).map_or_else(String::new, |warning| format!("; {warning}"))
 }
 
-/// Returns a warning if the memory is full or nearly so. `has_caches` is true if a table has an
+/// Returns a warning if the memory is full or nearly so. `has_evicting_table` is true if a table has an
 /// eviction policy: such a node is meant to run with its memory nearly full.
-pub(crate) fn warning(memory: &MemoryStatus, has_caches: bool) -> Option<String> {
-    let percent = memory.percent().filter(|percent| *percent >= WARNS_AT)?;
+pub(crate) fn warning(memory: &MemoryStatus, has_evicting_table: bool) -> Option<String> {
+    let percent = memory.percent().filter(|percent| *percent >= WARN_PERCENT)?;
     let next = if percent >= 100 {
         "writes that need more memory are refused; raise max-memory, or delete keys"
-    } else if has_caches {
+    } else if has_evicting_table {
         "tables with an eviction policy free memory automatically, so nothing needs to be done \
          unless keys that cannot be evicted fill the memory"
     } else {

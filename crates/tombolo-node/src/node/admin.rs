@@ -2,7 +2,7 @@
 
 use super::{Node, check_fields};
 use crate::callback::policy::registered_name;
-use crate::error::{Unchanged, WriteError};
+use crate::error::{CatalogError, WriteError};
 use crate::persistence::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
@@ -25,8 +25,8 @@ impl<'n> Admin<'n> {
     /// # Cancel safety
     ///
     /// If the future is dropped, a strict table may or may not have been altered.
-    pub async fn alter(self, name: &str, declaration: TableConfig) -> Result<(), AdminError> {
-        self.alter_with(name, |_| declaration.clone()).await
+    pub async fn alter(self, name: &str, config: TableConfig) -> Result<(), AdminError> {
+        self.alter_with(name, |_| config.clone()).await
     }
 
     /// Alters a table as [`Admin::alter`] does, to the declaration that `change` makes of its
@@ -47,8 +47,8 @@ impl<'n> Admin<'n> {
         loop {
             let table = self.latest(name).await?;
             // Read first: an alteration in between must be noticed.
-            let epochs = table.epochs();
-            let old = table.declaration();
+            let versions = table.config_history();
+            let old = table.config();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
             // A program declares its typed tables without naming their encoding.
@@ -59,7 +59,7 @@ impl<'n> Admin<'n> {
             if restricts_collections && !table.records().collections().is_empty() {
                 return Err(AdminError::Collections(name.to_owned()));
             }
-            if new.owner_down != old.owner_down && table.with(|it| it.has_leases()) {
+            if new.owner_down != old.owner_down && table.with_core(|it| it.has_leases()) {
                 return Err(AdminError::Leases(name.to_owned()));
             }
             if old.owner_down == OwnerDown::Keep && new.owner_down == OwnerDown::Hide {
@@ -67,15 +67,16 @@ impl<'n> Admin<'n> {
                 self.check_owners_are_up(&table)?;
             }
             if !table.is_strict() {
-                let name = table.declared_name();
+                let name = table.original_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
             }
             old.check_alteration(name, &new)?;
             if old == new {
                 return Ok(());
             }
-            let epochs = epochs.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
-            if self.node.handle.strict.alter(&table, new, epochs, self.node.ack.1).await? {
+            let versions =
+                versions.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
+            if self.node.handle.strict.alter(&table, new, versions, self.node.ack.1).await? {
                 return Ok(());
             }
         }
@@ -87,7 +88,7 @@ impl<'n> Admin<'n> {
     /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
     fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
         let up = self.node.engine().driver().lock().liveness().up();
-        match table.peek(|machine| machine.records_of_absent_owners(&up)) {
+        match table.peek_core(|machine| machine.records_of_absent_owners(&up)) {
             0 => Ok(()),
             records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
         }
@@ -100,8 +101,8 @@ impl<'n> Admin<'n> {
         let name = registered_name(policy)?;
         // A definition brings its function, and declares its table with it.
         let is_in_use = |table: &RawTable| {
-            registered_name(&table.declaration().policy) == Some(name)
-                && !table.judging().is_function_missing()
+            registered_name(&table.config().policy) == Some(name)
+                && !table.resolution_passes().is_function_missing()
         };
         let is_known =
             engine.membership().has_function(name) || self.node.raw_tables().iter().any(is_in_use);
@@ -110,21 +111,23 @@ impl<'n> Admin<'n> {
 
     /// Looks up a table. A strict one has all changes that were acknowledged before.
     async fn latest(self, name: &str) -> Result<RawTable, AdminError> {
-        self.node.look_up(Some(name)).await.map_err(AdminError::NoMajority)?;
+        self.node.wait_until_table_known(Some(name)).await.map_err(AdminError::NoMajority)?;
         loop {
             let table =
                 self.node.raw_table(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
             match table.barrier(self.node.ack.1).await {
                 Err(WriteError::TableDropped) => {}
-                passed => return passed.map(|()| table).map_err(|it| Unchanged::from(it).into()),
+                passed => {
+                    return passed.map(|()| table).map_err(|it| CatalogError::from(it).into());
+                }
             }
         }
     }
 
     /// Returns the name by which the node machine knows a table.
-    fn declared_name(self, name: &str) -> String {
+    fn original_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
-        table.as_ref().map_or(name, |table| table.declared_name()).to_owned()
+        table.as_ref().map_or(name, |table| table.original_name()).to_owned()
     }
 
     /// Tells the node how many bytes the system grants to its process. Long calls that remove data
@@ -151,7 +154,7 @@ impl<'n> Admin<'n> {
 
     /// Undoes [`Admin::require_table`], for a table that will not be created after all.
     pub fn waive_table(self, name: &str) {
-        self.node.engine().tables().waive(name);
+        self.node.engine().tables().unrequire(name);
     }
 
     /// Drops a table with all its records, on every node.
@@ -162,7 +165,7 @@ impl<'n> Admin<'n> {
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
         if !table.is_strict() {
-            let name = table.declared_name();
+            let name = table.original_name();
             return self.node.engine().command(|node, _| node.drop_table(name));
         }
         match self.node.handle.strict.drop_table(&table, self.node.ack.1).await? {
@@ -174,21 +177,21 @@ impl<'n> Admin<'n> {
     /// Approves a blocked merge of `table`, so that the writes of both sides of a network partition
     /// are merged. This applies to all connected nodes. One call on either side is enough.
     pub fn approve(self, table: &str) -> Result<(), AdminError> {
-        self.node.engine().command(|node, now| node.approve(now, &self.declared_name(table)))
+        self.node.engine().command(|node, now| node.approve(now, &self.original_name(table)))
     }
 
     /// Ends a blocked merge of `table` by keeping the data of this node's side of the network
     /// partition. **The changes that only the other side made are discarded.**
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
-            let keys = raw.peek(|machine| machine.keys_with_siblings());
+            let keys = raw.peek_core(|machine| machine.keys_with_siblings());
             if let Some(key) =
                 keys.iter().find(|it| raw.records().conflict(it, raw.now()).is_some())
             {
                 return Err(AdminError::Siblings(raw.key_text(key)));
             }
         }
-        self.node.engine().command(|node, now| node.choose(now, &self.declared_name(table)))
+        self.node.engine().command(|node, now| node.choose(now, &self.original_name(table)))
     }
 
     /// Tells the cluster to stop waiting for a node that is down and will not come back. The node
@@ -237,9 +240,9 @@ impl<'n> Admin<'n> {
     ///
     /// The operation continues if the future is dropped.
     pub async fn save(self, table: &str) -> std::io::Result<()> {
-        let Some(keeper) = &self.node.snapshots else { return Ok(()) };
+        let Some(manager) = &self.node.snapshots else { return Ok(()) };
         let table = table.to_owned();
-        keeper
+        manager
             .save_if(self.node.engine(), CatchingUp::Save, move |found| found.name() == table)
             .await
     }
@@ -255,7 +258,7 @@ impl<'n> Admin<'n> {
     /// Simulates a network fault: closes the connection to the node `peer`, and refuses new
     /// connections with it until [`Admin::heal`].
     pub fn cut(self, peer: &str) -> Result<(), AdminError> {
-        let known = self.node.other_members(|_| true);
+        let known = self.node.other_nodes_where(|_| true);
         if !known.iter().any(|name| name == peer) {
             return Err(AdminError::UnknownNode { name: peer.to_owned(), known });
         }

@@ -15,26 +15,26 @@ impl Admin<'_> {
 
     /// Returns the reason why a number may be that of a strict table, although this node knows of
     /// none. The node must not give its clients another table under that number then.
-    pub fn doubt_about(self, number: u8) -> Option<String> {
-        self.node.handle.strict.doubt_about(number)
+    pub fn may_be_strict(self, number: u8) -> Option<String> {
+        self.node.handle.strict.why_number_unknown(number)
     }
 
-    /// Returns true if the [doubt](Admin::doubt_about) about a number also concerns a table that
+    /// Returns true if the [doubt](Admin::may_be_strict) about a number also concerns a table that
     /// this node has under it: a peer has told that the number is a strict table's. A restore
     /// can leave a `db7` beside the strict database 7.
-    pub fn is_told_strict(self, number: u8) -> bool {
-        self.node.handle.strict.is_told(number)
+    pub fn is_reported_strict(self, number: u8) -> bool {
+        self.node.handle.strict.is_number_hinted(number)
     }
 
     /// Returns true if a number needs no reservation: this node has
     /// [promised](crate::NodeBuilder::strict_numbers) it, and no member has been met that has not.
-    pub fn is_kept_strict(self, number: u8) -> bool {
-        let mut names = self.node.other_members(|_| true);
+    pub fn is_promised_strict(self, number: u8) -> bool {
+        let mut names = self.node.other_nodes_where(|_| true);
         names.push(self.node.name().to_owned());
-        !names.iter().any(|name| self.node.engine().membership().may_give_away(name, number))
+        !names.iter().any(|name| self.node.engine().membership().lacks_strict_number(name, number))
     }
 
-    /// Makes every member [doubt](Admin::doubt_about) a number, until the result is used or
+    /// Makes every member [doubt](Admin::may_be_strict) a number, until the result is used or
     /// dropped. This node then knows all tables that the members had before.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Admin<'_> {
     }
 
     /// Creates a strict table unless it exists, and gives it a number, by one entry of the log. A
-    /// number needs a reservation, unless it is [kept](Admin::is_kept_strict).
+    /// number needs a reservation, unless it is [kept](Admin::is_promised_strict).
     ///
     /// # Errors
     ///
@@ -67,13 +67,13 @@ impl Admin<'_> {
     pub async fn create_strict(
         self,
         name: &str,
-        declaration: &TableConfig,
+        config: &TableConfig,
         number: Option<(u8, Option<Reservation>)>,
     ) -> Result<(), CreateError> {
-        assert!(declaration.is_strict(), "the log creates only strict tables");
-        check_table(name, declaration)?;
+        assert!(config.is_strict(), "the log creates only strict tables");
+        check_table(name, config)?;
         self.prepare().await?;
-        Ok(self.node.handle.strict.create(name, declaration, number, self.node.ack.1).await?)
+        Ok(self.node.handle.strict.create(name, config, number, self.node.ack.1).await?)
     }
 
     /// Gives a strict table a number, as [`Admin::create_strict`] does.

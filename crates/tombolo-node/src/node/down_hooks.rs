@@ -1,19 +1,20 @@
 //! The hooks for nodes that are down, and the value that they get.
 
 use super::Node;
-use crate::callback::events::{Guard, Hook};
+use crate::callback::events::{CleanupGuard, Hook};
 use crate::engine::Engine;
-use crate::membership::{self, LOOK};
+use crate::membership;
+use crate::timeouts::MEMBERSHIP_POLL_INTERVAL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tombolo_core::{NodeId, PeerState};
 use tombolo_platform::timer::sleep;
 
 /// Number of looks for which a process that was never up here may still turn out to be.
-const GRACE: usize = 3;
+const GRACE_POLLS: usize = 3;
 
 /// Number of looks after which a hook no longer waits for tables that are being filled.
-const PATIENCE: usize = 60;
+const MAX_SYNC_WAIT_POLLS: usize = 60;
 
 /// Tells the hook of [`NodeBuilder::on_node_down`](crate::NodeBuilder::on_node_down) which node is
 /// down. You can move the event into a task, and keep it for any length of time.
@@ -41,20 +42,21 @@ impl Node {
     /// the snapshots.
     pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
-        let node = Node { handle: self.handle.lend(None), ..self.clone() };
-        let mut witnessed = engine.callbacks().departures(engine.life());
-        let mut missed = Missed::new(&engine);
+        let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
+        let mut witnessed = engine.callbacks().node_downs(engine.life());
+        let mut unseen = UnseenDowns::new(&engine);
         self.engine().spawn(async move {
             loop {
                 let guards = tokio::select! {
                     biased;
                     Some(guard) = witnessed.next() => vec![guard],
-                    () = sleep(LOOK) => missed.look(&engine),
+                    () = sleep(MEMBERSHIP_POLL_INTERVAL) => unseen.poll(&engine),
                 };
                 for guard in guards {
-                    missed.note_told(&guard.node);
+                    unseen.mark_notified(&guard.node);
                     let name = guard.node.name.clone();
-                    let guarded = Node { handle: node.handle.lend(Some(guard)), ..node.clone() };
+                    let guarded =
+                        Node { handle: node.handle.non_owning(Some(guard)), ..node.clone() };
                     let called =
                         hook.run(NodeDownEvent { name, guarded }, engine.callbacks().tasks()).await;
                     let Some(called) = called else { return };
@@ -66,41 +68,44 @@ impl Node {
 }
 
 /// The processes that are down, although this one has not seen them go.
-struct Missed {
+struct UnseenDowns {
     /// For each of them, the number of looks that have found it so.
     waiting: BTreeMap<NodeId, usize>,
     /// The processes for which the hook was called.
-    told: BTreeSet<NodeId>,
+    notified: BTreeSet<NodeId>,
 }
 
-impl Missed {
-    fn new(engine: &Engine) -> Missed {
-        let saved = membership::of(&engine.driver().lock(), engine.me()).into_keys();
-        Missed { waiting: saved.map(|id| (id, 0)).collect(), told: BTreeSet::new() }
+impl UnseenDowns {
+    fn new(engine: &Engine) -> UnseenDowns {
+        let saved = membership::node_states(&engine.driver().lock(), engine.me()).into_keys();
+        UnseenDowns { waiting: saved.map(|id| (id, 0)).collect(), notified: BTreeSet::new() }
     }
 
-    fn note_told(&mut self, id: &NodeId) {
+    fn mark_notified(&mut self, id: &NodeId) {
         self.waiting.remove(id);
-        self.told.insert(id.clone());
+        self.notified.insert(id.clone());
     }
 
     /// Returns a guard for each process that is due.
-    fn look(&mut self, engine: &Engine) -> Vec<Arc<Guard>> {
+    fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
         let machine = engine.driver().lock();
-        let mut presence = membership::of(&machine, engine.me());
+        let mut presence = membership::node_states(&machine, engine.me());
         let predecessor = machine.nodes().predecessor().max(engine.life().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));
-        self.told.retain(|id| presence.contains_key(id));
-        for id in presence.keys().filter(|id| !self.told.contains(id)) {
+        self.notified.retain(|id| presence.contains_key(id));
+        for id in presence.keys().filter(|id| !self.notified.contains(id)) {
             self.waiting.entry(id.clone()).or_default();
         }
         self.waiting.retain(|id, _| !presence.get(id).is_some_and(|state| state.is_up()));
-        self.waiting.values_mut().for_each(|looks| *looks += 1);
+        self.waiting.values_mut().for_each(|polls| *polls += 1);
         // A guard spares the records that arrive after it was made.
-        let is_filled = || engine.tables().all().iter().all(|table| table.is_writable());
-        let is_due = |looks: usize| looks >= PATIENCE || looks >= GRACE && is_filled();
-        let due = self.waiting.iter().filter(|(_, looks)| is_due(**looks));
-        due.map(|(id, _)| Arc::new(membership::guard(&machine, engine.tables(), engine.me(), id)))
-            .collect()
+        let is_synced = || engine.tables().all().iter().all(|table| table.is_writable());
+        let is_due =
+            |polls: usize| polls >= MAX_SYNC_WAIT_POLLS || polls >= GRACE_POLLS && is_synced();
+        let due = self.waiting.iter().filter(|(_, polls)| is_due(**polls));
+        due.map(|(id, _)| {
+            Arc::new(membership::cleanup_guard(&machine, engine.tables(), engine.me(), id))
+        })
+        .collect()
     }
 }

@@ -1,26 +1,24 @@
 //! Upkeep of collections: the rules of `tombolo-data` free what readers do not see any more.
 
 use crate::engine::Engine;
-use crate::schedule::Turn;
+use crate::schedule::TimeSlice;
 use crate::strict::Strict;
+use crate::timeouts::NODE_GC_INTERVAL;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time between two rounds.
-const ROUND: Duration = Duration::from_secs(1);
-
 /// Cleans the tables that have collections, in short steps, until the node ends. A table with more
 /// to do goes to the end of the queue, so that it does not hold up the others.
 pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
     loop {
-        engine.tables().collected().await;
-        tokio::time::sleep(ROUND).await;
-        let mut busy = VecDeque::from(engine.tables().take_collected());
-        let mut turn = Turn::new(Duration::ZERO);
+        engine.tables().collection_gc_due().await;
+        tokio::time::sleep(NODE_GC_INTERVAL).await;
+        let mut busy = VecDeque::from(engine.tables().take_collection_gc_due());
+        let mut turn = TimeSlice::new(Duration::ZERO);
         while let Some(table) = busy.pop_front() {
-            let step = table.clean();
+            let step = table.collection_gc_step();
             for key in &step.conflicts {
                 tracing::warn!(
                     table = table.name(),
@@ -30,7 +28,7 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
                 );
             }
             if step.needs_leader && table.is_strict() {
-                strict.want_upkeep(&table);
+                strict.request_garbage_collection(&table);
             } else if step.needs_leader {
                 // An `eventual` table has no leader before somebody needs one.
                 let Ok(()) = engine
@@ -39,7 +37,7 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
             if step.has_more {
                 busy.push_back(table);
             }
-            turn.pass().await;
+            turn.yield_if_over().await;
         }
     }
 }

@@ -4,24 +4,26 @@ pub(crate) mod admin;
 #[cfg(feature = "strict")]
 pub(crate) mod database_numbers;
 pub(crate) mod down_hooks;
+mod failover;
 pub(crate) mod garbage_collection;
 pub(crate) mod health;
 pub(crate) mod orphans;
 pub(crate) mod shutdown;
 
 use crate::callback::events::EventStream;
-use crate::clock::{millis, steady};
+use crate::clock::{millis, monotonic};
 use crate::debug_as;
 use crate::encoding::field::Path;
 use crate::engine::Engine;
-use crate::error::{Unchanged, WriteError};
+use crate::error::{CatalogError, WriteError};
 use crate::handle::Handle;
 use crate::memory::Account;
-use crate::persistence::snapshot::Keeper;
+use crate::persistence::snapshot::SnapshotManager;
 use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
 use crate::receipt::Ack;
 use crate::status_report::{self, readiness, risks};
 use crate::table::RawTable;
+use crate::timeouts::NODE_POLL_INTERVAL;
 use admin::Admin;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,8 +35,8 @@ use tombolo_data::Transaction;
 use tombolo_platform::timer;
 use tombolo_status::{MemoryStatus, Status};
 
-/// Interval at which a table that waits for the node or for a log is tried again.
-const LOOK: Duration = Duration::from_millis(10);
+/// Default limit on a subscriber's unread messages, in bytes.
+const DEFAULT_UNREAD_LIMIT: usize = 32 << 20;
 
 /// A handle to a running node. Clones share the node. Applications use it through `tombolo::Node`,
 /// which has the full documentation of the methods that both types share.
@@ -43,7 +45,7 @@ pub struct Node {
     pub(crate) handle: Arc<Handle>,
     /// Acknowledgement that writes of typed tables wait for, and their timeout.
     pub(crate) ack: (Ack, Duration),
-    pub(crate) snapshots: Option<Arc<Keeper>>,
+    pub(crate) snapshots: Option<Arc<SnapshotManager>>,
 }
 
 debug_as!(Node, node, name: node.name());
@@ -124,14 +126,14 @@ impl From<CreateTableError> for CreateError {
     }
 }
 
-impl From<Unchanged> for CreateError {
-    fn from(error: Unchanged) -> CreateError {
+impl From<CatalogError> for CreateError {
+    fn from(error: CatalogError) -> CreateError {
         match error {
-            Unchanged::NoMajority(why) => CreateError::NoMajority(why),
-            Unchanged::Uncertain(asked) => CreateError::Uncertain(asked),
-            Unchanged::Refused(why) => CreateError::Strict(why),
-            Unchanged::Declared(error) => error.into(),
-            Unchanged::Stopped => CreateError::Stopped,
+            CatalogError::NoMajority(why) => CreateError::NoMajority(why),
+            CatalogError::Uncertain(leader) => CreateError::Uncertain(leader),
+            CatalogError::Refused(why) => CreateError::Strict(why),
+            CatalogError::CreateTable(error) => error.into(),
+            CatalogError::Stopped => CreateError::Stopped,
         }
     }
 }
@@ -239,21 +241,21 @@ impl Node {
     pub async fn raw_table_with(
         &self,
         name: &str,
-        declaration: TableConfig,
+        config: TableConfig,
     ) -> Result<RawTable, CreateError> {
-        check_table(name, &declaration)?;
+        check_table(name, &config)?;
         loop {
             if self.raw_table(name).is_none() {
-                self.handle.strict.look_up(name, self.ack.1).await?;
+                self.handle.strict.wait_until_known(name, self.ack.1).await?;
             }
-            if declaration.is_strict() && self.raw_table(name).is_none() {
+            if config.is_strict() && self.raw_table(name).is_none() {
                 self.prepare_strict().await?;
                 if self.raw_table(name).is_none() {
-                    self.handle.strict.create(name, &declaration, None, self.ack.1).await?;
+                    self.handle.strict.create(name, &config, None, self.ack.1).await?;
                 }
             }
-            let Some(table) = self.engine().create(name, declaration.clone())? else {
-                timer::sleep(LOOK).await;
+            let Some(table) = self.engine().create(name, config.clone())? else {
+                timer::sleep(NODE_POLL_INTERVAL).await;
                 continue;
             };
             let table = table.with_node(Arc::clone(&self.handle));
@@ -263,7 +265,7 @@ impl Node {
             let opened = tokio::select! {
                 biased;
                 opened = table.writable() => opened,
-                why = readiness::shut_out(self.engine()) => {
+                why = readiness::join_failed(self.engine()) => {
                     return Err(CreateError::CannotJoin(why));
                 }
             };
@@ -281,13 +283,13 @@ impl Node {
         let engine = self.engine();
         let joined = async {
             while !engine.driver().has_joined() {
-                timer::sleep(LOOK).await;
+                timer::sleep(NODE_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
             joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
-            why = readiness::shut_out(engine) => return Err(CreateError::CannotJoin(why)),
+            why = readiness::join_failed(engine) => return Err(CreateError::CannotJoin(why)),
         }
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
     }
@@ -321,13 +323,13 @@ impl Node {
     /// Returns the current status of this node, the cluster and the tables, as this node sees them.
     pub fn status(&self) -> Status {
         let strict = self.handle.strict.status();
-        let mut status = status_report::of(
+        let mut status = status_report::build(
             self.engine(),
             strict,
             (self.missing(), self.lacks_majority()),
             self.snapshots.as_deref(),
         );
-        status.risks = risks::of(&status, &self.engine().membership().profiles());
+        status.risks = risks::assess(&status, &self.engine().membership().profiles());
         status.risks.extend(risks::hidden_collections(&self.raw_tables()));
         status
     }
@@ -335,7 +337,7 @@ impl Node {
     /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`
     /// if the node keeps none.
     pub fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
-        self.snapshots.as_deref().map(Keeper::status)
+        self.snapshots.as_deref().map(SnapshotManager::status)
     }
 
     /// Returns the number of writes of records that this node has in no snapshot. Those of strict
@@ -364,31 +366,9 @@ impl Node {
     pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
         Account::open(self.engine().tables().memory(), on_close)
     }
-}
 
-fn check_table(name: &str, declaration: &TableConfig) -> Result<(), CreateError> {
-    if !tombolo_core::is_table_name(name) {
-        return Err(CreateError::Name(name.to_owned()));
-    }
-    check_fields(declaration).map_err(CreateError::Field)?;
-    declaration.check().map_err(CreateError::Invalid)
-}
+    // Publish and subscribe
 
-/// Checks the fields that the policy names. A field that is written like a path must be a valid
-/// one; any other name is that of a registered function. The second key of a bag must be a path.
-fn check_fields(declaration: &TableConfig) -> Result<(), String> {
-    let is_path = |field: &str| field.starts_with('/') || field.contains(':');
-    let policy = &declaration.policy;
-    let paths = policy.field().filter(|field| is_path(field)).into_iter().chain(policy.per());
-    paths.map(Path::parse).try_for_each(|path| path.map(drop).map_err(|error| error.to_string()))
-}
-
-// MERGED: Publishing and subscribing.
-
-/// Default limit on a subscriber's unread messages, in bytes.
-const UNREAD: usize = 32 << 20;
-
-impl Node {
     /// Publishes a message to the subscribers of `topic`, like `PUBLISH` in Redis. The message goes
     /// to all nodes that this node can reach, directly or through other nodes. Returns the number
     /// of subscribers on these nodes.
@@ -418,7 +398,7 @@ impl Node {
     ///
     /// A cancelled call leaves no subscription.
     pub async fn subscribe(&self, topic: impl AsRef<[u8]>) -> Result<Subscriber, SubscribeError> {
-        let mut subscriber = self.subscriber(UNREAD);
+        let mut subscriber = self.subscriber(DEFAULT_UNREAD_LIMIT);
         subscriber.subscribe(topic)?;
         subscriber.settled().await;
         Ok(subscriber)
@@ -439,30 +419,28 @@ impl Node {
     /// Returns every topic that has subscribers on any node that this node can reach, with its
     /// number of subscribers. Pattern subscriptions are not included.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().links().topics().census(false)
+        self.engine().links().topics().subscriber_counts(false)
     }
 
     /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
     /// that are in reach only through others.
     pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().links().topics().census_of_linked(prefix.as_ref())
+        self.engine().links().topics().subscriber_counts_of_linked(prefix.as_ref())
     }
 
     /// Returns each pattern that is subscribed to, on any node in reach, with its number of
     /// subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().links().topics().census(true)
+        self.engine().links().topics().subscriber_counts(true)
     }
 
     /// Returns a new set of topics that stay within this process.
     pub fn local_topics(&self) -> LocalTopics {
         LocalTopics::beside(self.engine().links().topics())
     }
-}
 
-// MERGED: Pauses of the process, for servers that answer clients from this node's copies.
+    // Pauses of the process
 
-impl Node {
     /// Waits while the node is behind after a pause of its process, such as the migration of its
     /// virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
     /// lack writes that were acknowledged. Reads of tables never wait for this by themselves.
@@ -478,21 +456,41 @@ impl Node {
         loop {
             // Register first, so that an end right after the test is not missed.
             let caught_up = pauses.caught_up();
-            if !pauses.is_behind(steady()) {
+            if !pauses.is_behind(monotonic()) {
                 return;
             }
             caught_up.await;
         }
     }
 
-    /// Returns true if a request that was `found` at that time may have waited through a pause of
+    /// Returns true if a request that was `received` at that time may have waited through a pause of
     /// the process, as of `now`. A server should then call [`Node::wait_while_behind`], and drop
     /// the request if its client has left. Both times are readings of the steady clock of
     /// `tombolo-platform`. Takes no lock.
     #[inline]
-    pub fn may_have_delayed(&self, found: Duration, now: Duration) -> bool {
-        self.engine().mesh().pauses().may_have_delayed(Millis(millis(found)), Millis(millis(now)))
+    pub fn may_have_delayed(&self, received: Duration, now: Duration) -> bool {
+        self.engine()
+            .mesh()
+            .pauses()
+            .may_have_delayed(Millis(millis(received)), Millis(millis(now)))
     }
+}
+
+fn check_table(name: &str, config: &TableConfig) -> Result<(), CreateError> {
+    if !tombolo_core::is_table_name(name) {
+        return Err(CreateError::Name(name.to_owned()));
+    }
+    check_fields(config).map_err(CreateError::Field)?;
+    config.check().map_err(CreateError::Invalid)
+}
+
+/// Checks the fields that the policy names. A field that is written like a path must be a valid
+/// one; any other name is that of a registered function. The second key of a bag must be a path.
+fn check_fields(config: &TableConfig) -> Result<(), String> {
+    let is_path = |field: &str| field.starts_with('/') || field.contains(':');
+    let policy = &config.policy;
+    let paths = policy.field().filter(|field| is_path(field)).into_iter().chain(policy.per());
+    paths.map(Path::parse).try_for_each(|path| path.map(drop).map_err(|error| error.to_string()))
 }
 
 #[cfg(test)]

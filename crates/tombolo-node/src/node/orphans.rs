@@ -6,11 +6,12 @@
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::WriteError;
-use crate::membership::{self, LOOK};
+use crate::membership;
 use crate::receipt::Ack;
 use crate::table::RawTable;
-use crate::table::read::record;
+use crate::table::read::record_of;
 use crate::table::write::WriteRequest;
+use crate::timeouts::MEMBERSHIP_POLL_INTERVAL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +22,14 @@ use tombolo_platform::timer::sleep;
 use tombolo_store::OwnedRecord;
 
 /// Number of records of one step of a search.
-const PAGE: usize = 1_024;
+const SEARCH_PAGE_SIZE: usize = 1_024;
 
 /// Factor by which the rest after a search is longer than the search, if only running nodes write.
-const REST: u32 = 100;
+const SEARCH_PAUSE_FACTOR: u32 = 100;
 
 /// Number of looks for which a majority must last if this node was not in it before. While a split
 /// heals, a majority is linked before the rest.
-const HEALING: u32 = 10;
+const HEALING_POLLS: u32 = 10;
 
 /// Returns true if a key and its value belong to one of the named nodes.
 type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
@@ -41,20 +42,20 @@ pub fn remove_orphans(
     raw: &RawTable,
     belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
 ) {
-    let cleaner = Cleaner { raw: raw.lend(), belongs: Arc::new(belongs) };
+    let cleaner = OrphanCleaner { raw: raw.lend(), belongs: Arc::new(belongs) };
     let running = raw.access().running().clone();
     raw.engine().runtime().spawn(running.run_until_cancelled_owned(cleaner.run()));
 }
 
 /// The writes of a table, and the state of the processes just afterwards.
 #[derive(Default)]
-struct Look {
+struct Observation {
     seen: Arc<VersionVector>,
     presence: BTreeMap<NodeId, PeerState>,
 }
 
 /// The writes that cannot be meant for a running process of one name.
-enum Old {
+enum StaleWrites {
     /// The writes that this node had while the process was not up.
     Seen(Arc<VersionVector>),
     /// The writes that this node had before it knew a successor, and all of the ended process.
@@ -63,17 +64,17 @@ enum Old {
     Before(Millis),
 }
 
-impl Old {
-    fn has(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
+impl StaleWrites {
+    fn contains(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
         let is_by = |process| entry.owner() == process || entry.dot.origin == process;
         // A renewal keeps the owner of its value, whoever has asked for it.
         let is_value_of = |process| entry.owner() == process && entry.meta.original.is_none();
         match self {
-            Old::Seen(seen) => seen.covers(entry.dot),
-            Old::Replaced { seen, ended, by } => {
+            StaleWrites::Seen(seen) => seen.covers(entry.dot),
+            StaleWrites::Replaced { seen, ended, by } => {
                 is_value_of(*ended) || seen.covers(entry.dot) && !is_by(*by)
             }
-            Old::Before(start) => {
+            StaleWrites::Before(start) => {
                 // The clock may have been set back between the two processes.
                 engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
                     || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
@@ -83,39 +84,50 @@ impl Old {
 }
 
 /// The names to clean up after.
-type Plan = BTreeMap<String, Old>;
+type CleanupPlan = BTreeMap<String, StaleWrites>;
 
 /// Makes plans from consecutive looks.
 #[derive(Default)]
-struct Planner {
-    before: Look,
+struct CleanupPlanner {
+    before: Observation,
     /// For each silent process, the number of looks for which a majority must still last.
-    doubts: BTreeMap<NodeId, u32>,
+    majority_countdown: BTreeMap<NodeId, u32>,
 }
 
-impl Planner {
+impl CleanupPlanner {
     /// A process must be away at two looks. The links of a split do not all end at one moment, and
     /// the writes of a new process may arrive before the news of it.
-    fn plan(&mut self, engine: &Engine, look: Look) -> Plan {
-        let mut plan = Plan::new();
-        self.doubts.retain(|id, _| look.presence.get(id).is_some_and(|it| !it.is_up()));
+    fn plan(&mut self, engine: &Engine, observation: Observation) -> CleanupPlan {
+        let mut plan = CleanupPlan::new();
+        self.majority_countdown
+            .retain(|id, _| observation.presence.get(id).is_some_and(|it| !it.is_up()));
         for (id, before) in &self.before.presence {
             let seen = Arc::clone(&self.before.seen);
-            let old = match (before, look.presence.get(id)) {
-                (_, None) => look.presence.keys().find(|next| next.supersedes(id)).map(|next| {
-                    Old::Replaced { seen, ended: id.incarnation(), by: next.incarnation() }
-                }),
+            let old = match (before, observation.presence.get(id)) {
+                (_, None) => {
+                    observation.presence.keys().find(|next| next.supersedes(id)).map(|next| {
+                        StaleWrites::Replaced {
+                            seen,
+                            ended: id.incarnation(),
+                            by: next.incarnation(),
+                        }
+                    })
+                }
                 (before, Some(now)) if before.is_up() || now.is_up() => None,
-                (_, Some(PeerState::Ended)) => Some(Old::Seen(seen)),
+                (_, Some(PeerState::Ended)) => Some(StaleWrites::Seen(seen)),
                 (_, Some(_)) => {
-                    let doubt = self.doubts.entry(id.clone()).or_default();
-                    *doubt = if is_majority(engine) { doubt.saturating_sub(1) } else { HEALING };
-                    (*doubt == 0).then_some(Old::Seen(seen))
+                    let polls_left = self.majority_countdown.entry(id.clone()).or_default();
+                    *polls_left = if is_majority(engine) {
+                        polls_left.saturating_sub(1)
+                    } else {
+                        HEALING_POLLS
+                    };
+                    (*polls_left == 0).then_some(StaleWrites::Seen(seen))
                 }
             };
             plan.extend(old.map(|old| (id.name.clone(), old)));
         }
-        self.before = look;
+        self.before = observation;
         plan
     }
 }
@@ -129,52 +141,55 @@ fn is_majority(engine: &Engine) -> bool {
 
 /// The clean-up of one table.
 #[derive(Clone)]
-struct Cleaner {
+struct OrphanCleaner {
     raw: RawTable,
     belongs: Arc<Belongs>,
 }
 
-impl Cleaner {
+impl OrphanCleaner {
     async fn run(self) {
         let engine = self.raw.engine();
-        let mut planner = Planner::default();
+        let mut planner = CleanupPlanner::default();
         let mut start = Millis(u64::MAX);
-        let mut last_cause = None;
+        let mut last_trigger = None;
         let mut searched = Arc::default();
-        let mut rested = Instant::now();
+        let mut next_search = Instant::now();
         loop {
             let seen = Arc::clone(&planner.before.seen);
-            let mut plan = planner.plan(engine, self.look());
+            let mut plan = planner.plan(engine, self.observe());
             let began = Millis(now().0.saturating_sub(engine.life().age()));
             // A clock that is set ahead must not make later writes look older than this process.
             start = start.min(self.raw.clock_offset().to_table(began));
-            plan.insert(engine.me().name.clone(), Old::Before(start));
-            let cause = Some(self.cause(&plan, &planner.before, &seen));
-            if cause != last_cause || seen != searched && rested <= Instant::now() {
+            plan.insert(engine.me().name.clone(), StaleWrites::Before(start));
+            let trigger = Some(self.trigger(&plan, &planner.before, &seen));
+            if trigger != last_trigger || seen != searched && next_search <= Instant::now() {
                 let work = self.sweep(Arc::new(plan)).await;
-                rested = Instant::now() + REST * work;
-                last_cause = cause;
+                next_search = Instant::now() + SEARCH_PAUSE_FACTOR * work;
+                last_trigger = trigger;
                 searched = seen;
             }
-            sleep(LOOK).await;
+            sleep(MEMBERSHIP_POLL_INTERVAL).await;
         }
     }
 
-    fn look(&self) -> Look {
+    fn observe(&self) -> Observation {
         let engine = self.raw.engine();
-        let seen = Arc::new(self.raw.peek(|table| table.seen()));
-        Look { seen, presence: membership::of(&engine.driver().lock(), engine.me()) }
+        let seen = Arc::new(self.raw.peek_core(|table| table.seen()));
+        Observation {
+            seen,
+            presence: membership::node_states(&engine.driver().lock(), engine.me()),
+        }
     }
 
     /// Returns the state whose change calls for a search at once: the names of the plan, and the
     /// writes of processes that are not up.
-    fn cause(
+    fn trigger(
         &self,
-        plan: &Plan,
-        look: &Look,
+        plan: &CleanupPlan,
+        observation: &Observation,
         seen: &VersionVector,
     ) -> (Vec<String>, VersionVector) {
-        let up = look.presence.iter().filter(|(_, presence)| presence.is_up());
+        let up = observation.presence.iter().filter(|(_, presence)| presence.is_up());
         let running: BTreeSet<_> =
             up.map(|(id, _)| id.incarnation()).chain([self.raw.me(), Incarnation::LOG]).collect();
         let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
@@ -182,7 +197,7 @@ impl Cleaner {
     }
 
     /// Removes all orphans. Returns the time of the search, without that of the removals.
-    async fn sweep(&self, plan: Arc<Plan>) -> Duration {
+    async fn sweep(&self, plan: Arc<CleanupPlan>) -> Duration {
         let mut cursor = 0;
         let mut work = Duration::ZERO;
         loop {
@@ -196,7 +211,7 @@ impl Cleaner {
             let orphans = Arc::new(orphans);
             // The table may be paused, or have no leader yet.
             while !orphans.is_empty() && self.delete(&orphans).await.is_err() {
-                sleep(LOOK).await;
+                sleep(MEMBERSHIP_POLL_INTERVAL).await;
             }
             if next == 0 {
                 return work;
@@ -206,10 +221,11 @@ impl Cleaner {
     }
 
     /// Returns the orphans among the records from `cursor` on, and the next cursor.
-    fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
+    fn search(&self, plan: &CleanupPlan, cursor: u64) -> (Orphans, u64) {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        let see = &mut |key: &[u8], has_string: bool| keys.extend(has_string.then(|| key.into()));
-        let next = self.raw.records().scan_keys(cursor, PAGE, self.raw.now(), see);
+        let collect =
+            &mut |key: &[u8], has_string: bool| keys.extend(has_string.then(|| key.into()));
+        let next = self.raw.records().scan_keys(cursor, SEARCH_PAGE_SIZE, self.raw.now(), collect);
         let orphans = keys.into_iter().filter_map(|key| {
             let siblings = self.raw.records().siblings(&key, self.raw.now());
             let is_orphan = self.is_orphan(plan, &key, &siblings);
@@ -218,10 +234,11 @@ impl Cleaner {
         (orphans.collect(), next)
     }
 
-    fn is_orphan(&self, plan: &Plan, stored: &[u8], siblings: &[OwnedRecord]) -> bool {
+    fn is_orphan(&self, plan: &CleanupPlan, stored: &[u8], siblings: &[OwnedRecord]) -> bool {
         let engine = self.raw.engine();
-        let gone =
-            plan.iter().filter(|(_, old)| siblings.iter().all(|it| old.has(engine, &it.entry())));
+        let gone = plan
+            .iter()
+            .filter(|(_, old)| siblings.iter().all(|it| old.contains(engine, &it.entry())));
         let names: Vec<&str> = gone.map(|(name, _)| &name[..]).collect();
         if names.is_empty() {
             return false;
@@ -232,7 +249,7 @@ impl Cleaner {
             None => self.raw.get_record(stored).map(|kept| kept.entry().to_entry()),
         };
         let offset = self.raw.clock_offset();
-        let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref(), offset)) else {
+        let Some(record) = shown.as_ref().and_then(|it| record_of(&it.as_ref(), offset)) else {
             return false;
         };
         let (key, value) =
@@ -254,7 +271,7 @@ impl Cleaner {
             deleted.map_err(WriteError::from)
         };
         let request = WriteRequest::closure(Order::Table, delete);
-        self.raw.submit(request, Ack::Local, LOOK).await.map(drop)
+        self.raw.submit(request, Ack::Local, MEMBERSHIP_POLL_INTERVAL).await.map(drop)
     }
 }
 

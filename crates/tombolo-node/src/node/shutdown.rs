@@ -1,10 +1,13 @@
 //! The end of a node.
 
-use super::{LOOK, Node};
-use crate::clock::steady;
+use super::Node;
+use crate::clock::monotonic;
 use crate::engine::Engine;
 use crate::error::{StartError, StopReason};
 use crate::table::take::is_putting_back;
+use crate::timeouts::{
+    HANDOVER_TIMEOUT, NODE_POLL_INTERVAL, REMOVAL_TIMEOUT, SHUTDOWN_FLUSH_TIMEOUT,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{AdminError, NodeId};
 use tombolo_platform::{disk, timer};
 
-/// Time that a leaving node spends at most on handing over writes that no other node has.
-const HAND_OVER: Duration = Duration::from_secs(15);
-
-/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
-const CATCH_UP: Duration = Duration::from_secs(1);
+/// Name of the file that marks the data directory of a node that was removed.
+const REMOVED_MARKER: &str = "removed";
 
 impl Node {
     /// Shuts the node down cleanly. Call this before the process exits, for example on `SIGTERM`.
@@ -50,8 +50,11 @@ impl Node {
         if engine.life().has_ended() {
             return;
         }
-        self.handle.strays.abandon_takers();
-        if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
+        self.handle.abandoned_takes.abandon_pending();
+        if self
+            .flush_while(HANDOVER_TIMEOUT, || is_putting_back(&self.handle.abandoned_takes))
+            .await
+        {
             tracing::error!(
                 "this node is shutting down before it could put back the elements that cancelled \
                  pops had removed; these elements may be lost"
@@ -59,28 +62,28 @@ impl Node {
         }
         self.handle.strict.hand_over().await;
         let begun = tokio::time::Instant::now();
-        self.hand_over().await;
+        self.hand_over_writes().await;
         // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
-        let left = HAND_OVER.saturating_sub(begun.elapsed());
+        let left = HANDOVER_TIMEOUT.saturating_sub(begun.elapsed());
         if self.flush_while(left, || engine.links().topics().is_delivering()).await {
             tracing::warn!(
                 "this node is shutting down before its published messages were delivered; \
                  subscribers may miss them"
             );
         }
-        self.lead_until_peers_answer(HAND_OVER.saturating_sub(begun.elapsed())).await;
+        self.lead_until_peers_reply(HANDOVER_TIMEOUT.saturating_sub(begun.elapsed())).await;
         let linked = engine.mesh().links();
         engine.say_goodbye();
         // A request that this node took along would be uncertain.
-        self.flush_while(CATCH_UP, || !engine.driver().lock().is_released()).await;
+        self.flush_while(SHUTDOWN_FLUSH_TIMEOUT, || !engine.driver().lock().is_released()).await;
         if self.snapshots.is_none() {
-            report(engine, linked.iter().map(|link| &link.peer));
+            warn_if_data_is_lost(engine, linked.iter().map(|link| link.peer()));
         }
         engine.stop(reason);
         // The runtime that owns the port may be blocked.
-        let _ = timer::timeout(CATCH_UP, engine.life().port_freed()).await;
+        let _ = timer::timeout(SHUTDOWN_FLUSH_TIMEOUT, engine.life().port_freed()).await;
         if let Some(snapshots) = &self.snapshots {
-            let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
+            let _ = timer::timeout(HANDOVER_TIMEOUT, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
         }
     }
@@ -89,17 +92,17 @@ impl Node {
     ///
     /// The next election may need every peer. For example, A leaves while B is suspended. C alone
     /// is no majority without B, so its clients would wait until the link to B has timed out.
-    async fn lead_until_peers_answer(&self, limit: Duration) {
+    async fn lead_until_peers_reply(&self, limit: Duration) {
         let engine = self.engine();
         let leads = engine.driver().lock().leads_any_table();
         if leads {
-            let since = steady();
+            let since = monotonic();
             self.flush_while(limit, || engine.probe_peers_unseen_since(since)).await;
         }
     }
 
     /// Waits, for a limited time, until the peers have all of this node's writes.
-    async fn hand_over(&self) {
+    async fn hand_over_writes(&self) {
         let engine = self.engine();
         let mut unshared = engine.driver().lock().unshared();
         let mut is_alone_with_writes = || {
@@ -107,7 +110,7 @@ impl Node {
             !unshared.is_empty()
         };
         let is_ahead = || engine.tables().all().iter().any(|table| table.is_ahead());
-        self.flush_while(CATCH_UP, || is_alone_with_writes() || is_ahead()).await;
+        self.flush_while(SHUTDOWN_FLUSH_TIMEOUT, || is_alone_with_writes() || is_ahead()).await;
         if !is_alone_with_writes() {
             return;
         }
@@ -116,7 +119,7 @@ impl Node {
             // Save first: a supervisor may kill the process before the peers have all writes.
             snapshots.save(engine).await;
         }
-        if self.flush_while(HAND_OVER, is_alone_with_writes).await {
+        if self.flush_while(HANDOVER_TIMEOUT, is_alone_with_writes).await {
             tracing::warn!(
                 "this node is shutting down with writes that no other node has; unless it has \
                  saved them in its data directory, they are lost"
@@ -124,13 +127,13 @@ impl Node {
         }
     }
 
-    /// Flushes the queues to the peers while `lasts` returns true, for at most `limit`. Returns
+    /// Flushes the queues to the peers while `is_pending` returns true, for at most `limit`. Returns
     /// true if the limit was reached.
-    async fn flush_while(&self, limit: Duration, mut lasts: impl FnMut() -> bool) -> bool {
+    async fn flush_while(&self, limit: Duration, mut is_pending: impl FnMut() -> bool) -> bool {
         let engine = self.engine();
         let begun = tokio::time::Instant::now();
         // A stopped node has no links left to flush.
-        while !engine.life().has_ended() && lasts() {
+        while !engine.life().has_ended() && is_pending() {
             if begun.elapsed() >= limit {
                 return true;
             }
@@ -153,39 +156,19 @@ impl Node {
         }
         reason
     }
-}
 
-// MERGED: The removal of a node for good: on the node that an operator asks, and on the one that
-// goes.
+    // Permanent removal of a node
 
-/// Name of the file that marks the data directory of a node that was removed.
-const FILE: &str = "removed";
-
-/// Time in which a node must have left, once it has lost its vote.
-const LEAVES_WITHIN: Duration = Duration::from_secs(10);
-
-/// Refuses the data directory of a node that was removed.
-pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
-    let file = dir.join(FILE);
-    if !disk::exists(&file) {
-        return Ok(());
-    }
-    let reason =
-        "this node was removed from its cluster. To add it again, empty its data directory";
-    Err(StartError::Unreadable { file, reason: reason.to_owned() })
-}
-
-impl Node {
     /// Makes the node leave once it learns that it was removed. `dir` is its data directory.
     pub(crate) fn leave_when_removed(&self, dir: Option<PathBuf>) {
-        let node = Node { handle: self.handle.lend(None), ..self.clone() };
+        let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
         self.engine().spawn(async move {
             node.handle.strict.removed().await;
             tracing::warn!("an operator has removed this node: it leaves its cluster permanently");
-            let mark = move || dir.map_or(Ok(()), |dir| disk::save(&dir.join(FILE), &[]));
+            let mark = move || dir.map_or(Ok(()), |dir| disk::save(&dir.join(REMOVED_MARKER), &[]));
             // A disk that hangs must not keep the node in its cluster.
             let marked =
-                timer::timeout(LEAVES_WITHIN / 4, node.engine().runtime().spawn_blocking(mark));
+                timer::timeout(REMOVAL_TIMEOUT / 4, node.engine().runtime().spawn_blocking(mark));
             if !matches!(marked.await, Ok(Ok(Ok(())))) {
                 tracing::error!(
                     "cannot mark the data directory as that of a removed node; do not start a \
@@ -203,22 +186,23 @@ impl Node {
                 format!("{name} is this node; send the request to another node to remove it");
             return Err(AdminError::Cluster(text));
         }
-        let is_member = self.status().nodes.iter().any(|member| member.name == name);
-        let had_seat = self.handle.strict.retire(name).await?;
+        let is_known = self.status().nodes.iter().any(|member| member.name == name);
+        let was_voter = self.handle.strict.retire(name).await?;
         let forgotten = async {
-            let mut told = None;
+            let mut notified_link = None;
             while let Err(AdminError::Up(_)) = self.admin().forget(name) {
                 let link = self.engine().mesh().named(name);
-                let is_new = |link: &_| told.as_ref().is_none_or(|it| !Arc::ptr_eq(it, link));
+                let is_new =
+                    |link: &_| notified_link.as_ref().is_none_or(|it| !Arc::ptr_eq(it, link));
                 if let Some(link) = link.filter(is_new) {
-                    self.handle.strict.send_away(&link)?;
-                    told = Some(link);
+                    self.handle.strict.notify_removed(&link)?;
+                    notified_link = Some(link);
                 }
-                timer::sleep(LOOK).await;
+                timer::sleep(NODE_POLL_INTERVAL).await;
             }
-            Ok::<_, AdminError>(is_member || had_seat)
+            Ok::<_, AdminError>(is_known || was_voter)
         };
-        timer::timeout(LEAVES_WITHIN, forgotten).await.unwrap_or_else(|_| {
+        timer::timeout(REMOVAL_TIMEOUT, forgotten).await.unwrap_or_else(|_| {
             let text = format!(
                 "{name} is no longer a voter, but is still running; stop it, and remove it again"
             );
@@ -227,17 +211,28 @@ impl Node {
     }
 }
 
+/// Refuses the data directory of a node that was removed.
+pub(crate) fn check_not_removed(dir: &Path) -> Result<(), StartError> {
+    let file = dir.join(REMOVED_MARKER);
+    if !disk::exists(&file) {
+        return Ok(());
+    }
+    let reason =
+        "this node was removed from its cluster. To add it again, empty its data directory";
+    Err(StartError::Unreadable { file, reason: reason.to_owned() })
+}
+
 // MERGED: The last words of a node that takes its data with it.
 
 /// Logs an error if a node without a data directory has records, and none of the peers stays that
 /// were `linked` before its goodbye.
-pub(super) fn report<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
+fn warn_if_data_is_lost<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
         let node = engine.driver().lock();
         node.nodes().named(&peer.name).is_some_and(|known| !known.node.left)
     };
     let tables = engine.tables().all();
-    if linked.any(stays) || tables.iter().all(|table| table.peek(|it| it.is_empty())) {
+    if linked.any(stays) || tables.iter().all(|table| table.peek_core(|it| it.is_empty())) {
         return;
     }
     tracing::error!(

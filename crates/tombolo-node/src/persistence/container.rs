@@ -17,21 +17,14 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// First bytes of every container.
 const MAGIC: &[u8; 8] = b"TOMBOLO\n";
 
-const PRELUDE: usize = 16;
-const HEAD: usize = 16;
+const PRELUDE_BYTES: usize = 16;
+const BLOCK_HEADER_BYTES: usize = 16;
 
 /// Size in bytes at which a block is ended.
-const BLOCK: usize = 256 << 10;
+const BLOCK_BYTES: usize = 256 << 10;
 
 /// Largest size of a block in bytes: the largest record added to an almost full block.
-const MAX_BLOCK: usize = MAX_FRAME + BLOCK;
-
-/// Type of the content of a container.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Content {
-    Snapshot = 1,
-    Backup = 2,
-}
+const MAX_BLOCK_BYTES: usize = MAX_FRAME + BLOCK_BYTES;
 
 /// Version of snapshots. The next release must read it too.
 const SNAPSHOT_VERSION: u16 = 6;
@@ -39,13 +32,20 @@ const SNAPSHOT_VERSION: u16 = 6;
 /// Version of backups. All later releases must read it.
 const BACKUP_VERSION: u16 = 5;
 
-impl Content {
+/// Type of the content of a container.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ContainerKind {
+    Snapshot = 1,
+    Backup = 2,
+}
+
+impl ContainerKind {
     /// Returns the version of the format. It is raised with every change to the container or to the
     /// bytes inside; see "Change a format" in `CONTRIBUTING.md`.
     fn version(self) -> u16 {
         match self {
-            Content::Snapshot => SNAPSHOT_VERSION,
-            Content::Backup => BACKUP_VERSION,
+            ContainerKind::Snapshot => SNAPSHOT_VERSION,
+            ContainerKind::Backup => BACKUP_VERSION,
         }
     }
 }
@@ -87,22 +87,22 @@ pub enum Damage {
 }
 
 /// Writes a container.
-pub(crate) struct Writer {
+pub(crate) struct ContainerWriter {
     raw: Vec<u8>,
     blocks: u64,
     chain: u64,
 }
 
-impl Writer {
+impl ContainerWriter {
     /// Begins a container: appends its prelude to `out`.
-    pub(crate) fn new(content: Content, out: &mut Vec<u8>) -> Writer {
+    pub(crate) fn new(kind: ContainerKind, out: &mut Vec<u8>) -> ContainerWriter {
         let start = out.len();
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&content.version().to_le_bytes());
-        out.extend_from_slice(&[content as u8, 0]);
-        let sum = xxh3_64(&out[start..]) as u32;
-        out.extend_from_slice(&sum.to_le_bytes());
-        Writer { raw: Vec::new(), blocks: 0, chain: 0 }
+        out.extend_from_slice(&kind.version().to_le_bytes());
+        out.extend_from_slice(&[kind as u8, 0]);
+        let hash = xxh3_64(&out[start..]) as u32;
+        out.extend_from_slice(&hash.to_le_bytes());
+        ContainerWriter { raw: Vec::new(), blocks: 0, chain: 0 }
     }
 
     /// Returns the buffer of the current block. Append the next data to it.
@@ -111,8 +111,8 @@ impl Writer {
     }
 
     /// Ends the block if it is long enough. Data appended between two calls is never split.
-    pub(crate) fn settle(&mut self, out: &mut Vec<u8>) {
-        if self.raw.len() >= BLOCK {
+    pub(crate) fn end_block_if_full(&mut self, out: &mut Vec<u8>) {
+        if self.raw.len() >= BLOCK_BYTES {
             self.end_block(out);
         }
     }
@@ -123,16 +123,16 @@ impl Writer {
             return;
         }
         let packed = lz4_flex::block::compress(&self.raw);
-        let sum = checksum(&packed, self.blocks, self.raw.len());
+        let hash = checksum(&packed, self.blocks, self.raw.len());
         out.extend_from_slice(&(packed.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.raw.len() as u32).to_le_bytes());
-        out.extend_from_slice(&sum.to_le_bytes());
+        out.extend_from_slice(&hash.to_le_bytes());
         out.extend_from_slice(&packed);
-        self.chain = chained(self.chain, sum);
+        self.chain = chained(self.chain, hash);
         self.blocks += 1;
         self.raw.clear();
         // A single large record must not hold its memory until the end of the file.
-        self.raw.shrink_to(4 * BLOCK);
+        self.raw.shrink_to(4 * BLOCK_BYTES);
     }
 
     /// Ends the last block, and appends the trailer to `out`.
@@ -144,8 +144,8 @@ impl Writer {
 }
 
 /// Reads a container from pieces of any size.
-pub(crate) struct Reader {
-    content: Content,
+pub(crate) struct ContainerReader {
+    kind: ContainerKind,
     bytes: Vec<u8>,
     /// Offset in `bytes` of the first unread byte.
     at: usize,
@@ -155,14 +155,14 @@ pub(crate) struct Reader {
     chain: u64,
 }
 
-impl Reader {
-    pub(crate) fn new(content: Content) -> Reader {
+impl ContainerReader {
+    pub(crate) fn new(kind: ContainerKind) -> ContainerReader {
         let bytes = Vec::new();
-        Reader { content, bytes, at: 0, begun: false, ended: false, blocks: 0, chain: 0 }
+        ContainerReader { kind, bytes, at: 0, begun: false, ended: false, blocks: 0, chain: 0 }
     }
 
     /// Returns the number of bytes that wait for the rest of their block.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.bytes.len() - self.at
     }
 
@@ -182,28 +182,30 @@ impl Reader {
         if self.ended {
             return if rest.is_empty() { Ok(None) } else { Err(Damage::Trailing) };
         }
-        let Some((head, body)) = rest.split_first_chunk::<HEAD>() else { return Ok(None) };
+        let Some((head, body)) = rest.split_first_chunk::<BLOCK_HEADER_BYTES>() else {
+            return Ok(None);
+        };
         let wrong = Damage::Checksum { block: self.blocks };
-        let [a, b, c, d, e, f, g, h, sum @ ..] = *head;
+        let [a, b, c, d, e, f, g, h, hash @ ..] = *head;
         let packed = u32::from_le_bytes([a, b, c, d]) as usize;
         let length = u32::from_le_bytes([e, f, g, h]) as usize;
-        let sum = u64::from_le_bytes(sum);
+        let hash = u64::from_le_bytes(hash);
         if packed == 0 {
-            if length != 0 || sum != chained(self.chain, self.blocks) {
+            if length != 0 || hash != chained(self.chain, self.blocks) {
                 return Err(wrong);
             }
             self.ended = true;
-            self.at += HEAD;
+            self.at += BLOCK_HEADER_BYTES;
             // Call `next` again to check that nothing follows the trailer.
             return self.next();
         }
         // Check the lengths before the body arrives, so that a damaged length cannot make the
         // reader collect or allocate gigabytes.
-        if length > MAX_BLOCK || packed > lz4_flex::block::get_maximum_output_size(length) {
+        if length > MAX_BLOCK_BYTES || packed > lz4_flex::block::get_maximum_output_size(length) {
             return Err(wrong);
         }
         let Some(body) = body.get(..packed) else { return Ok(None) };
-        if checksum(body, self.blocks, length) != sum {
+        if checksum(body, self.blocks, length) != hash {
             return Err(wrong);
         }
         // The checksum covers `length`, so this allocates no more than the writer had.
@@ -211,8 +213,8 @@ impl Reader {
         if raw.len() != length {
             return Err(wrong);
         }
-        self.at += HEAD + packed;
-        self.chain = chained(self.chain, sum);
+        self.at += BLOCK_HEADER_BYTES + packed;
+        self.chain = chained(self.chain, hash);
         self.blocks += 1;
         Ok(Some(raw))
     }
@@ -232,29 +234,29 @@ impl Reader {
         if !rest.starts_with(&MAGIC[..rest.len().min(MAGIC.len())]) {
             return Err(self.foreign());
         }
-        let Some(prelude) = rest.first_chunk::<PRELUDE>() else { return Ok(false) };
-        let [.., v, w, content, _, a, b, c, d] = *prelude;
+        let Some(prelude) = rest.first_chunk::<PRELUDE_BYTES>() else { return Ok(false) };
+        let [.., v, w, kind, _, a, b, c, d] = *prelude;
         if xxh3_64(&prelude[..12]) as u32 != u32::from_le_bytes([a, b, c, d]) {
             return Err(Damage::Checksum { block: 0 });
         }
         // The checksum comes first: a damaged version must not look like a file of another release.
-        if content != self.content as u8 {
+        if kind != self.kind as u8 {
             return Err(self.foreign());
         }
         let found = u16::from_le_bytes([v, w]);
-        let known = self.content.version();
+        let known = self.kind.version();
         if found != known {
             return Err(Damage::Version { found, known });
         }
         self.begun = true;
-        self.at += PRELUDE;
+        self.at += PRELUDE_BYTES;
         Ok(true)
     }
 
     fn foreign(&self) -> Damage {
-        Damage::Foreign(match self.content {
-            Content::Snapshot => "snapshot",
-            Content::Backup => "backup",
+        Damage::Foreign(match self.kind {
+            ContainerKind::Snapshot => "snapshot",
+            ContainerKind::Backup => "backup",
         })
     }
 }
@@ -263,8 +265,8 @@ fn checksum(packed: &[u8], block: u64, length: usize) -> u64 {
     xxh3_64_with_seed(packed, (block << 32) ^ length as u64)
 }
 
-fn chained(chain: u64, sum: u64) -> u64 {
-    xxh3_64_with_seed(&sum.to_le_bytes(), chain)
+fn chained(chain: u64, hash: u64) -> u64 {
+    xxh3_64_with_seed(&hash.to_le_bytes(), chain)
 }
 
 #[cfg(test)]
@@ -273,17 +275,17 @@ mod tests {
 
     fn container(items: &[Vec<u8>]) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut writer = Writer::new(Content::Backup, &mut out);
+        let mut writer = ContainerWriter::new(ContainerKind::Backup, &mut out);
         for item in items {
             writer.raw().extend_from_slice(item);
-            writer.settle(&mut out);
+            writer.end_block_if_full(&mut out);
         }
         writer.end(&mut out);
         out
     }
 
     fn read(bytes: &[u8], piece: usize) -> Result<Vec<u8>, Damage> {
-        let mut reader = Reader::new(Content::Backup);
+        let mut reader = ContainerReader::new(ContainerKind::Backup);
         let mut all = Vec::new();
         for piece in bytes.chunks(piece) {
             reader.push(piece);
@@ -322,11 +324,11 @@ mod tests {
 
     #[test]
     fn blocks_do_not_change_places() {
-        let one = container(&[vec![1; BLOCK], vec![2; BLOCK]]);
-        let length = (one.len() - PRELUDE - HEAD) / 2;
-        let (first, rest) = one[PRELUDE..].split_at(length);
+        let one = container(&[vec![1; BLOCK_BYTES], vec![2; BLOCK_BYTES]]);
+        let length = (one.len() - PRELUDE_BYTES - BLOCK_HEADER_BYTES) / 2;
+        let (first, rest) = one[PRELUDE_BYTES..].split_at(length);
         let (second, end) = rest.split_at(length);
-        let swapped = [&one[..PRELUDE], second, first, end].concat();
+        let swapped = [&one[..PRELUDE_BYTES], second, first, end].concat();
         assert_eq!(read(&swapped, 64), Err(Damage::Checksum { block: 0 }));
     }
 
@@ -334,8 +336,8 @@ mod tests {
     fn another_version_says_so() {
         let mut bytes = container(&[]);
         bytes[8] = 99;
-        let sum = xxh3_64(&bytes[..12]) as u32;
-        bytes[12..16].copy_from_slice(&sum.to_le_bytes());
+        let hash = xxh3_64(&bytes[..12]) as u32;
+        bytes[12..16].copy_from_slice(&hash.to_le_bytes());
         assert_eq!(read(&bytes, 64), Err(Damage::Version { found: 99, known: BACKUP_VERSION }));
     }
 }

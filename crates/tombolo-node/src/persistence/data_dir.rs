@@ -43,26 +43,26 @@ pub fn check_data_dir(dir: &Path) -> Result<(), StartError> {
 ///
 /// A new directory is created, and gets the lowest version of `speaks`. A directory that is refused
 /// stays unchanged.
-pub(crate) fn prepare(dir: &Path, speaks: &RangeInclusive<u16>) -> Result<u16, StartError> {
-    if let Some(level) = inspect(dir, speaks)? {
-        return Ok(level);
+pub(crate) fn prepare(dir: &Path, supported: &RangeInclusive<u16>) -> Result<u16, StartError> {
+    if let Some(version) = inspect(dir, supported)? {
+        return Ok(version);
     }
     let unusable = |error| StartError::Snapshots { dir: dir.to_owned(), error };
-    let level = *speaks.start();
+    let version = *supported.start();
     disk::create_dir(dir, 0o700).map_err(unusable)?;
-    upgrade::save_level(dir, level).map_err(unusable)?;
-    Ok(level)
+    upgrade::save_protocol(dir, version).map_err(unusable)?;
+    Ok(version)
 }
 
 /// Returns the protocol version of the data directory `dir`, or `None` if no node has used it.
-fn inspect(dir: &Path, speaks: &RangeInclusive<u16>) -> Result<Option<u16>, StartError> {
+fn inspect(dir: &Path, supported: &RangeInclusive<u16>) -> Result<Option<u16>, StartError> {
     let unusable = |error| StartError::Snapshots { dir: dir.to_owned(), error };
     // List first: if another process is preparing the directory, it writes `level` before the rest.
     let node_file = find_node_file(dir).map_err(unusable)?;
     let file = dir.join(upgrade::FILE);
     if disk::exists(&file) {
-        let level = read_level(&file, speaks).map(Some);
-        return level.map_err(|reason| StartError::Unreadable { file, reason });
+        let version = read_level(&file, supported).map(Some);
+        return version.map_err(|reason| StartError::Unreadable { file, reason });
     }
     if let Some(file) = node_file {
         let reason = old_release_reason("the data directory has no file `level`");
@@ -84,30 +84,30 @@ fn find_node_file(dir: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Reads the file `level`. An error has the cause and the remedy.
-fn read_level(file: &Path, speaks: &RangeInclusive<u16>) -> Result<u16, String> {
+fn read_level(file: &Path, supported: &RangeInclusive<u16>) -> Result<u16, String> {
     let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
-    let Ok(level) = String::from_utf8_lossy(&text).trim().parse() else {
+    let Ok(version) = String::from_utf8_lossy(&text).trim().parse() else {
         return Err(
             "it does not contain a protocol version. Copy the file from another node".to_owned()
         );
     };
-    if speaks.contains(&level) {
-        return Ok(level);
+    if supported.contains(&version) {
+        return Ok(version);
     }
-    if level < FIRST_UPGRADABLE_PROTOCOL {
+    if version < FIRST_UPGRADABLE_PROTOCOL {
         return Err(old_release_reason(&format!(
-            "the data directory is at protocol version {level}"
+            "the data directory is at protocol version {version}"
         )));
     }
-    let lowest = speaks.start();
-    let highest = speaks.end();
-    let remedy = if level < *lowest {
+    let lowest = supported.start();
+    let highest = supported.end();
+    let remedy = if version < *lowest {
         "Start the previous release, and run `tombolo upgrade finish` first"
     } else {
         "The upgrade to a newer release was finished, so start that release"
     };
     Err(format!(
-        "the cluster is at protocol version {level}, and Tombolo {RELEASE} supports versions \
+        "the cluster is at protocol version {version}, and Tombolo {RELEASE} supports versions \
          {lowest} to {highest}. {remedy}"
     ))
 }

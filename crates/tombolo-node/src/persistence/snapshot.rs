@@ -5,18 +5,20 @@
 //! writers continue. The file replaces the previous snapshot once it is complete and on disk.
 
 pub use super::container::Damage;
-pub(crate) use super::container::{Content, Reader, Writer};
-pub(crate) use super::snapshot_file::content;
+pub(crate) use super::container::{ContainerKind, ContainerReader, ContainerWriter};
+pub(crate) use super::snapshot_file::invalid_content;
 #[cfg(any(feature = "strict", fuzzing))]
 pub(crate) use super::snapshot_file::message;
 
 use super::snapshot_file::{
-    Checked, ENDING, Header, UNFINISHED, Unfinished, Unusable, check, path_of, walk,
+    CheckedSnapshot, ENDING, Header, SnapshotError, SnapshotWriter, TEMP_ENDING, check,
+    for_each_message, path_of,
 };
-use crate::clock::{moment, now, steady, steady_moment};
+use crate::clock::{moment, monotonic, monotonic_system_time, now};
 use crate::engine::Engine;
 use crate::error::StartError;
 use crate::table::RawTable;
+use crate::timeouts::{DATA_DIR_LOCK_TIMEOUT, MAX_SNAPSHOT_INTERVAL, MIN_SNAPSHOT_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::TryLockError;
@@ -34,23 +36,26 @@ use tombolo_platform::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::SnapshotStream;
 
-/// Time limit for the previous process of the node to release the directory.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
-
-/// Limits of the interval between snapshots. Timers accept neither zero nor more than a few
-/// centuries.
-const SHORTEST: Duration = Duration::from_millis(1);
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
-
 /// Bytes of replaced records that may wait for the disk, beyond a share for the table's size.
 /// That share lets a snapshot outlast a write which replaces the whole table at once.
-const LEAST_ROOM: usize = 64 << 20;
+const MIN_COPY_BUDGET: usize = 64 << 20;
 
 const TOO_SLOW: &str = "the table changes much faster than the disk can write it; use a faster \
                         disk";
 
+/// Name of the file. Each line has the name of a member, a tab, and its site.
+const SITES_FILE: &str = "sites";
+
+// MERGED: Filling the tables of a starting node from the snapshots of its previous process.
+
+// MERGED: The list of dropped tables on disk (rule 14). Without it, a cluster that starts from its
+// snapshots could bring a table back.
+
+// MERGED: The sites of the members on disk. Without them, a node that starts while it is cut off
+// could not count the majority of its site.
+
 /// Writes the snapshots of a node.
-pub(crate) struct Keeper {
+pub(crate) struct SnapshotManager {
     dir: PathBuf,
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
@@ -59,39 +64,28 @@ pub(crate) struct Keeper {
     saving: RwLock<()>,
     /// State of each table in its last snapshot. Its mutex keeps two tasks from writing the file at
     /// once. Each table has its own, so that a small table does not wait for a large one.
-    saved: Mutex<BTreeMap<TableId, Arc<tokio::sync::Mutex<Option<State>>>>>,
+    saved: Mutex<BTreeMap<TableId, Arc<tokio::sync::Mutex<Option<SavedState>>>>>,
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
-    shown: Mutex<SnapshotStatus>,
+    status: Mutex<SnapshotStatus>,
     /// The newest snapshot of each table.
-    newest: Mutex<BTreeMap<(String, TableId), Newest>>,
+    newest: Mutex<BTreeMap<(String, TableId), NewestSnapshot>>,
 }
 
-struct Newest {
+struct NewestSnapshot {
     path: PathBuf,
-    shown: TableSnapshot,
+    summary: TableSnapshot,
     /// Number of all writes that the table had seen then.
     writes: u64,
-}
-
-fn writes_in(seen: &VersionVector) -> u64 {
-    seen.iter().fold(0, |sum, (_, writes)| sum.saturating_add(writes))
-}
-
-/// Returns the number of writes to `table` since its newest snapshot, if a keeper has one.
-pub(crate) fn unsaved_writes(keeper: Option<&Keeper>, table: &RawTable) -> u64 {
-    let key = (table.declared_name().to_owned(), table.id());
-    let saved = keeper.and_then(|keeper| Some(keeper.newest.lock().get(&key)?.writes));
-    writes_in(&table.peek(|table| table.seen())).saturating_sub(saved.unwrap_or(0))
 }
 
 /// State of a table at the time of its last snapshot. While the state is unchanged, no new snapshot
 /// is needed.
 #[derive(PartialEq, Eq)]
-struct State {
+struct SavedState {
     seen: VersionVector,
     fingerprint: u64,
-    epoch: u8,
+    config_version: u8,
     /// A hash of the members that are forgotten.
     forgotten: u64,
 }
@@ -103,51 +97,76 @@ pub(crate) enum CatchingUp {
     Save,
 }
 
-impl Keeper {
+/// The snapshots that passed the check.
+pub(crate) struct CheckedSnapshots {
+    dropped: Vec<Dropped>,
+    checked: Vec<(PathBuf, CheckedSnapshot)>,
+}
+
+impl CheckedSnapshots {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.checked.is_empty()
+    }
+
+    /// Returns the names of the tables that the log of the strict tables has created.
+    pub(crate) fn strict_names(&self) -> BTreeSet<String> {
+        let names = self.checked.iter().filter_map(|(_, checked)| strict_name(checked));
+        names.map(str::to_owned).collect()
+    }
+
+    /// Returns the start time of the newest process of `node` that wrote one of the snapshots, in
+    /// microseconds since the Unix epoch.
+    pub(crate) fn newest_start(&self, node: &str) -> Option<u64> {
+        let headers = self.checked.iter().map(|(_, checked)| &checked.header);
+        headers.filter(|header| header.node == node).map(|header| header.started).max()
+    }
+}
+
+impl SnapshotManager {
     /// Locks the directory for this node.
-    pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<Keeper> {
+    pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<SnapshotManager> {
         disk::create_dir(&dir, 0o700)?;
         let lock = lock(&dir)?;
-        let shown = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
-        Ok(Keeper {
+        let summary = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
+        Ok(SnapshotManager {
             dir,
             every,
             lock: Mutex::new(Some(lock)),
             saving: RwLock::default(),
             saved: Mutex::default(),
             errors: Mutex::default(),
-            shown: Mutex::new(shown),
+            status: Mutex::new(summary),
             newest: Mutex::default(),
         })
     }
 
     pub(crate) fn status(&self) -> SnapshotStatus {
-        let mut shown = self.shown.lock().clone();
-        shown.error = self.errors.lock().values().next().cloned();
+        let mut summary = self.status.lock().clone();
+        summary.error = self.errors.lock().values().next().cloned();
         for ((table, _), newest) in self.newest.lock().iter() {
-            shown.tables.insert(table.clone(), newest.shown);
+            summary.tables.insert(table.clone(), newest.summary);
         }
-        shown
+        summary
     }
 
-    fn note(&self, table: &RawTable, shown: TableSnapshot, seen: &VersionVector) {
+    fn note(&self, table: &RawTable, summary: TableSnapshot, seen: &VersionVector) {
         let path = path_of(&self.dir, &table.full_name());
-        let newest = Newest { path, shown, writes: writes_in(seen) };
-        self.newest.lock().insert((table.declared_name().to_owned(), table.id()), newest);
+        let newest = NewestSnapshot { path, summary, writes: writes_in(seen) };
+        self.newest.lock().insert((table.original_name().to_owned(), table.id()), newest);
     }
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, engine: Arc<Engine>) {
         // Use an interval, because a sleep that restarts after each dropped table might never
         // finish.
-        let every = self.every.clamp(SHORTEST, LONGEST);
+        let every = self.every.clamp(MIN_SNAPSHOT_INTERVAL, MAX_SNAPSHOT_INTERVAL);
         let mut next = interval_at(Instant::now() + every, every);
         next.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = next.tick() => self.save(&engine).await,
                 // The declaration of a strict table must be as durable as its records.
-                () = engine.tables().made_strict() => {
+                () = engine.tables().strict_table_created() => {
                     _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict()).await;
                 }
                 // Otherwise a crash would undo an alteration, or bring back a forgotten member.
@@ -182,13 +201,13 @@ impl Keeper {
         self: &Arc<Self>,
         engine: &Arc<Engine>,
         catching_up: CatchingUp,
-        meant: impl Fn(&RawTable) -> bool + Send + 'static,
+        is_selected: impl Fn(&RawTable) -> bool + Send + 'static,
     ) -> io::Result<()> {
-        let keeper = Arc::clone(self);
+        let manager = Arc::clone(self);
         let running = Arc::clone(engine);
         let saved = engine
             .runtime()
-            .spawn_blocking(move || keeper.save_changed(&running, catching_up, meant));
+            .spawn_blocking(move || manager.save_changed(&running, catching_up, is_selected));
         saved.await.inspect_err(|_| tracing::error!("the task that writes snapshots panicked"))?
     }
 
@@ -196,7 +215,7 @@ impl Keeper {
         &self,
         engine: &Engine,
         catching_up: CatchingUp,
-        meant: impl Fn(&RawTable) -> bool,
+        is_selected: impl Fn(&RawTable) -> bool,
     ) -> io::Result<()> {
         let _saving = task::block_on(self.saving.read());
         let mut failed = None;
@@ -204,17 +223,18 @@ impl Keeper {
         let _ = engine.upgrade().replace_missing_file();
         self.save_sites(engine);
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
-        let is_due = |table: &RawTable| meant(table) && (table.is_writable() || table.is_strict());
-        let began = steady_moment();
+        let is_due =
+            |table: &RawTable| is_selected(table) && (table.is_writable() || table.is_strict());
+        let began = monotonic_system_time();
         let tables = engine.tables().all();
         let takes_all = tables.iter().all(|table| {
-            is_due(table) && (table.is_strict() || table.peek(|it| it.is_consistent()))
+            is_due(table) && (table.is_strict() || table.peek_core(|it| it.is_consistent()))
         });
         for table in tables.into_iter().filter(is_due) {
             failed = self.save_one(engine, &table, catching_up).err().or(failed);
         }
         if takes_all && failed.is_none() {
-            self.shown.lock().saved_until = Some(began);
+            self.status.lock().saved_until = Some(began);
         }
         failed.map(io::Error::other).map_or(Ok(()), Err)
     }
@@ -254,6 +274,143 @@ impl Keeper {
         }
         errors.insert(table, error.clone());
     }
+
+    /// Checks every snapshot from beginning to end. Changes no file.
+    pub(crate) fn check(&self, clusters: &[String]) -> Result<CheckedSnapshots, StartError> {
+        let mut checked = Vec::new();
+        for path in files_ending_with(&self.dir, ENDING).map_err(|error| self.failed(error))? {
+            let found = check(&path, clusters).map_err(|error| error.at(&path))?;
+            checked.push((path, found));
+        }
+        let list = dropped_list_path(&self.dir);
+        let dropped = read_dropped_list(&list, clusters).map_err(|error| error.at(&list))?;
+        Ok(CheckedSnapshots { dropped, checked })
+    }
+
+    /// Creates the tables, and fills each from its snapshot. Changes no file unless all are loaded.
+    pub(crate) fn load(
+        &self,
+        engine: &Arc<Engine>,
+        found: CheckedSnapshots,
+    ) -> Result<(), StartError> {
+        let mut useless =
+            files_ending_with(&self.dir, TEMP_ENDING).map_err(|error| self.failed(error))?;
+        {
+            let mut node = engine.driver().lock();
+            // The drops come first, so that the snapshots of dropped tables are refused below.
+            let effects = node.restore_dropped(found.dropped);
+            engine.carry_out(&node, effects);
+        }
+        for (path, checked) in found.checked {
+            let at = checked.header.written;
+            // The size is only shown in the status.
+            let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
+            if let Some(name) = strict_name(&checked) {
+                let mut node = engine.driver().lock();
+                let effects = node.restore_nodes(monotonic(), &checked.nodes);
+                engine.carry_out(&node, effects);
+                let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
+                let key = (name.to_owned(), TableId::of(&checked.name));
+                self.newest
+                    .lock()
+                    .insert(key, NewestSnapshot { path, summary: snapshot, writes: 0 });
+                continue;
+            }
+            match load(engine, &path, checked) {
+                Ok((table, records)) => {
+                    let age = now().0.saturating_sub(at) / 1_000;
+                    tracing::info!(table = table.name(), records, age, "restored from a snapshot");
+                    let seen = table.peek_core(|table| table.seen());
+                    self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
+                }
+                Err(SnapshotError::TableConfig(CreateTableError::Dropped(table))) => {
+                    tracing::info!(
+                        table,
+                        "skipping the snapshot, because the table was dropped after it was written"
+                    );
+                    useless.push(path);
+                }
+                Err(error) => return Err(error.at(&path)),
+            }
+        }
+        self.load_sites(engine);
+        engine.upgrade().keep_protocol_in(self.dir.clone());
+        useless
+            .iter()
+            .try_for_each(|path| disk().remove_file(path))
+            .map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: io::Error) -> StartError {
+        StartError::Snapshots { dir: self.dir.clone(), error }
+    }
+
+    /// Writes the list, and then removes the snapshots of the tables that are gone.
+    fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
+        let _saving = task::block_on(self.saving.write());
+        self.errors.lock().retain(|id, _| engine.table(*id).is_some());
+        let dropped = engine.driver().lock().dropped();
+        let mut file = SnapshotWriter::create(dropped_list_path(&self.dir), &header(engine))?;
+        file.push(&Message::Dropped(dropped))?;
+        file.finish()?;
+        // The list is on disk by now, so a start after a crash here skips these snapshots.
+        let is_gone = |(_, id): &(String, TableId)| engine.table(*id).is_none();
+        let gone: Vec<_> = self.newest.lock().keys().filter(|key| is_gone(key)).cloned().collect();
+        for key in gone {
+            let Some(NewestSnapshot { path, .. }) = self.newest.lock().remove(&key) else {
+                continue;
+            };
+            match disk().remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        self.saved.lock().retain(|id, _| engine.table(*id).is_some());
+        Ok(())
+    }
+
+    /// Writes the list after a drop, on a thread that may block.
+    async fn note_dropped(self: &Arc<Self>, engine: &Arc<Engine>) {
+        let manager = Arc::clone(self);
+        let running = Arc::clone(engine);
+        let saved = engine.runtime().spawn_blocking(move || manager.save_dropped(&running));
+        if let Ok(Err(error)) = saved.await {
+            let text = "cannot save the list of dropped tables; a dropped table may reappear if \
+                        all nodes restart";
+            tracing::error!(%error, "{text}");
+        }
+    }
+
+    /// Writes the file if it has changed. A cluster without zones needs none.
+    fn save_sites(&self, engine: &Engine) {
+        let sites = engine.membership().sites();
+        let text: String = sites.iter().map(|(name, site)| format!("{name}\t{site}\n")).collect();
+        let path = self.dir.join(SITES_FILE);
+        let is_current = match disk::read_to_string(&path) {
+            Ok(saved) => saved == text,
+            Err(_) => sites.values().all(String::is_empty),
+        };
+        if !is_current && let Err(error) = disk::save(&path, text.as_bytes()) {
+            tracing::warn!(%error, "cannot save the sites of the nodes in the data directory");
+        }
+    }
+
+    /// Reads the file, if that is possible: each link tells the site of its peer anyway.
+    fn load_sites(&self, engine: &Engine) {
+        let text = disk::read_to_string(self.dir.join(SITES_FILE)).unwrap_or_default();
+        engine.membership().restore_sites(text.lines().filter_map(|line| line.split_once('\t')));
+    }
+}
+
+fn writes_in(seen: &VersionVector) -> u64 {
+    seen.iter().fold(0, |total, (_, writes)| total.saturating_add(writes))
+}
+
+/// Returns the number of writes to `table` since its newest snapshot, if a keeper has one.
+pub(crate) fn unsaved_writes(manager: Option<&SnapshotManager>, table: &RawTable) -> u64 {
+    let key = (table.original_name().to_owned(), table.id());
+    let saved = manager.and_then(|manager| Some(manager.newest.lock().get(&key)?.writes));
+    writes_in(&table.peek_core(|table| table.seen())).saturating_sub(saved.unwrap_or(0))
 }
 
 /// Writes a snapshot of a table if it changed. Only its beginning takes the table's lock.
@@ -261,32 +418,36 @@ fn save_table(
     engine: &Engine,
     table: &RawTable,
     dir: &Path,
-    before: Option<&State>,
+    before: Option<&SavedState>,
     catching_up: CatchingUp,
-) -> io::Result<Option<(State, u64)>> {
+) -> io::Result<Option<(SavedState, u64)>> {
     loop {
         // The table was dropped after it was listed.
-        let Some((declare, members)) = declared(engine, table) else { return Ok(None) };
-        let Message::Declare { name, config: declaration, history: epochs } = &declare else {
+        let Some((declare, nodes)) = config_and_nodes(engine, table) else { return Ok(None) };
+        let Message::Declare { name, config, history } = &declare else {
             return Ok(None);
         };
-        let epoch = epochs.current();
-        let gone = members.iter().filter(|member| member.is_forgotten());
-        let forgotten = gone.fold(0, |all, member| all ^ member.id.incarnation().0);
+        let config_version = history.current();
+        let gone = nodes.iter().filter(|node| node.is_forgotten());
+        let forgotten = gone.fold(0, |all, node| all ^ node.id.incarnation().0);
         // The state is that of the recording's moment. Otherwise a change between the two would
         // count as saved.
-        let (state, recording) = table.peek(|machine| {
+        let (state, stream) = table.peek_core(|machine| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
             if table.is_strict() {
-                let state =
-                    State { seen: VersionVector::default(), fingerprint: 0, epoch, forgotten };
+                let state = SavedState {
+                    seen: VersionVector::default(),
+                    fingerprint: 0,
+                    config_version,
+                    forgotten,
+                };
                 let is_due = before != Some(&state);
                 return (state, is_due.then(SnapshotStream::empty));
             }
-            let state = State {
+            let state = SavedState {
                 seen: machine.seen(),
                 fingerprint: machine.fingerprint(),
-                epoch,
+                config_version,
                 forgotten,
             };
             // A table that is catching up keeps its last whole snapshot, unless the node has
@@ -294,21 +455,21 @@ fn save_table(
             // as long as another site is away.
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
-                || declaration.is_zonal()
+                || config.is_zonal()
                 || engine.life().has_ended() && machine.last_written() > saved;
             let is_due = before != Some(&state) && (machine.is_consistent() || must);
-            let room = LEAST_ROOM + 2 * machine.store().bytes();
-            (state, is_due.then(|| SnapshotStream::begin(machine, room)))
+            let copy_budget = MIN_COPY_BUDGET + 2 * machine.store().bytes();
+            (state, is_due.then(|| SnapshotStream::begin(machine, copy_budget)))
         });
-        let Some(recording) = recording else { return Ok(None) };
+        let Some(stream) = stream else { return Ok(None) };
         // Entries of a new epoch would need a declaration that the file does not have.
-        if declared(engine, table).is_none_or(|(again, _)| again != declare) {
+        if config_and_nodes(engine, table).is_none_or(|(again, _)| again != declare) {
             continue;
         }
-        let mut file = Unfinished::create(path_of(dir, name), &header(engine))?;
+        let mut file = SnapshotWriter::create(path_of(dir, name), &header(engine))?;
         file.push(&declare)?;
-        file.push(&Message::Membership(members))?;
-        for body in recording {
+        file.push(&Message::Membership(nodes))?;
+        for body in stream {
             let body = body.map_err(|_| io::Error::other(TOO_SLOW))?;
             file.push(&Message::Sync { table: table.id(), session: 0, body })?;
         }
@@ -327,11 +488,14 @@ fn header(engine: &Engine) -> Header {
 }
 
 /// Returns the declaration of a table, as a message, and the members.
-fn declared(engine: &Engine, table: &RawTable) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
+fn config_and_nodes(
+    engine: &Engine,
+    table: &RawTable,
+) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
     let node = engine.driver().lock();
     // The file of a table that the log owns has the members, and says that the name is taken.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
-    let logged = || (is_named && !table.is_withdrawn()).then(|| table.declare());
+    let logged = || (is_named && !table.is_dropped()).then(|| table.declare());
     Some((node.declared(table.id()).or_else(logged)?, node.nodes().to_gossip()))
 }
 
@@ -343,7 +507,7 @@ fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
         // The system releases the lock of a process that ends, even if it is killed.
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if since.elapsed() < LOCK_PATIENCE => {
+            Err(TryLockError::WouldBlock) if since.elapsed() < DATA_DIR_LOCK_TIMEOUT => {
                 task::sleep(Duration::from_millis(20));
             }
             Err(TryLockError::WouldBlock) => {
@@ -357,115 +521,27 @@ fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
 }
 
 /// Returns the files in `dir` whose names end with `ending`, sorted.
-fn names(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
+fn files_ending_with(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = disk().list(dir)?;
     found.retain(|path| path.to_string_lossy().ends_with(ending));
     Ok(found)
 }
 
-// MERGED: Filling the tables of a starting node from the snapshots of its previous process.
-
-/// The snapshots that passed the check.
-pub(crate) struct Found {
-    dropped: Vec<Dropped>,
-    checked: Vec<(PathBuf, Checked)>,
-}
-
-impl Found {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.checked.is_empty()
-    }
-
-    /// Returns the names of the tables that the log of the strict tables has created.
-    pub(crate) fn logged_names(&self) -> BTreeSet<String> {
-        let names = self.checked.iter().filter_map(|(_, checked)| logged_name(checked));
-        names.map(str::to_owned).collect()
-    }
-
-    /// Returns the start time of the newest process of `node` that wrote one of the snapshots, in
-    /// microseconds since the Unix epoch.
-    pub(crate) fn newest_start(&self, node: &str) -> Option<u64> {
-        let headers = self.checked.iter().map(|(_, checked)| &checked.header);
-        headers.filter(|header| header.node == node).map(|header| header.started).max()
-    }
-}
-
-impl Keeper {
-    /// Checks every snapshot from beginning to end. Changes no file.
-    pub(crate) fn check(&self, clusters: &[String]) -> Result<Found, StartError> {
-        let mut checked = Vec::new();
-        for path in names(&self.dir, ENDING).map_err(|error| self.failed(error))? {
-            let found = check(&path, clusters).map_err(|error| error.at(&path))?;
-            checked.push((path, found));
-        }
-        let list = path(&self.dir);
-        let dropped = read(&list, clusters).map_err(|error| error.at(&list))?;
-        Ok(Found { dropped, checked })
-    }
-
-    /// Creates the tables, and fills each from its snapshot. Changes no file unless all are loaded.
-    pub(crate) fn load(&self, engine: &Arc<Engine>, found: Found) -> Result<(), StartError> {
-        let mut useless = names(&self.dir, UNFINISHED).map_err(|error| self.failed(error))?;
-        {
-            let mut node = engine.driver().lock();
-            // The drops come first, so that the snapshots of dropped tables are refused below.
-            let effects = node.restore_dropped(found.dropped);
-            engine.carry_out(&node, effects);
-        }
-        for (path, checked) in found.checked {
-            let at = checked.header.written;
-            // The size is only shown in the status.
-            let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
-            if let Some(name) = logged_name(&checked) {
-                let mut node = engine.driver().lock();
-                let effects = node.restore_nodes(steady(), &checked.members);
-                engine.carry_out(&node, effects);
-                let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
-                let key = (name.to_owned(), TableId::of(&checked.name));
-                self.newest.lock().insert(key, Newest { path, shown: snapshot, writes: 0 });
-                continue;
-            }
-            match load(engine, &path, checked) {
-                Ok((table, records)) => {
-                    let age = now().0.saturating_sub(at) / 1_000;
-                    tracing::info!(table = table.name(), records, age, "restored from a snapshot");
-                    let seen = table.peek(|table| table.seen());
-                    self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
-                }
-                Err(Unusable::TableConfig(CreateTableError::Dropped(table))) => {
-                    tracing::info!(
-                        table,
-                        "skipping the snapshot, because the table was dropped after it was written"
-                    );
-                    useless.push(path);
-                }
-                Err(error) => return Err(error.at(&path)),
-            }
-        }
-        self.load_sites(engine);
-        engine.upgrade().keep_level_in(self.dir.clone());
-        useless
-            .iter()
-            .try_for_each(|path| disk().remove_file(path))
-            .map_err(|error| self.failed(error))
-    }
-
-    fn failed(&self, error: io::Error) -> StartError {
-        StartError::Snapshots { dir: self.dir.clone(), error }
-    }
-}
-
 /// Returns the name of a snapshot's table, if the table is strict: only the log creates those.
-fn logged_name(checked: &Checked) -> Option<&str> {
-    checked.declaration.is_strict().then(|| split_name(&checked.name).0)
+fn strict_name(checked: &CheckedSnapshot) -> Option<&str> {
+    checked.config.is_strict().then(|| split_name(&checked.name).0)
 }
 
-fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable, u64), Unusable> {
-    let Checked { name, declaration, epochs, members, header } = checked;
+fn load(
+    engine: &Arc<Engine>,
+    path: &Path,
+    checked: CheckedSnapshot,
+) -> Result<(RawTable, u64), SnapshotError> {
+    let CheckedSnapshot { name, config, history, nodes, header } = checked;
     let id = {
         let mut node = engine.driver().lock();
-        let restored = node.restore(steady(), &name, declaration, epochs, &members);
-        let (id, effects) = restored.map_err(Unusable::TableConfig)?;
+        let restored = node.restore(monotonic(), &name, config, history, &nodes);
+        let (id, effects) = restored.map_err(SnapshotError::TableConfig)?;
         engine.carry_out(&node, effects);
         id
     };
@@ -473,108 +549,39 @@ fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable
         return Err(io::Error::other("the table could not be created").into());
     };
     let mut complete = None;
-    let walked = walk(path, &[header.cluster], &mut |message| {
+    let walked = for_each_message(path, &[header.cluster], &mut |message| {
         // Out of memory: skip the rest. Returning an error would blame an intact snapshot.
-        if engine.gives_up() {
+        if engine.stop_if_out_of_memory() {
             return Ok(());
         }
         if let Message::Sync { body, .. } = message {
-            match table.with(|machine| machine.replay(steady(), body)) {
+            match table.with_core(|machine| machine.replay(monotonic(), body)) {
                 ReplayStep::More => {}
                 ReplayStep::Complete(report) => complete = Some(report.brought),
-                ReplayStep::Refused => return Err(Unusable::Order),
+                ReplayStep::Refused => return Err(SnapshotError::Order),
             }
         }
         Ok(())
     });
-    table.with(|machine| machine.drop_replay());
+    table.with_core(|machine| machine.drop_replay());
     walked.map(|_| (table, complete.unwrap_or_default()))
 }
 
-// MERGED: The list of dropped tables on disk (rule 14). Without it, a cluster that starts from its
-// snapshots could bring a table back.
-
-pub(super) fn path(dir: &Path) -> PathBuf {
+fn dropped_list_path(dir: &Path) -> PathBuf {
     dir.join("tables.dropped")
 }
 
 /// Reads the list. It is empty if no table was ever dropped.
-pub(super) fn read(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unusable> {
+fn read_dropped_list(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, SnapshotError> {
     let mut found = Vec::new();
-    let walked = walk(file, clusters, &mut |message| {
-        let Message::Dropped(dropped) = message else { return Err(Unusable::Order) };
+    let walked = for_each_message(file, clusters, &mut |message| {
+        let Message::Dropped(dropped) = message else { return Err(SnapshotError::Order) };
         found = dropped;
         Ok(())
     });
     match walked {
         // No table was ever dropped.
-        Err(Unusable::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         walked => walked.map(|_| found),
-    }
-}
-
-impl Keeper {
-    /// Writes the list, and then removes the snapshots of the tables that are gone.
-    pub(super) fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
-        let _saving = task::block_on(self.saving.write());
-        self.errors.lock().retain(|id, _| engine.table(*id).is_some());
-        let dropped = engine.driver().lock().dropped();
-        let mut file = Unfinished::create(path(&self.dir), &header(engine))?;
-        file.push(&Message::Dropped(dropped))?;
-        file.finish()?;
-        // The list is on disk by now, so a start after a crash here skips these snapshots.
-        let is_gone = |(_, id): &(String, TableId)| engine.table(*id).is_none();
-        let gone: Vec<_> = self.newest.lock().keys().filter(|key| is_gone(key)).cloned().collect();
-        for key in gone {
-            let Some(Newest { path, .. }) = self.newest.lock().remove(&key) else {
-                continue;
-            };
-            match disk().remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-        self.saved.lock().retain(|id, _| engine.table(*id).is_some());
-        Ok(())
-    }
-
-    /// Writes the list after a drop, on a thread that may block.
-    pub(super) async fn note_dropped(self: &Arc<Self>, engine: &Arc<Engine>) {
-        let keeper = Arc::clone(self);
-        let shown = Arc::clone(engine);
-        let saved = engine.runtime().spawn_blocking(move || keeper.save_dropped(&shown));
-        if let Ok(Err(error)) = saved.await {
-            let text = "cannot save the list of dropped tables; a dropped table may reappear if \
-                        all nodes restart";
-            tracing::error!(%error, "{text}");
-        }
-    }
-}
-
-// MERGED: The sites of the members on disk. Without them, a node that starts while it is cut off
-// could not count the majority of its site.
-
-/// Name of the file. Each line has the name of a member, a tab, and its site.
-const FILE: &str = "sites";
-
-impl Keeper {
-    /// Writes the file if it has changed. A cluster without zones needs none.
-    pub(super) fn save_sites(&self, engine: &Engine) {
-        let sites = engine.membership().sites();
-        let text: String = sites.iter().map(|(name, site)| format!("{name}\t{site}\n")).collect();
-        let path = self.dir.join(FILE);
-        let is_current = match disk::read_to_string(&path) {
-            Ok(saved) => saved == text,
-            Err(_) => sites.values().all(String::is_empty),
-        };
-        if !is_current && let Err(error) = disk::save(&path, text.as_bytes()) {
-            tracing::warn!(%error, "cannot save the sites of the nodes in the data directory");
-        }
-    }
-
-    /// Reads the file, if that is possible: each link tells the site of its peer anyway.
-    pub(super) fn load_sites(&self, engine: &Engine) {
-        let text = disk::read_to_string(self.dir.join(FILE)).unwrap_or_default();
-        engine.membership().restore_sites(text.lines().filter_map(|line| line.split_once('\t')));
     }
 }

@@ -1,6 +1,6 @@
 //! The file of a snapshot: the recorded sync (rule 4) of one table, in a container.
 
-use super::container::{Content, Damage, Reader, Writer};
+use super::container::{ContainerKind, ContainerReader, ContainerWriter, Damage};
 use crate::error::StartError;
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
@@ -15,7 +15,7 @@ use tombolo_wire::{Frame, MAX_FRAME};
 pub(super) const ENDING: &str = ".snapshot";
 
 /// File name ending of snapshots that are being written.
-pub(super) const UNFINISHED: &str = ".snapshot.tmp";
+pub(super) const TEMP_ENDING: &str = ".snapshot.tmp";
 
 /// The process that wrote a snapshot, and the time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub(super) struct Header {
 
 /// Reason why a snapshot cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unusable {
+pub(super) enum SnapshotError {
     #[error("it cannot be read: {0}")]
     Io(#[from] io::Error),
     #[error(transparent)]
@@ -45,13 +45,13 @@ pub(super) enum Unusable {
     TableConfig(tombolo_core::CreateTableError),
 }
 
-impl Unusable {
+impl SnapshotError {
     /// Returns the error that ends the start, with the remedy.
     pub(super) fn at(&self, file: &Path) -> StartError {
         let remedy = match self {
-            Unusable::Io(_) => "Check the owner of the file, and the disk",
-            Unusable::Damage(Damage::Version { .. }) => "Start the release that wrote it",
-            Unusable::OtherCluster(_) => {
+            SnapshotError::Io(_) => "Check the owner of the file, and the disk",
+            SnapshotError::Damage(Damage::Version { .. }) => "Start the release that wrote it",
+            SnapshotError::OtherCluster(_) => {
                 "Correct the name of the cluster, or give this node another data directory"
             }
             _ => {
@@ -74,29 +74,29 @@ pub(super) fn path_of(dir: &Path, table: &str) -> PathBuf {
 }
 
 /// A snapshot that is being written. It has a temporary name until it is complete and on disk.
-pub(super) struct Unfinished {
+pub(super) struct SnapshotWriter {
     new: NewFile,
-    writer: Writer,
+    writer: ContainerWriter,
     out: Vec<u8>,
     written: u64,
 }
 
-impl Unfinished {
-    pub(super) fn create(path: PathBuf, header: &Header) -> io::Result<Unfinished> {
+impl SnapshotWriter {
+    pub(super) fn create(path: PathBuf, header: &Header) -> io::Result<SnapshotWriter> {
         // The table's part of the name has no dot, so this replaces only the ending.
         let new = NewFile::create_as(path.with_extension("snapshot.tmp"), path)?;
         let mut out = Vec::new();
-        let mut writer = Writer::new(Content::Snapshot, &mut out);
+        let mut writer = ContainerWriter::new(ContainerKind::Snapshot, &mut out);
         let header = postcard::to_stdvec(header).map_err(io::Error::other)?;
         writer.raw().extend_from_slice(&header);
         // The header is not a message, so it has a block of its own.
         writer.end_block(&mut out);
-        Ok(Unfinished { new, writer, out, written: 0 })
+        Ok(SnapshotWriter { new, writer, out, written: 0 })
     }
 
     pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
         tombolo_wire::encode_message(self.writer.raw(), message);
-        self.writer.settle(&mut self.out);
+        self.writer.end_block_if_full(&mut self.out);
         // Write each finished block at once, so that at most one is held in memory.
         self.new.file().write_all(&self.out)?;
         self.written += self.out.len() as u64;
@@ -114,12 +114,12 @@ impl Unfinished {
 }
 
 /// Content of a checked snapshot, without the records.
-pub(super) struct Checked {
+pub(super) struct CheckedSnapshot {
     pub(super) header: Header,
     pub(super) name: String,
-    pub(super) declaration: TableConfig,
-    pub(super) epochs: ConfigHistory,
-    pub(super) members: Vec<NodeInfo>,
+    pub(super) config: TableConfig,
+    pub(super) history: ConfigHistory,
+    pub(super) nodes: Vec<NodeInfo>,
 }
 
 /// The message that must come next in a snapshot.
@@ -133,52 +133,54 @@ enum Stage {
 }
 
 /// Checks a snapshot from beginning to end. Nothing of it is used yet.
-pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusable> {
+pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot, SnapshotError> {
     let mut table = None;
-    let mut members = Vec::new();
+    let mut nodes = Vec::new();
     let mut stage = Stage::Table;
-    let header = walk(path, clusters, &mut |message| {
-        ConcurrentStore::check_pages(&message).map_err(content)?;
+    let header = for_each_message(path, clusters, &mut |message| {
+        ConcurrentStore::check_pages(&message).map_err(invalid_content)?;
         stage = match (stage, message) {
-            (Stage::Table, Message::Declare { name, config: declaration, history: epochs }) => {
+            (Stage::Table, Message::Declare { name, config, history }) => {
                 // A copy of a snapshot under another name would fill the table a second time.
                 if path.file_name() != path_of(path, &name).file_name() {
-                    return Err(Unusable::OtherTable(name));
+                    return Err(SnapshotError::OtherTable(name));
                 }
-                table = Some((name, declaration, epochs));
+                table = Some((name, config, history));
                 Stage::Members
             }
             (Stage::Members, Message::Membership(known)) => {
-                members = known;
+                nodes = known;
                 Stage::Begin
             }
             (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
             | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
             (Stage::Walk, Message::Sync { body: SyncBody::End(_), .. }) => Stage::End,
-            _ => Err(content(format!("it has an unexpected message in place of its {stage:?}")))?,
+            _ => Err(invalid_content(format!(
+                "it has an unexpected message in place of its {stage:?}"
+            )))?,
         };
         Ok(())
     })?;
     // Valid checksums do not prove that the sync is complete.
-    let (Stage::End, Some((name, declaration, epochs))) = (stage, table) else {
-        return Err(content("its end marker is missing").into());
+    let (Stage::End, Some((name, config, history))) = (stage, table) else {
+        return Err(invalid_content("its end marker is missing").into());
     };
-    Ok(Checked { header, name, declaration, epochs, members })
+    Ok(CheckedSnapshot { header, name, config, history, nodes })
 }
 
 /// Passes every message of a file to `see`, if the file is of one of the `clusters`. An error may
 /// follow after any message, for example if the file was cut off.
-pub(super) fn walk(
+pub(super) fn for_each_message(
     path: &Path,
     clusters: &[String],
-    see: &mut dyn FnMut(Message) -> Result<(), Unusable>,
-) -> Result<Header, Unusable> {
+    visit: &mut dyn FnMut(Message) -> Result<(), SnapshotError>,
+) -> Result<Header, SnapshotError> {
     let mut file = disk().open(path)?;
-    let mut reader = Reader::new(Content::Snapshot);
+    let mut reader = ContainerReader::new(ContainerKind::Snapshot);
     let mut piece = vec![0; 64 << 10];
     let mut next_block = || loop {
         if let Some(block) = reader.next()? {
-            return Ok::<_, Unusable>(Some(block));
+            return Ok::<_, SnapshotError>(Some(block));
         }
         match file.read(&mut piece)? {
             0 => return Ok(reader.end().map(|()| None)?),
@@ -186,14 +188,14 @@ pub(super) fn walk(
         }
     };
     let header = next_block()?.unwrap_or_default();
-    let header: Header = postcard::from_bytes(&header).map_err(content)?;
+    let header: Header = postcard::from_bytes(&header).map_err(invalid_content)?;
     if !clusters.contains(&header.cluster) {
-        return Err(Unusable::OtherCluster(header.cluster));
+        return Err(SnapshotError::OtherCluster(header.cluster));
     }
     while let Some(block) = next_block()? {
         let mut rest = &block[..];
         while let Some((message, after)) = message(rest)? {
-            see(message)?;
+            visit(message)?;
             rest = after;
         }
     }
@@ -207,14 +209,14 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> 
     }
     let cut = || Damage::Content("a message extends beyond its block".to_owned());
     let (frame, length) =
-        tombolo_wire::split_frame(bytes, MAX_FRAME).map_err(content)?.ok_or_else(cut)?;
+        tombolo_wire::split_frame(bytes, MAX_FRAME).map_err(invalid_content)?.ok_or_else(cut)?;
     match tombolo_wire::decode_frame(frame) {
         Ok(Frame::Message(message)) => Ok(Some((message, &bytes[length..]))),
         Ok(_) => Err(Damage::Content("a frame does not contain a valid message".to_owned())),
-        Err(error) => Err(content(error)),
+        Err(error) => Err(invalid_content(error)),
     }
 }
 
-pub(crate) fn content(error: impl ToString) -> Damage {
+pub(crate) fn invalid_content(error: impl ToString) -> Damage {
     Damage::Content(error.to_string())
 }

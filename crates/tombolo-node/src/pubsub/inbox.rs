@@ -25,12 +25,12 @@ pub struct Published {
 /// A bounded queue of messages.
 pub(super) struct Inbox {
     limit: usize,
-    state: Mutex<Waiting>,
+    state: Mutex<InboxState>,
     account: Account,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct InboxState {
     messages: VecDeque<Published>,
     bytes: usize,
     /// Sum of the weights of the subscriptions.
@@ -63,15 +63,15 @@ impl Inbox {
     pub(super) fn add_weight(&self, weight: isize) {
         let mut waiting = self.state.lock();
         waiting.weight = waiting.weight.saturating_add_signed(weight);
-        self.settle(waiting);
+        self.update_account(waiting);
     }
 
     /// Brings the account up to date, after releasing the lock: that may cut off any inbox.
-    fn settle(&self, waiting: MutexGuard<'_, Waiting>) {
+    fn update_account(&self, waiting: MutexGuard<'_, InboxState>) {
         let bytes = waiting.bytes + waiting.weight;
         drop(waiting);
         // A closed account cuts its inbox off by itself.
-        let _ = self.account.hold(bytes);
+        let _ = self.account.set_usage(bytes);
     }
 
     /// Drops all messages, and accepts no more.
@@ -80,7 +80,7 @@ impl Inbox {
         waiting.messages = VecDeque::new();
         waiting.bytes = 0;
         waiting.cut_off = true;
-        self.settle(waiting);
+        self.update_account(waiting);
         self.end();
     }
 
@@ -114,7 +114,7 @@ impl Inbox {
         waiting.messages.push_back(message);
         waiting.bytes += size;
         let waker = waiting.waker.take();
-        self.settle(waiting);
+        self.update_account(waiting);
         waker.into_iter().for_each(Waker::wake);
     }
 
@@ -132,7 +132,7 @@ impl Inbox {
         let mut waiting = self.state.lock();
         if let Some(message) = waiting.messages.pop_front() {
             waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
-            self.settle(waiting);
+            self.update_account(waiting);
             return Poll::Ready(Some(message));
         }
         if waiting.ended {
@@ -147,7 +147,7 @@ impl Inbox {
         let mut waiting = self.state.lock();
         let message = waiting.messages.pop_front()?;
         waiting.bytes -= message.topic.len() + message.message.len() + OVERHEAD;
-        self.settle(waiting);
+        self.update_account(waiting);
         Some(message)
     }
 

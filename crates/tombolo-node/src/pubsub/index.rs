@@ -1,6 +1,7 @@
 //! Subscriptions by topic and by pattern.
 
-use crate::blocking::{PATIENCE, aside};
+use crate::blocking::block_in_place;
+use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,13 +19,13 @@ pub(super) const WEIGHT_LIMIT: usize = 64 << 20;
 const OVERHEAD: usize = 256;
 
 /// Length of a topic's name up to which all patterns that a node admits are matched against it.
-const USUAL_NAME: usize = 128;
+const ALWAYS_MATCHED_LENGTH: usize = 128;
 
 /// Number of comparisons for which one message may be matched: some tenths of a second.
-const WORK: usize = USUAL_NAME * 2 * WEIGHT_LIMIT / OVERHEAD;
+const MAX_MATCH_WORK: usize = ALWAYS_MATCHED_LENGTH * 2 * WEIGHT_LIMIT / OVERHEAD;
 
 /// Number of comparisons beyond which matching is done aside.
-const LITTLE_WORK: usize = 1 << 19;
+const MAX_INLINE_MATCH_WORK: usize = 1 << 19;
 
 /// False if a star may be in a class or after a backslash, where it has no special meaning.
 fn is_plain(pattern: &[u8]) -> bool {
@@ -46,7 +47,7 @@ fn steps(pattern: bool, name: &[u8]) -> usize {
 /// Returns the cost of a subscription: its memory, and the work of matching its pattern.
 pub(super) fn weight(pattern: bool, name: &[u8]) -> usize {
     // In a usual name, a try of a plain pattern ends after half of the name on average.
-    let most = if is_plain(name) { USUAL_NAME / 2 + 1 } else { usize::MAX };
+    let most = if is_plain(name) { ALWAYS_MATCHED_LENGTH / 2 + 1 } else { usize::MAX };
     2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, most)
 }
 
@@ -68,17 +69,23 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), SubscribeError> {
 }
 
 /// Locks an index for reading. A change may be waiting for a long reader.
-pub(super) fn read<S>(index: &RwLock<Index<S>>) -> RwLockReadGuard<'_, Index<S>> {
-    index.try_read_for(PATIENCE).unwrap_or_else(|| aside(|| index.read()))
+pub(super) fn read<S>(
+    index: &RwLock<SubscriptionIndex<S>>,
+) -> RwLockReadGuard<'_, SubscriptionIndex<S>> {
+    index.try_read_for(BLOCK_IN_PLACE_THRESHOLD).unwrap_or_else(|| block_in_place(|| index.read()))
 }
 
 /// Locks an index for a change. Readers may be matching patterns, which takes long.
-pub(super) fn write<S>(index: &RwLock<Index<S>>) -> RwLockWriteGuard<'_, Index<S>> {
-    index.try_write_for(PATIENCE).unwrap_or_else(|| aside(|| index.write()))
+pub(super) fn write<S>(
+    index: &RwLock<SubscriptionIndex<S>>,
+) -> RwLockWriteGuard<'_, SubscriptionIndex<S>> {
+    index
+        .try_write_for(BLOCK_IN_PLACE_THRESHOLD)
+        .unwrap_or_else(|| block_in_place(|| index.write()))
 }
 
 /// One value of the type `S` for each topic, and for each pattern.
-pub(super) struct Index<S> {
+pub(super) struct SubscriptionIndex<S> {
     topics: BTreeMap<Arc<[u8]>, S>,
     patterns: BTreeMap<Arc<[u8]>, S>,
     /// Sum of the weights of the names.
@@ -87,19 +94,24 @@ pub(super) struct Index<S> {
     steps: usize,
 }
 
-impl<S> Default for Index<S> {
-    fn default() -> Index<S> {
-        Index { topics: BTreeMap::new(), patterns: BTreeMap::new(), weight: 0, steps: 0 }
+impl<S> Default for SubscriptionIndex<S> {
+    fn default() -> SubscriptionIndex<S> {
+        SubscriptionIndex {
+            topics: BTreeMap::new(),
+            patterns: BTreeMap::new(),
+            weight: 0,
+            steps: 0,
+        }
     }
 }
 
-impl<S> Index<S> {
+impl<S> SubscriptionIndex<S> {
     pub(super) fn all(&self, pattern: bool) -> &BTreeMap<Arc<[u8]>, S> {
         if pattern { &self.patterns } else { &self.topics }
     }
 
     /// Returns the names that begin with `prefix`, without a look at the others.
-    pub(super) fn beginning<'a>(
+    pub(super) fn with_prefix<'a>(
         &'a self,
         pattern: bool,
         prefix: &'a [u8],
@@ -142,11 +154,11 @@ impl<S> Index<S> {
 
     /// Returns true if the patterns can be matched against `topic` within the limit of work.
     pub(super) fn can_match(&self, topic: &[u8]) -> bool {
-        topic.len() <= USUAL_NAME || self.steps * topic.len() <= WORK
+        topic.len() <= ALWAYS_MATCHED_LENGTH || self.steps * topic.len() <= MAX_MATCH_WORK
     }
 
     /// Calls `found` with the value of the topic, and with those of all patterns that match it, if
-    /// they [can be matched](Index::can_match).
+    /// they [can be matched](SubscriptionIndex::can_match).
     pub(super) fn find(&self, topic: &[u8], mut found: impl FnMut(Option<&Arc<[u8]>>, &S)) {
         if let Some(exact) = self.topics.get(topic) {
             found(None, exact);
@@ -160,7 +172,11 @@ impl<S> Index<S> {
                 self.patterns.iter().filter(|(pattern, _)| glob::matches(pattern, topic));
             matching.for_each(|(pattern, value)| found(Some(pattern), value));
         };
-        if self.steps * (topic.len() + 1) > LITTLE_WORK { aside(match_all) } else { match_all() }
+        if self.steps * (topic.len() + 1) > MAX_INLINE_MATCH_WORK {
+            block_in_place(match_all)
+        } else {
+            match_all()
+        }
     }
 }
 
@@ -168,7 +184,7 @@ impl<S> Index<S> {
 mod tests {
     use super::*;
 
-    fn found(index: &Index<u32>, topic: &[u8]) -> u32 {
+    fn found(index: &SubscriptionIndex<u32>, topic: &[u8]) -> u32 {
         let mut sum = 0;
         index.find(topic, |_, value| sum += value);
         sum
@@ -176,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_topic_is_found_by_its_name_and_by_patterns() {
-        let mut index = Index::default();
+        let mut index = SubscriptionIndex::default();
         *index.entry(false, b"news.eu").unwrap() = 1;
         *index.entry(true, b"news.*").unwrap() = 10;
         *index.entry(true, b"*").unwrap() = 100;
@@ -189,8 +205,8 @@ mod tests {
     }
 
     #[test]
-    fn names_are_limited_and_their_room_comes_back() {
-        let mut index = Index::<u32>::default();
+    fn names_are_limited_and_removing_one_frees_its_weight() {
+        let mut index = SubscriptionIndex::<u32>::default();
         let long = vec![b'n'; NAME_LIMIT + 1];
         assert_eq!(index.entry(false, &long), Err(SubscribeError::TooLong(NAME_LIMIT + 1)));
         let nearly = 2 * WEIGHT_LIMIT - weight(false, b"a");

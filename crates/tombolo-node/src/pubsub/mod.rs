@@ -20,14 +20,17 @@ pub use index::SubscribeError;
 pub use subscriber::{LocalTopics, Subscriber};
 
 use crate::memory::Memory;
+use crate::timeouts::{PUBSUB_PEER_EXPIRY, PUBSUB_TICK, SUBSCRIPTION_SYNC_TIMEOUT};
 use crate::transport::Mesh;
 use crate::transport::link::Link;
 use bytes::Bytes;
 use inbox::Inbox;
-use index::{Index, WEIGHT_LIMIT, check_name, read, weight, write};
-use outbox::{EarlyCopy, EarlyQueue, Head, Kind, PREFIX, Route, Step};
+use index::{SubscriptionIndex, WEIGHT_LIMIT, check_name, read, weight, write};
+use outbox::{
+    ENVELOPE_PREFIX, EarlyCopy, EarlyQueue, EnvelopeHeader, ItemKind, PeerRoute, StreamStep,
+};
 use parking_lot::{Mutex, RwLock};
-use peer::{FORGOTTEN_AFTER, Peer, PeerScope, Position, frame};
+use peer::{PeerScope, PubsubPeer, StreamPosition, frame};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -43,7 +46,10 @@ use tombolo_wire::{Frame, LENGTH_BYTES, MAX_RECORD, Subscribers};
 const WAITING_LIMIT: usize = 32 << 20;
 
 /// Beginning of the topics of Tombolo's own server. They carry signals, and have no gaps.
-const OWN_TOPICS: &[u8] = b"\0tombolo:";
+const INTERNAL_PREFIX: &[u8] = b"\0tombolo:";
+
+/// Largest number of processes that a node keeps streams for.
+const MAX_PEERS: usize = 4_096;
 
 /// An error from [`Node::publish`](crate::Node::publish). Nothing was sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -72,15 +78,15 @@ pub(crate) struct Topics {
     memory: Arc<Memory>,
     /// Sum of the weights of the subscriptions on this node.
     weight: AtomicUsize,
-    local: RwLock<Index<Inboxes>>,
+    local: RwLock<SubscriptionIndex<Inboxes>>,
     /// The route to each process in reach, as the failure detector has last reported it.
-    routes: Mutex<BTreeMap<u64, Route>>,
+    routes: Mutex<BTreeMap<u64, PeerRoute>>,
     /// The processes that were peers. As in a version vector, each keeps some bytes for ever.
-    forgotten: Mutex<BTreeMap<u64, Position>>,
-    peers: RwLock<Vec<Arc<Peer>>>,
+    forgotten: Mutex<BTreeMap<u64, StreamPosition>>,
+    peers: RwLock<Vec<Arc<PubsubPeer>>>,
     early_copies: EarlyQueue,
     /// Wakes [`Topics::run`].
-    roused: Arc<Notify>,
+    maintenance_needed: Arc<Notify>,
     /// Time after which a peer that has not answered a probe counts as unresponsive.
     probe_timeout: Duration,
     /// Each caller that waits for the answers of peers holds a clone.
@@ -110,7 +116,7 @@ impl Topics {
             forgotten: Mutex::default(),
             peers: RwLock::default(),
             early_copies: EarlyQueue::default(),
-            roused: Arc::default(),
+            maintenance_needed: Arc::default(),
             probe_timeout,
             waiters: Arc::default(),
             wait_began: Notify::new(),
@@ -156,7 +162,7 @@ impl Topics {
 
     /// Does the same for a message of any process. `source` is that process, if it is another one.
     fn deliver(&self, topic: &[u8], message: &[u8], source: Option<u64>) -> usize {
-        let source = source.filter(|_| !topic.starts_with(OWN_TOPICS));
+        let source = source.filter(|_| !topic.starts_with(INTERNAL_PREFIX));
         let mut receivers = Vec::new();
         read(&self.local).find(topic, |pattern, inboxes| {
             receivers.extend(inboxes.values().map(|inbox| (pattern.cloned(), Arc::clone(inbox))));
@@ -175,10 +181,11 @@ impl Topics {
     /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`.
     pub(crate) fn interrupt(&self, prefix: &[u8]) {
         let local = read(&self.local);
-        let patterns = local.all(true).iter().filter(|(pattern, _)| may_begin(pattern, prefix));
-        let inboxes = inboxes_of(local.beginning(false, prefix).chain(patterns));
+        let patterns =
+            local.all(true).iter().filter(|(pattern, _)| may_match_prefix(pattern, prefix));
+        let inboxes = inboxes_of(local.with_prefix(false, prefix).chain(patterns));
         drop(local);
-        tell_of_gap(&inboxes);
+        interrupt_all(&inboxes);
     }
 
     /// Notes that no more messages will come from a process. If it `may_have_lost` some, the
@@ -186,40 +193,40 @@ impl Topics {
     pub(crate) fn end_source(&self, process: u64, may_have_lost: bool) {
         let mut inboxes = self.subscribers.lock().clone();
         inboxes.retain(|_, inbox| inbox.remove_source(process) && may_have_lost);
-        tell_of_gap(&inboxes);
+        interrupt_all(&inboxes);
     }
 
     /// Cuts off the subscribers on this node of one topic or pattern.
     fn interrupt_one(&self, pattern: bool, name: &[u8]) {
         let inboxes = inboxes_of(read(&self.local).all(pattern).get_key_value(name).into_iter());
-        tell_of_gap(&inboxes);
+        interrupt_all(&inboxes);
     }
 
-    fn peers_that(&self, are: fn(&Peer) -> bool) -> Vec<Arc<Peer>> {
+    fn peers_that(&self, are: fn(&PubsubPeer) -> bool) -> Vec<Arc<PubsubPeer>> {
         self.peers.read().iter().filter(|peer| are(peer)).cloned().collect()
     }
 
     /// Returns the topics or patterns of all nodes in reach, each with its number of subscribers.
-    pub(crate) fn census(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
-        self.count(&self.peers_that(Peer::is_in_reach), patterns, b"")
+    pub(crate) fn subscriber_counts(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
+        self.count(&self.peers_that(PubsubPeer::is_reachable), patterns, b"")
     }
 
     /// Does the same for the topics of this node and the linked ones that begin with `prefix`.
-    pub(crate) fn census_of_linked(&self, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
-        self.count(&self.peers_that(Peer::is_linked), false, prefix)
+    pub(crate) fn subscriber_counts_of_linked(&self, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
+        self.count(&self.peers_that(PubsubPeer::is_linked), false, prefix)
     }
 
     fn count(
         &self,
-        peers: &[Arc<Peer>],
+        peers: &[Arc<PubsubPeer>],
         patterns: bool,
         prefix: &[u8],
     ) -> BTreeMap<Arc<[u8]>, usize> {
         let local = read(&self.local);
-        let here = local.beginning(patterns, prefix);
+        let here = local.with_prefix(patterns, prefix);
         let mut all: BTreeMap<_, _> =
             here.map(|(name, inboxes)| (Arc::clone(name), inboxes.len())).collect();
-        peers.iter().for_each(|peer| peer.add_to(patterns, prefix, &mut all));
+        peers.iter().for_each(|peer| peer.add_counts_to(patterns, prefix, &mut all));
         all
     }
 
@@ -227,9 +234,9 @@ impl Topics {
     pub(crate) fn subscribers(&self, topic: &[u8]) -> usize {
         let here = read(&self.local).all(false).get(topic).map_or(0, BTreeMap::len);
         let there = self
-            .peers_that(Peer::is_in_reach)
+            .peers_that(PubsubPeer::is_reachable)
             .iter()
-            .map(|peer| peer.by_name(topic))
+            .map(|peer| peer.subscribers_of(topic))
             .sum::<usize>();
         here + there
     }
@@ -243,21 +250,25 @@ impl Topics {
     ) -> Result<(), SubscribeError> {
         check_name(name)?;
         let weight = weight(pattern, name);
-        self.make_room(inbox, weight)?;
+        self.evict_for_subscription(inbox, weight)?;
         let mut local = write(&self.local);
         let inboxes = local.entry(pattern, name)?;
         inboxes.insert(number, Arc::clone(inbox));
-        self.tell(pattern, name, inboxes.len());
+        self.announce_count(pattern, name, inboxes.len());
         drop(local);
         self.weight.fetch_add(weight, Relaxed);
         inbox.add_weight(weight.cast_signed());
         Ok(())
     }
 
-    /// Cuts off the heaviest subscriber if there is no room for a subscription of `asking`.
-    fn make_room(&self, asking: &Inbox, weight: usize) -> Result<(), SubscribeError> {
+    /// Cuts off the heaviest subscriber if there is no room for a subscription of `requester`.
+    fn evict_for_subscription(
+        &self,
+        requester: &Inbox,
+        weight: usize,
+    ) -> Result<(), SubscribeError> {
         let limit = WEIGHT_LIMIT.min(self.memory.reserved_for_clients() / 2);
-        let own = asking.weight().ok_or(SubscribeError::TooMany)? + weight;
+        let own = requester.weight().ok_or(SubscribeError::TooMany)? + weight;
         if self.weight.load(Relaxed) + weight <= limit {
             return Ok(());
         }
@@ -281,16 +292,16 @@ impl Topics {
         if left == 0 {
             local.remove(pattern, name);
         }
-        self.tell(pattern, name, left);
+        self.announce_count(pattern, name, left);
     }
 
     /// Tells all peers the number of this node's subscribers. The caller holds the lock of `local`,
     /// so that the numbers arrive in their order.
-    fn tell(&self, pattern: bool, name: &[u8], count: usize) {
+    fn announce_count(&self, pattern: bool, name: &[u8], count: usize) {
         let peers = self.peers.read();
         if !peers.is_empty() {
             let frame = subscribers_frame(pattern, name, count);
-            peers.iter().for_each(|peer| peer.push(Kind::Control, frame.clone()));
+            peers.iter().for_each(|peer| peer.push(ItemKind::Control, frame.clone()));
             self.mesh.schedule_flush();
         }
     }
@@ -304,7 +315,7 @@ impl Topics {
     }
 
     /// Registers a subscriber, and returns its number.
-    fn enter(&self, inbox: &Arc<Inbox>) -> u64 {
+    fn register(&self, inbox: &Arc<Inbox>) -> u64 {
         let number = self.latest.fetch_add(1, Relaxed);
         self.subscribers.lock().insert(number, Arc::clone(inbox));
         // If the node has already stopped, nothing else will close this inbox.
@@ -313,50 +324,9 @@ impl Topics {
         }
         number
     }
-}
 
-fn subscribers_frame(pattern: bool, name: &[u8], count: usize) -> Bytes {
-    let subscribers = Subscribers { name, pattern, count: count as u64 };
-    frame(|out| tombolo_wire::encode_subscribers(out, subscribers))
-}
+    // Peers: routes, incoming frames and background work
 
-/// Returns false if no topic that begins with `prefix` matches the pattern.
-fn may_begin(pattern: &[u8], prefix: &[u8]) -> bool {
-    let literal = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
-    literal.zip(prefix).all(|(ours, theirs)| ours == theirs)
-}
-
-/// Returns the inboxes that a gap in these subscriptions concerns.
-fn inboxes_of<'a>(names: impl Iterator<Item = (&'a Arc<[u8]>, &'a Inboxes)>) -> Inboxes {
-    let concerned = names.filter(|(name, _)| !name.starts_with(OWN_TOPICS));
-    concerned.flat_map(|(_, inboxes)| inboxes.clone()).collect()
-}
-
-/// Cuts subscribers off. The caller must not hold the lock of the index, because they are woken.
-fn tell_of_gap(inboxes: &Inboxes) {
-    let count = inboxes.values().filter(|inbox| !inbox.is_cut_off()).count();
-    inboxes.values().for_each(|inbox| inbox.interrupt());
-    if count > 0 {
-        tracing::warn!(
-            count,
-            "closing subscriptions, because they may have missed messages; the subscribers must \
-             subscribe again"
-        );
-    }
-}
-
-// MERGED: The topics of this node among those of the others: links, arriving frames, and upkeep.
-
-/// Interval of the upkeep while there is any.
-const ROUND: Duration = Duration::from_millis(50);
-
-/// Longest wait of a node for the subscriptions of its peers, after its start or a pause.
-const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Largest number of processes that a node keeps streams for.
-const MAX_PEERS: usize = 4_096;
-
-impl Topics {
     /// Routes messages along the [`paths`](tombolo_core::Liveness::paths) of the failure detector.
     /// `remote` are the processes in other sites.
     pub(crate) fn set_paths(
@@ -368,7 +338,7 @@ impl Topics {
             let link = self.mesh.link(*path.get(1)?)?;
             let process = *path.last()?;
             let hops = path.iter().map(|hop| hop.0).collect();
-            Some((process.0, Route { link, path: hops, is_remote: remote.contains(&process) }))
+            Some((process.0, PeerRoute { link, path: hops, is_remote: remote.contains(&process) }))
         };
         // A link may have ended before the failure detector knows. New paths follow in a moment.
         // The old routes stay until then, because a message without a route cuts off subscribers.
@@ -387,39 +357,44 @@ impl Topics {
     }
 
     /// Applies `change` to the routes, and gives each process its route.
-    fn reroute(&self, change: impl FnOnce(&mut BTreeMap<u64, Route>)) {
+    fn reroute(&self, change: impl FnOnce(&mut BTreeMap<u64, PeerRoute>)) {
         let local = read(&self.local);
         let mut routes = self.routes.lock();
         change(&mut routes);
-        routes.keys().for_each(|process| self.meet(&local, *process));
+        routes.keys().for_each(|process| self.add_peer(&local, *process));
         let peers = self.peers.read().clone();
         peers.iter().for_each(|peer| peer.set_route(routes.get(&peer.process).cloned()));
-        self.roused.notify_one();
+        self.maintenance_needed.notify_one();
         self.mesh.schedule_flush();
     }
 
-    fn peer(&self, process: u64) -> Option<Arc<Peer>> {
+    fn peer(&self, process: u64) -> Option<Arc<PubsubPeer>> {
         self.peers.read().iter().find(|peer| peer.process == process).map(Arc::clone)
     }
 
     /// Returns true if messages can travel between this node and a process.
     pub(crate) fn reaches(&self, process: u64) -> bool {
-        self.peer(process).is_some_and(|peer| peer.is_in_reach())
+        self.peer(process).is_some_and(|peer| peer.is_reachable())
     }
 
     /// Makes a process a peer, unless it is one. `local` stays locked until it is listed, so that
     /// it misses no change of a subscription.
-    fn meet(&self, local: &Index<Inboxes>, process: u64) {
+    fn add_peer(&self, local: &SubscriptionIndex<Inboxes>, process: u64) {
         let mut forgotten = self.forgotten.lock();
         if self.peer(process).is_some() || self.peers.read().len() >= MAX_PEERS {
             return;
         }
         let before = forgotten.remove(&process);
-        let peer = Peer::new(process, before.unwrap_or_default(), &self.memory, &self.roused);
+        let peer = PubsubPeer::new(
+            process,
+            before.unwrap_or_default(),
+            &self.memory,
+            &self.maintenance_needed,
+        );
         if before.is_some() {
-            peer.push(Kind::Restart, Bytes::new());
+            peer.push(ItemKind::Restart, Bytes::new());
         }
-        tell_all(local, &peer);
+        announce_all(local, &peer);
         self.peers.write().push(Arc::new(peer));
     }
 
@@ -427,27 +402,28 @@ impl Topics {
     /// envelope.
     pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
         let Frame::Published { topic, message } = frame else { return None };
-        let head: Head<'_> = postcard::from_bytes(topic.strip_prefix(PREFIX)?).ok()?;
-        let here = head.path.iter().position(|process| *process == self.me)?;
+        let header: EnvelopeHeader<'_> =
+            postcard::from_bytes(topic.strip_prefix(ENVELOPE_PREFIX)?).ok()?;
+        let here = header.path.iter().position(|process| *process == self.me)?;
         // This also refuses a path with a circle.
-        head.path[..here].last().filter(|from| **from == link.incarnation.0)?;
-        let Some(next) = head.path.get(here + 1) else {
-            return self.on_step(head.path[0], head.step, message);
+        header.path[..here].last().filter(|from| **from == link.incarnation().0)?;
+        let Some(next) = header.path.get(here + 1) else {
+            return self.on_step(header.path[0], header.step, message);
         };
         // The sender repeats what a relay drops.
         let Some(onward) = self.mesh.link(Incarnation(*next)) else { return Some(()) };
-        if !matches!(head.step, Step::Early { .. }) {
-            onward.publish(head.packet(message));
+        if !matches!(header.step, StreamStep::Early { .. }) {
+            onward.publish(header.packet(message));
             self.mesh.schedule_flush();
         } else if outbox::free_bytes(&onward) > 0 {
-            outbox::send(&onward, &head, message);
+            outbox::send_early_copy(&onward, &header, message);
             onward.flush_control();
         }
         Some(())
     }
 
-    fn on_step(&self, from: u64, step: Step, bytes: &[u8]) -> Option<()> {
-        if let Step::Early { number, after } = step {
+    fn on_step(&self, from: u64, step: StreamStep, bytes: &[u8]) -> Option<()> {
+        if let StreamStep::Early { number, after } = step {
             self.early_copies.offer(EarlyCopy { from, after, number, bytes: bytes.to_vec() });
             return Some(());
         }
@@ -459,30 +435,30 @@ impl Topics {
         taken
     }
 
-    fn on_item(&self, peer: &Peer, kind: Kind, bytes: &[u8]) -> Option<()> {
+    fn on_item(&self, peer: &PubsubPeer, kind: ItemKind, bytes: &[u8]) -> Option<()> {
         match kind {
-            Kind::Message | Kind::Control => {
+            ItemKind::Message | ItemKind::Control => {
                 let frame = tombolo_wire::decode_frame(bytes.get(LENGTH_BYTES..)?);
                 self.on_item_frame(peer, &frame.ok()?)?;
             }
-            Kind::Gap { pattern } => self.interrupt_one(pattern, bytes),
-            Kind::Restart => {
+            ItemKind::Gap { pattern } => self.interrupt_one(pattern, bytes),
+            ItemKind::Restart => {
                 peer.forget_subscribers();
-                tell_all(&read(&self.local), peer);
+                announce_all(&read(&self.local), peer);
                 // The answers to earlier pings may be among the dropped items.
-                peer.ask();
+                peer.ping();
                 self.interrupt(b"");
             }
         }
         Some(())
     }
 
-    fn on_item_frame(&self, peer: &Peer, frame: &Frame<'_>) -> Option<()> {
+    fn on_item_frame(&self, peer: &PubsubPeer, frame: &Frame<'_>) -> Option<()> {
         match frame {
             Frame::Published { topic, message } => {
                 self.deliver(topic, message, Some(peer.process));
             }
-            Frame::Subscribers(told) => peer.on_subscribers(*told),
+            Frame::Subscribers(update) => peer.on_subscribers(*update),
             Frame::Ping { sent } => peer.on_ping(*sent),
             Frame::Pong { sent } => peer.on_pong(*sent),
             _ => return None,
@@ -495,22 +471,22 @@ impl Topics {
     async fn settled(&self, scope: PeerScope) {
         let _waiter = Arc::clone(&self.waiters);
         // The other peers get the subscriptions at once too, ahead of the caller's next writes.
-        self.peers_that(Peer::is_in_reach)
+        self.peers_that(PubsubPeer::is_reachable)
             .iter()
             .filter(|peer| !peer.is_awaited(scope))
-            .for_each(|peer| peer.hurry());
-        let mut asked = BTreeSet::new();
+            .for_each(|peer| peer.expedite());
+        let mut pinged = BTreeSet::new();
         loop {
             // Further processes may have come into reach during the previous round.
             let mut peers = self.peers.read().clone();
-            peers.retain(|peer| peer.is_awaited(scope) && asked.insert(peer.process));
+            peers.retain(|peer| peer.is_awaited(scope) && pinged.insert(peer.process));
             if peers.is_empty() {
                 return;
             }
             self.wait_began.notify_one();
-            let pings: Vec<u64> = peers.iter().map(|peer| peer.ask()).collect();
+            let pings: Vec<u64> = peers.iter().map(|peer| peer.ping()).collect();
             for (peer, number) in peers.iter().zip(pings) {
-                peer.answered(number, scope, self.probe_timeout).await;
+                peer.wait_for_pong(number, scope, self.probe_timeout).await;
             }
         }
     }
@@ -518,7 +494,7 @@ impl Topics {
     /// Waits for the subscriptions that the peers have confirmed without this node, because this
     /// node was not running. The next messages that are published here then find them.
     pub(crate) async fn learn_subscriptions(&self) {
-        let _ = timer::timeout(LEARN_TIMEOUT, self.settled(PeerScope::AllSites)).await;
+        let _ = timer::timeout(SUBSCRIPTION_SYNC_TIMEOUT, self.settled(PeerScope::AllSites)).await;
     }
 
     /// Returns true while a caller waits for peers. The failure detector must then probe them.
@@ -551,7 +527,7 @@ impl Topics {
             for EarlyCopy { from, after, number, bytes } in self.early_copies.take().await {
                 let Some(peer) = self.peer(from) else { continue };
                 // Only a peer that breaks the protocol sends a malformed item, which has no effect.
-                let apply = || _ = self.on_item(&peer, Kind::Control, &bytes);
+                let apply = || _ = self.on_item(&peer, ItemKind::Control, &bytes);
                 peer.control_order.apply(after, number, apply);
             }
             tokio::task::yield_now().await;
@@ -566,38 +542,71 @@ impl Topics {
             let probed = peers.into_iter().filter(|peer| peer.outbox.lock().probe()).count();
             self.mesh.flush_control();
             self.mesh.schedule_flush();
-            timer::sleep(ROUND).await;
+            timer::sleep(PUBSUB_TICK).await;
             if probed == 0 {
-                let _ = timer::timeout(FORGOTTEN_AFTER / 20, self.roused.notified()).await;
+                let _ = timer::timeout(PUBSUB_PEER_EXPIRY / 20, self.maintenance_needed.notified())
+                    .await;
             }
         }
     }
 
-    /// Frees the memory of the peers that are [given up](Peer::give_up).
+    /// Frees the memory of the peers that are [given up](PubsubPeer::try_forget).
     pub(crate) fn forget(&self, now: Instant) {
         let routes = self.routes.lock();
         let mut forgotten = self.forgotten.lock();
-        let mut given_up = Vec::new();
+        let mut removed = Vec::new();
         self.peers.write().retain(|peer| {
-            let Some(position) = peer.give_up(now) else { return true };
+            let Some(position) = peer.try_forget(now) else { return true };
             forgotten.insert(peer.process, position);
-            given_up.push(peer.process);
+            removed.push(peer.process);
             false
         });
         drop((forgotten, routes));
-        given_up.iter().for_each(|process| self.end_source(*process, true));
-        if !given_up.is_empty() {
+        removed.iter().for_each(|process| self.end_source(*process, true));
+        if !removed.is_empty() {
             // A process that is still in reach gets new streams.
             self.reroute(|_| {});
         }
     }
 }
 
+fn subscribers_frame(pattern: bool, name: &[u8], count: usize) -> Bytes {
+    let subscribers = Subscribers { name, pattern, count: count as u64 };
+    frame(|out| tombolo_wire::encode_subscribers(out, subscribers))
+}
+
+/// Returns false if no topic that begins with `prefix` matches the pattern.
+fn may_match_prefix(pattern: &[u8], prefix: &[u8]) -> bool {
+    let literal = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
+    literal.zip(prefix).all(|(ours, theirs)| ours == theirs)
+}
+
+/// Returns the inboxes that a gap in these subscriptions concerns.
+fn inboxes_of<'a>(names: impl Iterator<Item = (&'a Arc<[u8]>, &'a Inboxes)>) -> Inboxes {
+    let concerned = names.filter(|(name, _)| !name.starts_with(INTERNAL_PREFIX));
+    concerned.flat_map(|(_, inboxes)| inboxes.clone()).collect()
+}
+
+/// Cuts subscribers off. The caller must not hold the lock of the index, because they are woken.
+fn interrupt_all(inboxes: &Inboxes) {
+    let count = inboxes.values().filter(|inbox| !inbox.is_cut_off()).count();
+    inboxes.values().for_each(|inbox| inbox.interrupt());
+    if count > 0 {
+        tracing::warn!(
+            count,
+            "closing subscriptions, because they may have missed messages; the subscribers must \
+             subscribe again"
+        );
+    }
+}
+
+// MERGED: The topics of this node among those of the others: links, arriving frames, and upkeep.
+
 /// Tells a peer of all subscriptions.
-fn tell_all(local: &Index<Inboxes>, peer: &Peer) {
+fn announce_all(local: &SubscriptionIndex<Inboxes>, peer: &PubsubPeer) {
     for pattern in [false, true] {
         for (name, inboxes) in local.all(pattern) {
-            peer.push(Kind::Control, subscribers_frame(pattern, name, inboxes.len()));
+            peer.push(ItemKind::Control, subscribers_frame(pattern, name, inboxes.len()));
         }
     }
 }

@@ -12,6 +12,15 @@ use tokio::sync::Notify;
 /// Bytes of items that are sent ahead of the acknowledgements. This bounds what a relay holds.
 pub(super) const WINDOW: usize = 4 << 20;
 
+/// Bytes of early copies that are queued on a control connection at once. The limit keeps a flood
+/// of subscriptions from delaying the heartbeats.
+const MAX_BURST: usize = 64 << 10;
+
+/// Bytes of early copies that may wait to be applied. Further items arrive only in their stream.
+const MAX_QUEUED: usize = 4 << 20;
+
+pub(super) const ENVELOPE_PREFIX: &[u8] = b"\0tombolo:>";
+
 /// A topic, or with `true` a pattern.
 pub(super) type Subscription = (bool, Bytes);
 
@@ -22,7 +31,7 @@ pub(super) fn size(bytes: &[u8]) -> usize {
 
 /// The way to a process.
 #[derive(Clone)]
-pub(super) struct Route {
+pub(super) struct PeerRoute {
     /// The link of the first hop.
     pub(super) link: Arc<Link>,
     /// All processes on the way, with both ends.
@@ -31,8 +40,8 @@ pub(super) struct Route {
     pub(super) is_remote: bool,
 }
 
-impl PartialEq for Route {
-    fn eq(&self, other: &Route) -> bool {
+impl PartialEq for PeerRoute {
+    fn eq(&self, other: &PeerRoute) -> bool {
         Arc::ptr_eq(&self.link, &other.link) && self.path == other.path
     }
 }
@@ -55,7 +64,7 @@ struct EarlyProgress {
 /// The items that a process has not acknowledged. The caller flushes what it queues on a link.
 #[derive(Default)]
 pub(super) struct Outbox {
-    items: VecDeque<(Kind, Bytes)>,
+    items: VecDeque<(ItemKind, Bytes)>,
     /// Number of the first of `items`.
     first: u64,
     /// Number of times that the sending began anew at the first of `items`.
@@ -70,12 +79,12 @@ pub(super) struct Outbox {
     largest: usize,
     /// The subscriptions with a gap that was not sent yet. That gap stands for later losses too.
     gaps: BTreeSet<Subscription>,
-    route: Option<Route>,
+    route: Option<PeerRoute>,
     early: EarlyProgress,
 }
 
 impl Outbox {
-    pub(super) fn beginning_at(first: u64) -> Outbox {
+    pub(super) fn starting_at(first: u64) -> Outbox {
         Outbox { first, ..Outbox::default() }
     }
 
@@ -84,7 +93,7 @@ impl Outbox {
         self.first + self.items.len() as u64
     }
 
-    pub(super) fn route(&self) -> Option<&Route> {
+    pub(super) fn route(&self) -> Option<&PeerRoute> {
         self.route.as_ref()
     }
 
@@ -102,12 +111,12 @@ impl Outbox {
 
     /// Returns true if the process is in reach, and its subscribers still lack an item.
     pub(super) fn is_delivering(&self) -> bool {
-        self.route.is_some() && self.items.iter().any(|(kind, _)| *kind != Kind::Control)
+        self.route.is_some() && self.items.iter().any(|(kind, _)| *kind != ItemKind::Control)
     }
 
     /// Returns true if the process is in reach, and less than `limit` bytes of messages wait beside
     /// the largest one.
-    pub(super) fn has_room(&self, limit: usize) -> bool {
+    pub(super) fn has_capacity(&self, limit: usize) -> bool {
         self.route.is_some() && self.message_bytes < limit + self.largest
     }
 
@@ -118,22 +127,22 @@ impl Outbox {
     /// Notes that the subscribers of a subscription miss a message.
     pub(super) fn push_gap(&mut self, (pattern, name): Subscription) {
         if self.gaps.insert((pattern, name.clone())) {
-            self.push(Kind::Gap { pattern }, name);
+            self.push(ItemKind::Gap { pattern }, name);
         }
     }
 
-    pub(super) fn push(&mut self, kind: Kind, bytes: Bytes) {
+    pub(super) fn push(&mut self, kind: ItemKind, bytes: Bytes) {
         *self.bytes_of(kind) += size(&bytes);
         self.largest = self.largest.max(size(&bytes));
         self.items.push_back((kind, bytes));
         self.send_items();
     }
 
-    fn bytes_of(&mut self, kind: Kind) -> &mut usize {
-        if kind == Kind::Message { &mut self.message_bytes } else { &mut self.other_bytes }
+    fn bytes_of(&mut self, kind: ItemKind) -> &mut usize {
+        if kind == ItemKind::Message { &mut self.message_bytes } else { &mut self.other_bytes }
     }
 
-    pub(super) fn set_route(&mut self, route: Option<Route>) {
+    pub(super) fn set_route(&mut self, route: Option<PeerRoute>) {
         if self.route != route {
             self.route = route;
             self.go_back();
@@ -151,8 +160,9 @@ impl Outbox {
 
     /// Lets the control items so far overtake any backlog. If no message waits in this stream, they
     /// are copied only if they stay unacknowledged between two calls of [`Outbox::probe`].
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn expedite(&mut self) {
         self.early.awaited = self.next();
+        debug_assert!(self.early.due <= self.early.awaited);
         if self.message_bytes > 0 {
             self.early.due = self.early.awaited;
             self.send_early_copies();
@@ -161,9 +171,9 @@ impl Outbox {
 
     /// Sends as many of the due copies as the control connection takes.
     fn send_early_copies(&mut self) {
-        let Some(Route { link, path, .. }) = &self.route else { return };
+        let Some(PeerRoute { link, path, .. }) = &self.route else { return };
         // A restart makes the receiver forget all subscriptions, so nothing may overtake it.
-        if self.items.front().is_some_and(|(kind, _)| *kind == Kind::Restart) {
+        if self.items.front().is_some_and(|(kind, _)| *kind == ItemKind::Restart) {
             return;
         }
         let mut free_bytes = free_bytes(link);
@@ -171,10 +181,13 @@ impl Outbox {
         while free_bytes > 0 && self.early.next < self.early.due {
             let number = self.early.next;
             self.early.next += 1;
-            if let (Kind::Control, bytes) = &self.items[(number - self.first) as usize] {
+            if let (ItemKind::Control, bytes) = &self.items[(number - self.first) as usize] {
                 let after = std::mem::replace(&mut self.early.after, number + 1);
-                let head = Head { path: path[..].into(), step: Step::Early { number, after } };
-                send(link, &head, bytes);
+                let header = EnvelopeHeader {
+                    path: path[..].into(),
+                    step: StreamStep::Early { number, after },
+                };
+                send_early_copy(link, &header, bytes);
                 free_bytes = free_bytes.saturating_sub(size(bytes));
             }
         }
@@ -185,19 +198,22 @@ impl Outbox {
             && self.in_flight < WINDOW
             && let Some((kind, bytes)) = self.items.get(self.sent)
         {
-            if let Kind::Gap { pattern } = *kind {
+            if let ItemKind::Gap { pattern } = *kind {
                 self.gaps.remove(&(pattern, bytes.clone()));
             }
-            self.send(Step::Item { number: self.first + self.sent as u64, kind: *kind }, bytes);
+            self.send(
+                StreamStep::Item { number: self.first + self.sent as u64, kind: *kind },
+                bytes,
+            );
             self.sent += 1;
             self.in_flight += size(bytes);
         }
     }
 
     /// Sends a step, if the process is in reach. It may be lost on its way.
-    pub(super) fn send(&self, step: Step, bytes: &[u8]) {
-        if let Some(Route { link, path, .. }) = &self.route {
-            link.publish(Head { path: path[..].into(), step }.packet(bytes));
+    pub(super) fn send(&self, step: StreamStep, bytes: &[u8]) {
+        if let Some(PeerRoute { link, path, .. }) = &self.route {
+            link.publish(EnvelopeHeader { path: path[..].into(), step }.packet(bytes));
         }
     }
 
@@ -208,7 +224,7 @@ impl Outbox {
         self.early.due = self.early.awaited;
         if self.sent > 0 {
             let sent = self.first + self.sent as u64;
-            self.send(Step::Probe { sent, attempt: self.attempt }, &[]);
+            self.send(StreamStep::Probe { sent, attempt: self.attempt }, &[]);
         }
         self.sent > 0
     }
@@ -232,6 +248,7 @@ impl Outbox {
                 self.in_flight -= size(&bytes);
             }
         }
+        debug_assert!(self.sent <= self.items.len());
         if self.message_bytes < self.largest {
             self.largest = 0;
         }
@@ -239,6 +256,63 @@ impl Outbox {
             assert_eq!(self.message_bytes + self.other_bytes + self.in_flight, 0);
             self.items.shrink_to(1_024);
         }
+    }
+}
+
+// MERGED: Envelopes: the frames of the topics lane that can be repeated and relayed.
+//
+// An envelope is a published message whose topic is [`ENVELOPE_PREFIX`] and a head.
+
+/// The head of an envelope. Processes are named by their incarnations.
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+pub(super) struct EnvelopeHeader<'a> {
+    /// All processes from the sender to the receiver.
+    pub(super) path: Cow<'a, [u64]>,
+    /// A step of the stream between the first and the last process of `path`.
+    pub(super) step: StreamStep,
+}
+
+/// A step of a stream, whose items are numbered from 0.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug)]
+pub(super) enum StreamStep {
+    /// An item. The message of the envelope has its bytes.
+    Item { number: u64, kind: ItemKind },
+    /// Asks for an acknowledgement. It follows all items below `sent` on their path.
+    Probe { sent: u64, attempt: u64 },
+    /// The items below `received` have arrived. The next one was lost in the attempt `failed`.
+    Ack { received: u64, failed: Option<u64> },
+    /// An [early copy](crate::pubsub::outbox) of a control item. It follows the control items below
+    /// `after`.
+    Early { number: u64, after: u64 },
+}
+
+/// The meaning of an item's bytes.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ItemKind {
+    /// A frame with a published message.
+    Message,
+    /// A frame with a number of subscribers, a ping or its answer.
+    Control,
+    /// The name of a topic or pattern whose subscribers miss a message.
+    Gap { pattern: bool },
+    /// No bytes. The sender has dropped all earlier items, and the receiver's subscriptions.
+    Restart,
+}
+
+impl EnvelopeHeader<'_> {
+    /// Appends the frame of an envelope.
+    fn encode(&self, out: &mut Vec<u8>, bytes: &[u8]) {
+        let mut prefix = Vec::with_capacity(64);
+        prefix.extend_from_slice(ENVELOPE_PREFIX);
+        let topic = postcard::to_extend(self, prefix).expect("a vector takes any size");
+        tombolo_wire::encode_published(out, &topic, bytes);
+    }
+
+    /// Returns a packet with the envelope.
+    pub(super) fn packet(&self, bytes: &[u8]) -> Vec<u8> {
+        let mut packet = Vec::with_capacity(bytes.len() + 96);
+        tombolo_wire::packet(&mut packet, |out| self.encode(out, bytes));
+        packet
     }
 }
 
@@ -256,21 +330,14 @@ impl Outbox {
 // Invariant: the control items of a stream are applied once and in their order, and never after a
 // later message. So the answer to a ping proves that all earlier subscriptions are known.
 
-/// Bytes of early copies that are queued on a control connection at once. The limit keeps a flood
-/// of subscriptions from delaying the heartbeats.
-const MAX_BURST: usize = 64 << 10;
-
-/// Bytes of early copies that may wait to be applied. Further items arrive only in their stream.
-const MAX_QUEUED: usize = 4 << 20;
-
 /// Returns the bytes of early copies that `link` can take now.
 pub(super) fn free_bytes(link: &Link) -> usize {
-    MAX_BURST.saturating_sub(link.control.waiting() as usize)
+    MAX_BURST.saturating_sub(link.control().waiting() as usize)
 }
 
 /// Queues an early copy on `link`. The caller flushes the control connection.
-pub(super) fn send(link: &Link, head: &Head<'_>, bytes: &[u8]) {
-    link.control.push_message(|out| head.encode(out, bytes));
+pub(super) fn send_early_copy(link: &Link, header: &EnvelopeHeader<'_>, bytes: &[u8]) {
+    link.control().push_message(|out| header.encode(out, bytes));
 }
 
 /// The receiver's position among the control items of one stream.
@@ -280,7 +347,7 @@ pub(super) struct ControlOrder {
 }
 
 impl ControlOrder {
-    pub(super) fn beginning_at(number: u64) -> ControlOrder {
+    pub(super) fn starting_at(number: u64) -> ControlOrder {
         ControlOrder { applied: Mutex::new(number) }
     }
 
@@ -335,72 +402,13 @@ impl EarlyQueue {
     }
 }
 
-// MERGED: Envelopes: the frames of the topics lane that can be repeated and relayed.
-//
-// An envelope is a published message whose topic is [`PREFIX`] and a head.
-
-pub(super) const PREFIX: &[u8] = b"\0tombolo:>";
-
-/// The head of an envelope. Processes are named by their incarnations.
-#[derive(Serialize, Deserialize, PartialEq, Debug)]
-pub(super) struct Head<'a> {
-    /// All processes from the sender to the receiver.
-    pub(super) path: Cow<'a, [u64]>,
-    /// A step of the stream between the first and the last process of `path`.
-    pub(super) step: Step,
-}
-
-/// A step of a stream, whose items are numbered from 0.
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug)]
-pub(super) enum Step {
-    /// An item. The message of the envelope has its bytes.
-    Item { number: u64, kind: Kind },
-    /// Asks for an acknowledgement. It follows all items below `sent` on their path.
-    Probe { sent: u64, attempt: u64 },
-    /// The items below `received` have arrived. The next one was lost in the attempt `failed`.
-    Ack { received: u64, failed: Option<u64> },
-    /// An [early copy](crate::pubsub::outbox) of a control item. It follows the control items below
-    /// `after`.
-    Early { number: u64, after: u64 },
-}
-
-/// The meaning of an item's bytes.
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
-    /// A frame with a published message.
-    Message,
-    /// A frame with a number of subscribers, a ping or its answer.
-    Control,
-    /// The name of a topic or pattern whose subscribers miss a message.
-    Gap { pattern: bool },
-    /// No bytes. The sender has dropped all earlier items, and the receiver's subscriptions.
-    Restart,
-}
-
-impl Head<'_> {
-    /// Appends the frame of an envelope.
-    pub(super) fn encode(&self, out: &mut Vec<u8>, bytes: &[u8]) {
-        let mut prefix = Vec::with_capacity(64);
-        prefix.extend_from_slice(PREFIX);
-        let topic = postcard::to_extend(self, prefix).expect("a vector takes any size");
-        tombolo_wire::encode_published(out, &topic, bytes);
-    }
-
-    /// Returns a packet with the envelope.
-    pub(super) fn packet(&self, bytes: &[u8]) -> Vec<u8> {
-        let mut packet = Vec::with_capacity(bytes.len() + 96);
-        tombolo_wire::packet(&mut packet, |out| self.encode(out, bytes));
-        packet
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{ControlOrder, *};
 
     #[test]
     fn control_items_are_applied_once_and_in_order_whichever_copy_comes_first() {
-        let order = ControlOrder::beginning_at(0);
+        let order = ControlOrder::starting_at(0);
         let mut applied = Vec::new();
         // The control items are 3, 7 and 9. The early copy of 7 is lost, so that of 9 is ignored.
         let early = [(0, 3), (8, 9)];
@@ -414,19 +422,19 @@ mod tests {
 
     #[test]
     fn envelopes_are_encoded_as_the_protocol_describes_them() {
-        let routed = |step| Head { path: vec![7, 8].into(), step };
-        let item = |kind| routed(Step::Item { number: 9, kind });
+        let routed = |step| EnvelopeHeader { path: vec![7, 8].into(), step };
+        let item = |kind| routed(StreamStep::Item { number: 9, kind });
         let heads: [(_, &[u8]); 7] = [
-            (item(Kind::Message), &[2, 7, 8, 0, 9, 0]),
-            (item(Kind::Control), &[2, 7, 8, 0, 9, 1]),
-            (item(Kind::Gap { pattern: true }), &[2, 7, 8, 0, 9, 2, 1]),
-            (item(Kind::Restart), &[2, 7, 8, 0, 9, 3]),
-            (routed(Step::Probe { sent: 9, attempt: 5 }), &[2, 7, 8, 1, 9, 5]),
-            (routed(Step::Ack { received: 9, failed: Some(5) }), &[2, 7, 8, 2, 9, 1, 5]),
-            (routed(Step::Early { number: 9, after: 5 }), &[2, 7, 8, 3, 9, 5]),
+            (item(ItemKind::Message), &[2, 7, 8, 0, 9, 0]),
+            (item(ItemKind::Control), &[2, 7, 8, 0, 9, 1]),
+            (item(ItemKind::Gap { pattern: true }), &[2, 7, 8, 0, 9, 2, 1]),
+            (item(ItemKind::Restart), &[2, 7, 8, 0, 9, 3]),
+            (routed(StreamStep::Probe { sent: 9, attempt: 5 }), &[2, 7, 8, 1, 9, 5]),
+            (routed(StreamStep::Ack { received: 9, failed: Some(5) }), &[2, 7, 8, 2, 9, 1, 5]),
+            (routed(StreamStep::Early { number: 9, after: 5 }), &[2, 7, 8, 3, 9, 5]),
         ];
-        for (head, bytes) in heads {
-            assert_eq!(postcard::to_stdvec(&head).unwrap(), bytes);
+        for (header, bytes) in heads {
+            assert_eq!(postcard::to_stdvec(&header).unwrap(), bytes);
         }
     }
 }

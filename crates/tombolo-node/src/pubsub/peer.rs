@@ -1,8 +1,11 @@
 //! Another process: its subscriptions, and the streams to it and from it.
 
-use super::index::{Index, WEIGHT_LIMIT, read, write};
-use super::outbox::{ControlOrder, Kind, Outbox, Route, Step, Subscription, WINDOW, size};
+use super::index::{SubscriptionIndex, WEIGHT_LIMIT, read, write};
+use super::outbox::{
+    ControlOrder, ItemKind, Outbox, PeerRoute, StreamStep, Subscription, WINDOW, size,
+};
 use crate::memory::{Account, Memory};
+use crate::timeouts::PUBSUB_PEER_EXPIRY;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
@@ -13,9 +16,6 @@ use tokio::time::Instant;
 use tombolo_platform::timer;
 use tombolo_wire::Subscribers;
 
-/// Time after which a process that is out of reach is forgotten.
-pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-
 /// Returns the frame that `encode` writes.
 pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut bytes = Vec::new();
@@ -25,55 +25,55 @@ pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 
 /// The numbers of the next items of both streams: all that stays of a forgotten process.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Position {
+pub(super) struct StreamPosition {
     sent: u64,
     received: u64,
 }
 
 /// The receiving end of a stream.
-struct Incoming {
+struct IncomingStream {
     received: u64,
     /// Size of the items since the last acknowledgement.
     unacknowledged: usize,
 }
 
 /// A process that is in reach, or was so lately.
-pub(super) struct Peer {
+pub(super) struct PubsubPeer {
     pub(super) process: u64,
     /// Locked while an item is delivered, because two links may bring items at once. `None` once
     /// the process is forgotten.
-    incoming: Mutex<Option<Incoming>>,
+    incoming: Mutex<Option<IncomingStream>>,
     pub(super) control_order: ControlOrder,
     /// Number of the peer's subscribers for each topic and pattern.
-    index: RwLock<Index<usize>>,
+    index: RwLock<SubscriptionIndex<usize>>,
     /// The memory of `index`.
     account: Account,
     pub(super) outbox: Mutex<Outbox>,
-    contact: watch::Sender<Contact>,
+    contact: watch::Sender<PeerContact>,
     /// Wakes the task that asks for acknowledgements.
-    roused: Arc<Notify>,
+    maintenance_needed: Arc<Notify>,
 }
 
-impl Peer {
+impl PubsubPeer {
     pub(super) fn new(
         process: u64,
-        at: Position,
+        at: StreamPosition,
         memory: &Arc<Memory>,
-        roused: &Arc<Notify>,
-    ) -> Peer {
-        Peer {
+        maintenance_needed: &Arc<Notify>,
+    ) -> PubsubPeer {
+        PubsubPeer {
             process,
-            incoming: Mutex::new(Some(Incoming { received: at.received, unacknowledged: 0 })),
-            control_order: ControlOrder::beginning_at(at.received),
+            incoming: Mutex::new(Some(IncomingStream { received: at.received, unacknowledged: 0 })),
+            control_order: ControlOrder::starting_at(at.received),
             index: RwLock::default(),
             account: Account::of_peers(memory),
-            outbox: Mutex::new(Outbox::beginning_at(at.sent)),
-            contact: watch::Sender::new(Contact::new()),
-            roused: Arc::clone(roused),
+            outbox: Mutex::new(Outbox::starting_at(at.sent)),
+            contact: watch::Sender::new(PeerContact::new()),
+            maintenance_needed: Arc::clone(maintenance_needed),
         }
     }
 
-    pub(super) fn is_in_reach(&self) -> bool {
+    pub(super) fn is_reachable(&self) -> bool {
         self.contact.borrow().lost.is_none()
     }
 
@@ -81,15 +81,15 @@ impl Peer {
     pub(super) fn is_linked(&self) -> bool {
         let is_direct = self.outbox.lock().route().is_some_and(|route| route.path.len() == 2);
         let contact = self.contact.borrow();
-        is_direct && contact.has_answered(contact.returned)
+        is_direct && contact.has_replied(contact.returned)
     }
 
-    pub(super) fn set_route(&self, route: Option<Route>) {
-        match (self.is_in_reach(), &route) {
+    pub(super) fn set_route(&self, route: Option<PeerRoute>) {
+        match (self.is_reachable(), &route) {
             (true, None) => self.contact.send_modify(|it| it.lost = Some(Instant::now())),
             (false, Some(_)) => {
                 let has_subscriptions = read(&self.index).weight > 0;
-                let returned = if has_subscriptions { self.ask() } else { 0 };
+                let returned = if has_subscriptions { self.ping() } else { 0 };
                 self.contact.send_modify(|it| {
                     it.lost = None;
                     it.returned = returned;
@@ -114,7 +114,7 @@ impl Peer {
         // When the link of a suspended peer times out, the peer is indirect for a moment. This ping
         // is overdue by then, so that subscriptions do not wait for the peer a second time.
         if has_changed && is_skipped {
-            self.ask();
+            self.ping();
         }
     }
 
@@ -125,28 +125,28 @@ impl Peer {
 
     /// Ends the streams if the process has been out of reach for long, or if too many changes of
     /// subscriptions wait for it.
-    pub(super) fn give_up(&self, now: Instant) -> Option<Position> {
-        let is_gone = self.contact.borrow().lost.is_some_and(|at| at + FORGOTTEN_AFTER <= now);
+    pub(super) fn try_forget(&self, now: Instant) -> Option<StreamPosition> {
+        let is_gone = self.contact.borrow().lost.is_some_and(|at| at + PUBSUB_PEER_EXPIRY <= now);
         if !is_gone && self.outbox.lock().other_bytes() <= WEIGHT_LIMIT {
             return None;
         }
         // Waiting would break the lock order. The next round tries again.
         let received = self.incoming.try_lock()?.take()?.received;
         self.set_route(None);
-        Some(Position { sent: self.outbox.lock().next(), received })
+        Some(StreamPosition { sent: self.outbox.lock().next(), received })
     }
 
     /// Locks the outbox for new items.
-    fn filling(&self) -> MutexGuard<'_, Outbox> {
+    fn lock_outbox_for_push(&self) -> MutexGuard<'_, Outbox> {
         let outbox = self.outbox.lock();
         if outbox.is_empty() {
-            self.roused.notify_one();
+            self.maintenance_needed.notify_one();
         }
         outbox
     }
 
-    pub(super) fn push(&self, kind: Kind, bytes: Bytes) {
-        self.filling().push(kind, bytes);
+    pub(super) fn push(&self, kind: ItemKind, bytes: Bytes) {
+        self.lock_outbox_for_push().push(kind, bytes);
     }
 
     /// Sends the peer's subscribers of `topic` a message. They get a gap instead if they are out of
@@ -170,11 +170,11 @@ impl Peer {
             (pattern.is_some(), Bytes::copy_from_slice(pattern.as_deref().unwrap_or(topic)))
         });
         let frame = frame();
-        let mut outbox = self.filling();
+        let mut outbox = self.lock_outbox_for_push();
         let gaps = outbox.gaps();
-        let is_in_vain = !gaps.is_empty() && subscriptions.clone().all(|it| gaps.contains(&it));
-        if outbox.has_room(limit) && !is_in_vain {
-            outbox.push(Kind::Message, frame);
+        let is_pointless = !gaps.is_empty() && subscriptions.clone().all(|it| gaps.contains(&it));
+        if outbox.has_capacity(limit) && !is_pointless {
+            outbox.push(ItemKind::Message, frame);
             return count;
         }
         subscriptions.for_each(|subscription| outbox.push_gap(subscription));
@@ -182,23 +182,23 @@ impl Peer {
     }
 
     /// Takes in a step. Calls `deliver` if it is the next item.
-    pub(super) fn on_step(&self, step: Step, bytes: &[u8], deliver: impl FnOnce(Kind)) {
+    pub(super) fn on_step(&self, step: StreamStep, bytes: &[u8], deliver: impl FnOnce(ItemKind)) {
         let Some(incoming) = &mut *self.incoming.lock() else { return };
         let failed = match step {
-            Step::Ack { received, failed } => {
+            StreamStep::Ack { received, failed } => {
                 self.outbox.lock().on_ack(received, failed);
                 return self.flush();
             }
-            Step::Early { .. } => unreachable!("early copies have a queue of their own"),
-            Step::Probe { sent, attempt } => (incoming.received < sent).then_some(attempt),
-            Step::Item { number, kind } => {
-                let skips = kind == Kind::Restart && number > incoming.received;
+            StreamStep::Early { .. } => unreachable!("early copies have a queue of their own"),
+            StreamStep::Probe { sent, attempt } => (incoming.received < sent).then_some(attempt),
+            StreamStep::Item { number, kind } => {
+                let skips = kind == ItemKind::Restart && number > incoming.received;
                 if number != incoming.received && !skips {
                     return;
                 }
                 match kind {
-                    Kind::Message | Kind::Gap { .. } => deliver(kind),
-                    Kind::Control | Kind::Restart => {
+                    ItemKind::Message | ItemKind::Gap { .. } => deliver(kind),
+                    ItemKind::Control | ItemKind::Restart => {
                         self.control_order.apply(0, number, || deliver(kind));
                     }
                 }
@@ -211,14 +211,14 @@ impl Peer {
             }
         };
         incoming.unacknowledged = 0;
-        self.outbox.lock().send(Step::Ack { received: incoming.received, failed }, &[]);
+        self.outbox.lock().send(StreamStep::Ack { received: incoming.received, failed }, &[]);
         self.flush();
     }
 
     fn flush(&self) {
         let link = self.outbox.lock().route().map(|route| Arc::clone(&route.link));
         let Some(link) = link else { return };
-        if link.control.waiting() > 0 {
+        if link.control().waiting() > 0 {
             link.flush_control();
         }
         link.flush_topics();
@@ -226,8 +226,8 @@ impl Peer {
 
     /// Sends the subscriptions and pings so far at once, [ahead](crate::pubsub::outbox) of any
     /// backlog.
-    pub(super) fn hurry(&self) {
-        self.outbox.lock().hurry();
+    pub(super) fn expedite(&self) {
+        self.outbox.lock().expedite();
         self.flush();
     }
 
@@ -237,56 +237,56 @@ impl Peer {
     }
 
     /// Returns the number of the peer's subscribers to the topic by its name.
-    pub(super) fn by_name(&self, topic: &[u8]) -> usize {
+    pub(super) fn subscribers_of(&self, topic: &[u8]) -> usize {
         read(&self.index).all(false).get(topic).copied().unwrap_or(0)
     }
 
     /// Adds the peer's subscribers to those of other nodes.
-    pub(super) fn add_to(
+    pub(super) fn add_counts_to(
         &self,
         patterns: bool,
         prefix: &[u8],
         all: &mut BTreeMap<Arc<[u8]>, usize>,
     ) {
-        for (name, count) in read(&self.index).beginning(patterns, prefix) {
+        for (name, count) in read(&self.index).with_prefix(patterns, prefix) {
             *all.entry(Arc::clone(name)).or_default() += count;
         }
     }
 
     /// Records the peer's subscriber count for a topic or pattern. The peer enforces the same
     /// limits, so only a peer that breaks the protocol exceeds them. The excess names are ignored.
-    pub(super) fn on_subscribers(&self, told: Subscribers<'_>) {
+    pub(super) fn on_subscribers(&self, update: Subscribers<'_>) {
         let mut index = write(&self.index);
-        if told.count == 0 {
-            index.remove(told.pattern, told.name);
-        } else if let Ok(count) = index.entry(told.pattern, told.name) {
-            *count = usize::try_from(told.count).unwrap_or(usize::MAX);
+        if update.count == 0 {
+            index.remove(update.pattern, update.name);
+        } else if let Ok(count) = index.entry(update.pattern, update.name) {
+            *count = usize::try_from(update.count).unwrap_or(usize::MAX);
         }
         let weight = index.weight;
         drop(index);
-        let _ = self.account.hold(weight);
+        let _ = self.account.set_usage(weight);
     }
 
     pub(super) fn forget_subscribers(&self) {
-        *write(&self.index) = Index::default();
-        let _ = self.account.hold(0);
+        *write(&self.index) = SubscriptionIndex::default();
+        let _ = self.account.set_usage(0);
     }
 
     /// Pings the peer, to confirm that it has processed all subscriptions sent so far. Returns the
     /// ping's number.
-    pub(super) fn ask(&self) -> u64 {
-        let mut outbox = self.filling();
+    pub(super) fn ping(&self) -> u64 {
+        let mut outbox = self.lock_outbox_for_push();
         let number = outbox.next() + 1;
-        outbox.push(Kind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
+        outbox.push(ItemKind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
         drop(outbox);
         self.contact.send_modify(|contact| contact.on_ping_sent(number));
-        self.hurry();
+        self.expedite();
         number
     }
 
     pub(super) fn on_ping(&self, number: u64) {
-        self.push(Kind::Control, frame(|out| tombolo_wire::encode_pong(out, number)));
-        self.hurry();
+        self.push(ItemKind::Control, frame(|out| tombolo_wire::encode_pong(out, number)));
+        self.expedite();
     }
 
     pub(super) fn on_pong(&self, number: u64) {
@@ -294,12 +294,17 @@ impl Peer {
     }
 
     /// Waits until the peer has answered the ping with this number, or is no longer awaited.
-    pub(super) async fn answered(&self, number: u64, scope: PeerScope, probe_timeout: Duration) {
+    pub(super) async fn wait_for_pong(
+        &self,
+        number: u64,
+        scope: PeerScope,
+        probe_timeout: Duration,
+    ) {
         let mut changes = self.contact.subscribe();
         loop {
             let deadline = {
                 let contact = changes.borrow_and_update();
-                if contact.has_answered(number) || !contact.is_awaited(scope) {
+                if contact.has_replied(number) || !contact.is_awaited(scope) {
                     return;
                 }
                 contact.deadline(probe_timeout)
@@ -344,66 +349,66 @@ pub(super) enum PeerScope {
 }
 
 /// The reachability of one peer, and the state of the pings in the stream to that peer.
-pub(super) struct Contact {
+struct PeerContact {
     /// The time since which the peer has been out of reach.
-    pub(super) lost: Option<Instant>,
+    lost: Option<Instant>,
     /// Number of the ping at the peer's last return. Its subscriptions may be old until the answer.
-    pub(super) returned: u64,
+    returned: u64,
     /// True if the peer is in another site.
-    pub(super) is_remote: bool,
+    is_remote: bool,
     /// True if the route to the peer leads through other nodes.
-    pub(super) is_indirect: bool,
+    is_indirect: bool,
     /// True if writers skip the peer.
-    pub(super) is_skipped: bool,
+    is_skipped: bool,
     /// Number of the latest ping that was sent.
-    asked: u64,
+    pinged: u64,
     /// Number of the latest ping that the peer has answered.
-    answered: u64,
+    ponged: u64,
     /// The time since which the peer has owed an answer, and has sent none.
-    silent_since: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
-impl Contact {
+impl PeerContact {
     /// Returns the contact of a peer that has no route yet.
-    pub(super) fn new() -> Contact {
-        Contact {
+    fn new() -> PeerContact {
+        PeerContact {
             lost: Some(Instant::now()),
             returned: 0,
             is_remote: false,
             is_indirect: false,
             is_skipped: false,
-            asked: 0,
-            answered: 0,
-            silent_since: None,
+            pinged: 0,
+            ponged: 0,
+            waiting_since: None,
         }
     }
 
-    pub(super) fn on_ping_sent(&mut self, number: u64) {
-        self.asked = self.asked.max(number);
+    fn on_ping_sent(&mut self, number: u64) {
+        self.pinged = self.pinged.max(number);
         // Another thread may have flushed the ping, and read its answer already.
-        if !self.has_answered(number) {
-            self.silent_since.get_or_insert_with(Instant::now);
+        if !self.has_replied(number) {
+            self.waiting_since.get_or_insert_with(Instant::now);
         }
     }
 
-    pub(super) fn on_pong(&mut self, number: u64) {
-        self.answered = self.answered.max(number);
-        self.silent_since = (self.answered < self.asked).then(Instant::now);
+    fn on_pong(&mut self, number: u64) {
+        self.ponged = self.ponged.max(number);
+        self.waiting_since = (self.ponged < self.pinged).then(Instant::now);
     }
 
-    pub(super) fn has_answered(&self, number: u64) -> bool {
-        self.answered >= number
+    fn has_replied(&self, number: u64) -> bool {
+        self.ponged >= number
     }
 
     /// Returns true if a wait for the peers in `scope` includes this peer.
-    pub(super) fn is_awaited(&self, scope: PeerScope) -> bool {
+    fn is_awaited(&self, scope: PeerScope) -> bool {
         let is_in_scope = scope == PeerScope::AllSites || !self.is_remote;
         is_in_scope && self.lost.is_none() && !self.is_skipped
     }
 
     /// Returns the time at which the wait for an indirect peer ends. `None` for a linked peer,
     /// which the failure detector judges.
-    pub(super) fn deadline(&self, probe_timeout: Duration) -> Option<Instant> {
-        self.silent_since.filter(|_| self.is_indirect).map(|since| since + probe_timeout)
+    fn deadline(&self, probe_timeout: Duration) -> Option<Instant> {
+        self.waiting_since.filter(|_| self.is_indirect).map(|since| since + probe_timeout)
     }
 }

@@ -3,17 +3,14 @@
 use super::peer::PeerScope;
 use super::{Inbox, Published, SubscribeError, Topics};
 use crate::debug_as;
+use crate::timeouts::SUBSCRIBE_TIMEOUT;
 use futures_core::Stream;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tombolo_platform::timer;
-
-/// Time limit of [`Subscriber::settled`] for a peer that does not answer.
-const SETTLING: Duration = Duration::from_secs(15);
 
 /// A stream of the messages that are published to the subscribed topics, on any node. Get one from
 /// [`Node::subscribe`](crate::Node::subscribe).
@@ -45,7 +42,7 @@ debug_as!(Subscriber, it, topics: it.names[0].len(), patterns: it.names[1].len()
 impl Subscriber {
     pub(crate) fn new(topics: &Arc<Topics>, limit: usize) -> Subscriber {
         let inbox = Inbox::new(limit, &topics.memory);
-        let number = topics.enter(&inbox);
+        let number = topics.register(&inbox);
         Subscriber { topics: Arc::clone(topics), inbox, number, names: Default::default() }
     }
 
@@ -135,7 +132,8 @@ impl Subscriber {
         let topics = Arc::clone(&self.topics);
         let inbox = Arc::clone(&self.inbox);
         async move {
-            if timer::timeout(SETTLING, topics.settled(PeerScope::OwnSite)).await.is_err() {
+            if timer::timeout(SUBSCRIBE_TIMEOUT, topics.settled(PeerScope::OwnSite)).await.is_err()
+            {
                 inbox.interrupt();
             }
         }

@@ -5,17 +5,16 @@ pub(crate) mod risks;
 mod summary;
 
 use crate::callback::policy::describe_missing_function;
-use crate::clock::{moment, steady, steady_moment};
+use crate::clock::{moment, monotonic, monotonic_system_time};
 use crate::engine::Engine;
 use crate::membership::upgrade;
-use crate::memory::warnings::remark;
-use crate::persistence::snapshot::Keeper;
-use crate::registry::Host;
-use crate::table::conflict::ledger_status;
+use crate::memory::warnings::summary_suffix;
+use crate::persistence::snapshot::SnapshotManager;
+use crate::registry::RegistryHost;
+use crate::table::conflict::conflict_log_status;
 use crate::transport::link::Link;
 use crate::transport::security;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
     BlockedMergeView, Budget, Incarnation, JoinState, LinkView, Millis, Node, NodeEntry, NodeId,
@@ -27,64 +26,60 @@ use tombolo_status::{
     Reach, SiteStatus, Status, StrictStatus, TableStatus,
 };
 
-/// Names of incarnations.
-struct Names(BTreeMap<Incarnation, String>);
-
-impl Names {
-    fn of(members: &[ListedMember]) -> Names {
-        let ids = members.iter().map(|(known, _)| &known.node.id);
-        Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
-    }
-
-    fn name(&self, incarnation: Incarnation) -> String {
-        // Only the newest process of a name is a member; older ones are known only by their id in
-        // `seen`.
-        let known = self.0.get(&incarnation);
-        known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
-    }
-}
+/// Response time in milliseconds at which a peer counts as slow.
+const SLOW_REPLY_MILLIS: u64 = 1_000;
 
 /// Gathers the status. `missing` and `minority` are the reasons why the node is not ready, and
 /// lacks a majority. `snapshots` is given if the node keeps any.
-pub(crate) fn of(
+pub(crate) fn build(
     engine: &Engine,
     strict: Option<StrictStatus>,
     (missing, minority): (Vec<String>, Option<String>),
-    snapshots: Option<&Keeper>,
+    snapshots: Option<&SnapshotManager>,
 ) -> Status {
     // Read under one hold of the lock, so that members, links and tables are consistent.
-    let (known, link_views, table_views, unfilled, leader, rehearsing, joined) = {
+    let (known, link_views, table_views, nodes_in_initial_sync, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
-        let all = listed_members(engine, &node);
+        let all = listed_nodes(engine, &node);
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
         let views = table_views(engine, &node);
-        (all, node.link_views(), views, unfilled(&node), leader, node.is_rehearsing(), joined)
+        (
+            all,
+            node.link_views(),
+            views,
+            nodes_in_initial_sync(&node),
+            leader,
+            node.is_rehearsing(),
+            joined,
+        )
     };
-    let names = Names::of(&known);
-    let members: Vec<_> = known.iter().map(|listed| member(engine, listed, &names)).collect();
+    let names = NodeNames::of(&known);
+    let members: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
     let (tables, lags) = tables_and_lags(engine, &table_views, &names);
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
-    let judged = joined.then(|| summary::of(&members, &tables, &unfilled, steady_moment()));
-    let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
+    let assessed = joined.then(|| {
+        summary::cluster_state(&members, &tables, &nodes_in_initial_sync, monotonic_system_time())
+    });
+    let (state, line) = stuck(engine).or(assessed).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name);
-    let line = line + &remark(&memory, engine.tables().has_caches());
-    let line = line + &summary::of_functions(&tables);
-    let summary = summarize_members(engine, &members, &tables);
+    let line = line + &summary_suffix(&memory, engine.tables().has_evicting_table());
+    let line = line + &summary::missing_functions_suffix(&tables);
+    let summary = summarize_membership(engine, &members, &tables);
     Status {
         name: engine.me().name.clone(),
         cluster: engine.admission().local().cluster().to_owned(),
         cluster_names: engine.admission().local().clusters.clone(),
         secrets: engine.admission().local().secrets.len(),
         version: upgrade::RELEASE.to_owned(),
-        protocol_version: engine.upgrade().level(),
+        protocol_version: engine.upgrade().protocol(),
         started: started(engine.me()),
         address: engine.admission().local().address.clone(),
-        now: steady_moment(),
-        cluster_state: verdict,
-        summary: line + summary::of_strict(strict.as_ref()),
+        now: monotonic_system_time(),
+        cluster_state: state,
+        summary: line + summary::strict_suffix(strict.as_ref()),
         ready: missing.is_empty(),
         not_serving: missing.first().cloned().or(minority),
         failover_scope: engine.admission().local().profile.failover_scope,
@@ -105,14 +100,31 @@ pub(crate) fn of(
         peer_tables: summary.peer_tables,
         freshness: freshness(engine),
         paths: path_statuses(engine),
-        downs: engine.membership().downs().history(),
-        long_tasks: engine.callbacks().tasks().long(),
+        downs: engine.membership().down_history().history(),
+        long_tasks: engine.callbacks().tasks().long_calls(),
         faults: engine.callbacks().tasks().faults(),
         strict,
-        snapshots: snapshots.map(Keeper::status),
+        snapshots: snapshots.map(SnapshotManager::status),
         memory,
         certificates: security::certificates(engine.admission().local()),
         risks: Vec::new(),
+    }
+}
+
+/// Names of incarnations.
+struct NodeNames(BTreeMap<Incarnation, String>);
+
+impl NodeNames {
+    fn of(members: &[ListedNode]) -> NodeNames {
+        let ids = members.iter().map(|(known, _)| &known.node.id);
+        NodeNames(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
+    }
+
+    fn name(&self, incarnation: Incarnation) -> String {
+        // Only the newest process of a name is a member; older ones are known only by their id in
+        // `seen`.
+        let known = self.0.get(&incarnation);
+        known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
     }
 }
 
@@ -120,19 +132,19 @@ pub(crate) fn of(
 fn tables_and_lags(
     engine: &Engine,
     views: &[TableView],
-    names: &Names,
+    names: &NodeNames,
 ) -> (Vec<TableStatus>, BTreeMap<Incarnation, u64>) {
     let mut lags = BTreeMap::new();
-    let status_of = |view| table(engine, view, names, &mut lags);
+    let status_of = |view| table_status(engine, view, names, &mut lags);
     let mut tables: Vec<_> = views.iter().filter_map(status_of).collect();
     tables.sort_by(|one, other| one.name.cmp(&other.name));
     (tables, lags)
 }
 
 /// A member that the status lists, with its state.
-type ListedMember = (NodeEntry, NodeLiveness);
+type ListedNode = (NodeEntry, NodeLiveness);
 
-fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
+fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
     let with_state = |known: NodeEntry| {
         let liveness = node.liveness().report(&known.node);
         (known, liveness)
@@ -141,17 +153,17 @@ fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
 }
 
 /// Returns the views of the node machine's tables, and those of the log.
-fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
+fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();
     logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
     node.table_views()
         .into_iter()
-        .chain(logged.iter().map(|it| engine.view_of_logged(it)))
+        .chain(logged.iter().map(|it| engine.view_of_strict(it)))
         .collect()
 }
 
 /// Returns the names of the linked nodes that are being filled.
-fn unfilled(node: &Node<Host>) -> Vec<String> {
+fn nodes_in_initial_sync(node: &Node<RegistryHost>) -> Vec<String> {
     let peers = node.link_views().into_iter().map(|link| link.peer);
     peers
         .filter(|peer| node.is_peer_in_initial_sync(peer.incarnation()))
@@ -167,7 +179,7 @@ fn freshness(engine: &Engine) -> tombolo_status::Freshness {
 fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
     let hanging = engine.procedures().oldest_hanging()?;
     let table = &hanging.table;
-    let seconds = crate::clock::steady().since(hanging.since) / 1_000;
+    let seconds = crate::clock::monotonic().since(hanging.since) / 1_000;
     let me = &engine.me().name;
     let line = format!(
         "stuck: a call on table {table} has made no progress for {seconds} s, and was cancelled; \
@@ -223,29 +235,29 @@ fn links(
     let links = engine.mesh().links();
     let links = links.iter().map(|link| {
         // The core may not know of a connection yet that came up a moment ago.
-        let since = views.iter().find(|view| view.peer == link.peer).map(|view| view.since);
-        let lag_ops = lags.get(&link.incarnation).copied();
-        link_status(link, since.unwrap_or_else(steady), lag_ops.unwrap_or(0))
+        let since = views.iter().find(|view| view.peer == *link.peer()).map(|view| view.since);
+        let lag_ops = lags.get(&link.incarnation()).copied();
+        link_status(link, since.unwrap_or_else(monotonic), lag_ops.unwrap_or(0))
     });
     links.collect()
 }
 
 fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
-    let ops = link.data.tally();
-    let memory = *link.counters.memory.lock();
+    let ops = link.data().ops_stats();
+    let memory = link.peer_memory();
     LinkStatus {
-        peer: link.peer.name.clone(),
+        peer: link.peer().name.clone(),
         since: moment(since),
-        old_secret: link.outdated.secret,
-        old_cluster_name: link.outdated.cluster_name,
-        encrypted: link.encrypted,
+        old_secret: link.outdated().secret,
+        old_cluster_name: link.outdated().cluster_name,
+        encrypted: link.is_encrypted(),
         lag_ops,
-        lag_bytes: link.data.waiting() + link.control.waiting(),
-        last_seen: moment(link.activity.received()),
-        round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
-        bytes_in: link.counters.bytes_in.load(Relaxed),
+        lag_bytes: link.data().waiting() + link.control().waiting(),
+        last_seen: moment(link.activity().received()),
+        round_trip: link.round_trip(),
+        bytes_in: link.bytes_in(),
         bytes_out: link.bytes_out(),
-        ops_in: link.counters.ops_in.load(Relaxed),
+        ops_in: link.ops_in(),
         ops_out: ops.queued,
         overflows: ops.overflows,
         memory_used: memory.map(|(used, _)| used),
@@ -253,7 +265,7 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
     }
 }
 
-fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> NodeStatus {
+fn node_status(engine: &Engine, (known, liveness): &ListedNode, names: &NodeNames) -> NodeStatus {
     let release = engine.upgrade().release_of(known.node.id.incarnation());
     NodeStatus {
         name: known.node.id.name.clone(),
@@ -270,10 +282,10 @@ fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> N
     }
 }
 
-fn table(
+fn table_status(
     engine: &Engine,
     view: &TableView,
-    names: &Names,
+    names: &NodeNames,
     lags: &mut BTreeMap<Incarnation, u64>,
 ) -> Option<TableStatus> {
     let shared = engine.table(view.id)?;
@@ -282,15 +294,16 @@ fn table(
     });
     let syncs = engine.tables().syncs(view.id);
     let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
-    let held =
-        view.blocked.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
+    let pending_merges =
+        view.blocked.iter().map(|merge| pending_merge(merge, names, &engine.me().name)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
-    let paused = shared.access().turnstile().status();
+    let paused = shared.access().pause_queue().status();
     // The alarm of a table that was just altered to need no function lasts until the next check.
-    let missing_function = (shared.judging().is_function_missing() && shared.judge().calls_program)
+    let missing_function = (shared.resolution_passes().is_function_missing()
+        && shared.conflict_resolver().calls_application)
         .then(|| describe_missing_function(shared.name(), &view.config.policy));
-    Some(shared.with(|table| {
+    Some(shared.with_core(|table| {
         let written = table.last_written();
         for (peer, contact) in table.attached_peers() {
             *lags.entry(peer).or_default() += written - contact.acked().min(written);
@@ -320,11 +333,11 @@ fn table(
             config_version: view.config_version,
             hidden: table.hidden(),
             siblings: table.sibling_keys(),
-            budget_exceeded: given_up(table),
-            conflict_log: ledger_status(table),
+            budget_exceeded: exceeded_budgets(table),
+            conflict_log: conflict_log_status(table),
             progress: progress(table, |peer| names.name(peer)),
             syncs,
-            pending_merges: held,
+            pending_merges,
             other_nodes: view.carried_by.iter().map(|peer| names.name(*peer)).collect(),
             conflicts_with: view.mismatches.iter().map(|(peer, _)| names.name(*peer)).collect(),
             paused,
@@ -332,7 +345,7 @@ fn table(
     }))
 }
 
-fn given_up<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
+fn exceeded_budgets<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
     let overruns = table.overruns();
     let exceeded = Budget::ALL.into_iter().filter(|budget| overruns.of(*budget) > 0);
     exceeded.map(|budget| (budget.name().to_owned(), overruns.of(budget))).collect()
@@ -349,7 +362,7 @@ pub(crate) fn progress<S: Store>(
     let expected: u64 = open.iter().map(|(_, progress)| progress.expected).sum();
     let received: u64 =
         open.iter().map(|(_, progress)| progress.received.min(progress.expected)).sum();
-    let took = steady().since(since);
+    let took = monotonic().since(since);
     let remaining = (received > 0)
         .then(|| (took as u128 * u128::from(expected - received) / u128::from(received)) as u64)
         .map(Duration::from_millis);
@@ -357,17 +370,17 @@ pub(crate) fn progress<S: Store>(
     Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
 }
 
-fn held_status(held: &BlockedMergeView, names: &Names, me: &str) -> PendingMerge {
+fn pending_merge(merge: &BlockedMergeView, names: &NodeNames, me: &str) -> PendingMerge {
     let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
     PendingMerge {
-        peer: names.name(held.peer),
-        since: moment(held.since),
-        blocked: held.is_diverged,
-        missing_memory: held.shortfall.map(|shortage| MissingMemory {
-            node: if shortage.is_here { me.to_owned() } else { names.name(held.peer) },
-            bytes: shortage.bytes,
+        peer: names.name(merge.peer),
+        since: moment(merge.since),
+        blocked: merge.is_diverged,
+        missing_memory: merge.shortfall.map(|shortfall| MissingMemory {
+            node: if shortfall.is_here { me.to_owned() } else { names.name(merge.peer) },
+            bytes: shortfall.bytes,
         }),
-        preview: held.preview.as_ref().map(|(preview, looked)| PreviewStatus {
+        preview: merge.preview.as_ref().map(|(preview, looked)| PreviewStatus {
             looked: moment(*looked),
             adds: preview.adds,
             updates: preview.updates,
@@ -380,17 +393,17 @@ fn held_status(held: &BlockedMergeView, names: &Names, me: &str) -> PendingMerge
 
 // MERGED: Status of discovery: the addresses that were found, and the result of dialling each.
 
-pub(crate) fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
+fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
     let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();
     let reach = |address: &String| {
-        let there = members.iter().find(|member| member.address == *address);
-        let reach = match (there, engine.discovery().reach(address)) {
+        let there = members.iter().find(|node| node.address == *address);
+        let reach = match (there, engine.discovery().dial_result(address)) {
             // The member may have dialled this node, which then never dials the address itself.
-            (Some(member), _) if is_linked(&member.name) => Reach::Node(member.name.clone()),
+            (Some(node), _) if is_linked(&node.name) => Reach::Node(node.name.clone()),
             // This node has not dialled the address, but peers know the member that advertises it.
-            (Some(member), Reach::Unknown) => Reach::Node(member.name.clone()),
+            (Some(node), Reach::Unknown) => Reach::Node(node.name.clone()),
             (_, reach) => reach,
         };
         match reach {
@@ -412,7 +425,7 @@ pub(crate) fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> Disco
         works: found.error.is_none(),
         nodes: nodes.collect(),
         addresses: found.addresses,
-        expected: engine.membership().expected().named,
+        expected: engine.membership().expected().configured,
         error: found.error,
         backends,
     }
@@ -423,26 +436,26 @@ pub(crate) fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> Disco
 /// Membership summary, with the categories that the Erlang library CETS uses. The names are sorted,
 /// and exclude this node.
 #[derive(Default)]
-pub(crate) struct Summary {
-    pub(crate) available: Vec<String>,
-    pub(crate) unavailable: Vec<String>,
-    pub(crate) joined: Vec<String>,
-    pub(crate) peer_tables: Vec<PeerTables>,
+struct MembershipSummary {
+    available: Vec<String>,
+    unavailable: Vec<String>,
+    joined: Vec<String>,
+    peer_tables: Vec<PeerTables>,
 }
 
-pub(crate) fn summarize_members(
+fn summarize_membership(
     engine: &Engine,
     members: &[NodeStatus],
     tables: &[TableStatus],
-) -> Summary {
+) -> MembershipSummary {
     let links = engine.mesh().links();
-    let linked: BTreeSet<&str> = links.iter().map(|link| link.peer.name.as_str()).collect();
+    let linked: BTreeSet<&str> = links.iter().map(|link| link.peer().name.as_str()).collect();
     let refused = engine.links().refused_tables();
-    let mut summary = Summary::default();
-    for member in members.iter().filter(|member| !member.is_self) {
-        let name = &member.name;
+    let mut summary = MembershipSummary::default();
+    for node in members.iter().filter(|node| !node.is_self) {
+        let name = &node.name;
         if !linked.contains(name.as_str()) {
-            if member.state != NodeState::Left {
+            if node.state != NodeState::Left {
                 summary.unavailable.push(name.clone());
             }
             continue;
@@ -462,7 +475,7 @@ pub(crate) fn summarize_members(
             // missing.
             let synced = |table: &TableStatus| {
                 !table.missing.contains(name)
-                    && table.pending_merges.iter().all(|held| held.peer != *name)
+                    && table.pending_merges.iter().all(|merge| merge.peer != *name)
             };
             if tables.iter().all(synced) {
                 summary.joined.push(name.clone());
@@ -478,14 +491,11 @@ pub(crate) fn summarize_members(
 
 // MERGED: Peers that are slow to answer, or whose links keep breaking.
 
-/// Response time in milliseconds at which a peer counts as slow.
-const SLOW: u64 = 1_000;
-
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
-pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
-    let doubted = engine.driver().lock().liveness().flapping_nodes();
-    let broken = doubted.into_iter().map(|(peer, breaks)| {
-        let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
+fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
+    let flapping = engine.driver().lock().liveness().flapping_nodes();
+    let broken = flapping.into_iter().map(|(peer, breaks)| {
+        let cause = engine.membership().down_history().cause(&peer).unwrap_or_default();
         let problem = format!(
             "the link broke {breaks} times, most recently because: {cause}. Writes do not wait \
              for {peer} until it has caught up"
@@ -495,7 +505,7 @@ pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
     let mut paths: Vec<PathStatus> = broken.collect();
     for link in engine.mesh().links().iter() {
         let problem = slowness(link);
-        paths.extend(problem.map(|problem| PathStatus { peer: link.peer.name.clone(), problem }));
+        paths.extend(problem.map(|problem| PathStatus { peer: link.peer().name.clone(), problem }));
     }
     paths
 }
@@ -503,14 +513,14 @@ pub(crate) fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
 /// Describes the slowness of a peer. `None` if it answers in time.
 fn slowness(link: &Link) -> Option<String> {
     // A peer that hangs sends no answer to measure. So the time without one counts as well.
-    let took = link.slowest.took().max(link.unanswered_millis());
-    (took >= SLOW).then(|| {
+    let took = link.slowest_reply_millis().max(link.data_ping_age());
+    (took >= SLOW_REPLY_MILLIS).then(|| {
         format!(
             "replies took up to {}.{} s in the last minute, and writes wait for these replies \
              (except writes to zonal tables in other sites); check the CPU of {} and the network",
             took / 1_000,
             took % 1_000 / 100,
-            link.peer.name,
+            link.peer().name,
         )
     })
 }
@@ -529,7 +539,7 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
         let Some(site) = site_of.get(&id.name) else { continue };
         let (members, least) = sites.entry(site).or_default();
         members.push(id.name.clone());
-        let lag = (site != own).then(|| node.lag_of(id.incarnation(), steady()));
+        let lag = (site != own).then(|| node.lag_of(id.incarnation(), monotonic()));
         *least = least.iter().copied().chain(lag).min();
     }
     drop(node);

@@ -3,32 +3,24 @@
 use crate::engine::Engine;
 use crate::memory::warnings::{cannot_merge, mebibytes};
 use crate::status_report;
+use crate::timeouts::{JOIN_FAILURE_TIMEOUT, JOIN_POLL_INTERVAL, JOIN_REFUSAL_TIMEOUT};
 use std::time::Duration;
 use tombolo_core::{TableId, TableView, UnreadyReason};
 use tombolo_platform::{current, timer};
 use tombolo_status::{ProgressStatus, Reach};
 
 /// Number of reasons that are listed. A node that joins may lack thousands of tables.
-const LISTED: usize = 20;
-
-/// Time for which a refusal must last that no retry can end. Another address may still admit the
-/// node.
-const REFUSED: Duration = Duration::from_secs(2);
-
-/// Time for which any other failure must last, if the node never begins a cluster by itself.
-const FAILING: Duration = Duration::from_secs(30);
-
-/// Interval at which [`shut_out`] looks at the obstacles.
-const LOOK: Duration = Duration::from_millis(250);
+const MAX_REASONS: usize = 20;
 
 /// Resolves with the reasons once the node can neither join a cluster nor begin one, and waiting
 /// has not helped.
-pub(crate) async fn shut_out(engine: &Engine) -> String {
+pub(crate) async fn join_failed(engine: &Engine) -> String {
     let discovery = engine.discovery();
-    let failing = discovery.bootstrap_timeout().unwrap_or(FAILING).max(REFUSED);
+    let failing =
+        discovery.bootstrap_timeout().unwrap_or(JOIN_FAILURE_TIMEOUT).max(JOIN_REFUSAL_TIMEOUT);
     let limit = |obstacle: &UnreadyReason| match obstacle {
-        UnreadyReason::Address { address, .. } if discovery.is_refused_for_good(address) => {
-            Some(REFUSED)
+        UnreadyReason::Address { address, .. } if discovery.is_refused_permanently(address) => {
+            Some(JOIN_REFUSAL_TIMEOUT)
         }
         UnreadyReason::Address { met: true, .. } => Some(failing),
         UnreadyReason::Discovery => discovery.discovered().error.map(|_| failing),
@@ -36,8 +28,8 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
     };
     let mut since = current().steady();
     loop {
-        timer::sleep(LOOK).await;
-        let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
+        timer::sleep(JOIN_POLL_INTERVAL).await;
+        let obstacles = engine.driver().lock().obstacles(crate::clock::monotonic());
         // Waiting does help a node that will restart its site.
         let will_restart =
             obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
@@ -54,16 +46,17 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
 /// Lists the reasons why the node does not serve clients. Empty if it is ready. `is_led` is true
 /// if it serves strict tables.
 pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
-    let mut unready = engine.driver().lock().unready(crate::clock::steady());
+    let mut unready = engine.driver().lock().unready(crate::clock::monotonic());
     // Only tables that merge need the other nodes.
     if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
         unready.clear();
     }
-    let mut texts: Vec<String> = unready.iter().take(LISTED).map(|one| text(engine, one)).collect();
-    if unready.len() > LISTED {
-        texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
+    let mut texts: Vec<String> =
+        unready.iter().take(MAX_REASONS).map(|one| text(engine, one)).collect();
+    if unready.len() > MAX_REASONS {
+        texts.push(format!("and {} more", with_commas((unready.len() - MAX_REASONS) as u64)));
     }
-    if engine.mesh().pauses().is_behind(crate::clock::steady()) {
+    if engine.mesh().pauses().is_behind(crate::clock::monotonic()) {
         texts.push("the process was paused, and is catching up with its peers".to_owned());
     }
     if texts.is_empty() { required_tables(engine) } else { texts }
@@ -89,7 +82,7 @@ fn text(engine: &Engine, unready: &UnreadyReason) -> String {
             None => "discovery has not found the other nodes yet".to_owned(),
         },
         UnreadyReason::Address { address, met } => {
-            let cause = match engine.discovery().reach(address) {
+            let cause = match engine.discovery().dial_result(address) {
                 Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
                 _ => "still connecting".to_owned(),
             };
@@ -108,21 +101,21 @@ fn text(engine: &Engine, unready: &UnreadyReason) -> String {
         ),
         UnreadyReason::InitialSync(id) => match progress(engine, *id) {
             Some(progress) => {
-                let short = lack_of_memory(engine, &progress);
-                format!("table {} is syncing: {}{short}", table(id), how_far(&progress))
+                let short = out_of_memory_reason(engine, &progress);
+                format!("table {} is syncing: {}{short}", table(id), describe_progress(&progress))
             }
-            None => shortage(engine, *id)
+            None => describe_shortfall(engine, *id)
                 .unwrap_or_else(|| format!("table {} is waiting for its initial sync", table(id))),
         },
         UnreadyReason::Paused(id) => format!("table {} is paused on this node", table(id)),
         UnreadyReason::Mismatch(id) => {
-            let declared = view_of(engine, *id).and_then(|view| {
+            let configs = view_of(engine, *id).and_then(|view| {
                 let (peer, theirs) = view.mismatches.first()?;
                 let peer = engine.links().name_of(*peer);
                 Some(format!("{} here and {theirs} on {peer}", view.config))
             });
-            let declared = declared.unwrap_or_default();
-            format!("table {} has a configuration mismatch: {declared}", table(id))
+            let configs = configs.unwrap_or_default();
+            format!("table {} has a configuration mismatch: {configs}", table(id))
         }
     }
 }
@@ -132,21 +125,21 @@ fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
 }
 
 /// Describes the lack of memory that keeps a table from its peers, if there is one.
-fn shortage(engine: &Engine, id: TableId) -> Option<String> {
-    let mut held = view_of(engine, id)?.blocked.into_iter();
-    let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortfall?)))?;
+fn describe_shortfall(engine: &Engine, id: TableId) -> Option<String> {
+    let mut blocked = view_of(engine, id)?.blocked.into_iter();
+    let (peer, shortfall) = blocked.find_map(|blocked| Some((blocked.peer, blocked.shortfall?)))?;
     let peer = engine.links().name_of(peer);
-    let node = if shortage.is_here { &engine.me().name } else { &peer };
-    Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortage.bytes))
+    let node = if shortfall.is_here { &engine.me().name } else { &peer };
+    Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortfall.bytes))
 }
 
 /// The progress of filling a table.
 fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
-    engine.table(id)?.with(|table| status_report::progress(table, |_| String::new()))
+    engine.table(id)?.with_core(|table| status_report::progress(table, |_| String::new()))
 }
 
 /// Warns if the records that are still to come will not fit into the memory.
-fn lack_of_memory(engine: &Engine, progress: &ProgressStatus) -> String {
+fn out_of_memory_reason(engine: &Engine, progress: &ProgressStatus) -> String {
     match (engine.tables().expected_memory(progress), engine.tables().memory().limit()) {
         (Some(needed), Some(limit)) if needed > limit => format!(
             "; it needs about {}, and max-memory is {}: give this node more memory",
@@ -157,21 +150,21 @@ fn lack_of_memory(engine: &Engine, progress: &ProgressStatus) -> String {
     }
 }
 
-fn how_far(progress: &ProgressStatus) -> String {
-    let received = grouped(progress.received);
-    let expected = grouped(progress.expected);
+fn describe_progress(progress: &ProgressStatus) -> String {
+    let received = with_commas(progress.received);
+    let expected = with_commas(progress.expected);
     let rest = match progress.remaining {
         None => String::new(),
         Some(rest) => {
             let seconds = rest.as_millis().div_ceil(1_000) as u64;
-            format!(", about {} s to go", grouped(seconds))
+            format!(", about {} s to go", with_commas(seconds))
         }
     };
     format!("{received} of {expected} records{rest}")
 }
 
 /// Formats a number with a comma between groups of three digits.
-fn grouped(number: u64) -> String {
+fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let first = digits.len() % 3;
     let mut text = digits[..first].to_owned();
@@ -191,7 +184,7 @@ mod tests {
 
     #[test]
     fn progress_is_readable() {
-        let numbers = [0, 12, 123, 1_234, 41_200, 100_000, 1_002_003].map(grouped);
+        let numbers = [0, 12, 123, 1_234, 41_200, 100_000, 1_002_003].map(with_commas);
         assert_eq!(numbers, ["0", "12", "123", "1,234", "41,200", "100,000", "1,002,003"]);
         let progress = ProgressStatus {
             expected: 100_000,
@@ -200,8 +193,8 @@ mod tests {
             remaining: Some(Duration::from_millis(2_500)),
             from: vec![],
         };
-        assert_eq!(how_far(&progress), "41,200 of 100,000 records, about 3 s to go");
+        assert_eq!(describe_progress(&progress), "41,200 of 100,000 records, about 3 s to go");
         let progress = ProgressStatus { remaining: None, ..progress };
-        assert_eq!(how_far(&progress), "41,200 of 100,000 records");
+        assert_eq!(describe_progress(&progress), "41,200 of 100,000 records");
     }
 }

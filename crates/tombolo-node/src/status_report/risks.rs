@@ -2,13 +2,13 @@
 
 use crate::memory::warnings::mebibytes;
 use crate::table::RawTable;
-use crate::transport::handshake::Profile;
+use crate::transport::handshake::NodeProfile;
 use std::collections::BTreeMap;
 use tombolo_core::{Consistency, NodeState, some_of};
 use tombolo_status::{FailoverScope, Risk, Status};
 
 /// The profiles of the members that this node has been linked with, and its own, by name.
-type Profiles = BTreeMap<String, Profile>;
+type Profiles = BTreeMap<String, NodeProfile>;
 
 /// Prefix of the tables in which the server keeps its users, scripts and settings.
 const SERVER_TABLES: &str = "tombolo:";
@@ -19,7 +19,7 @@ const MIN_SITE_NODES: usize = 3;
 /// A voter's name and zone.
 type Voter<'a> = (&'a str, Option<&'a str>);
 
-pub(crate) fn of(status: &Status, profiles: &Profiles) -> Vec<Risk> {
+pub(crate) fn assess(status: &Status, profiles: &Profiles) -> Vec<Risk> {
     let voters = voters(status, profiles);
     let sites = sites(status, profiles);
     let found = [
@@ -60,10 +60,14 @@ fn risk(name: &str, danger: String, remedy: impl Into<String>) -> Risk {
 }
 
 /// Returns the sorted names of the members that have not left, and whose profile is `wanted`.
-fn members_with(status: &Status, profiles: &Profiles, wanted: fn(&Profile) -> bool) -> Vec<String> {
-    let present = status.nodes.iter().filter(|member| member.state != NodeState::Left);
-    let found = present.filter(|member| profiles.get(&member.name).is_some_and(wanted));
-    let mut names: Vec<String> = found.map(|member| member.name.clone()).collect();
+fn nodes_with(
+    status: &Status,
+    profiles: &Profiles,
+    wanted: fn(&NodeProfile) -> bool,
+) -> Vec<String> {
+    let present = status.nodes.iter().filter(|node| node.state != NodeState::Left);
+    let found = present.filter(|node| profiles.get(&node.name).is_some_and(wanted));
+    let mut names: Vec<String> = found.map(|node| node.name.clone()).collect();
     names.sort();
     names
 }
@@ -79,10 +83,10 @@ fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
     }
     let mut voters = Vec::new();
     // A member that has left counts, because a restart begins so.
-    for member in &status.nodes {
-        let Some(profile) = profiles.get(&member.name) else { return Vec::new() };
+    for node in &status.nodes {
+        let Some(profile) = profiles.get(&node.name) else { return Vec::new() };
         if profile.can_keep_log {
-            voters.push((member.name.as_str(), profile.zone.as_deref()));
+            voters.push((node.name.as_str(), profile.zone.as_deref()));
         }
     }
     voters.sort_unstable();
@@ -90,12 +94,12 @@ fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
 }
 
 fn no_data_dir(status: &Status, profiles: &Profiles) -> Option<Risk> {
-    let lacking = members_with(status, profiles, |profile| !profile.has_data_dir);
+    let lacking = nodes_with(status, profiles, |profile| !profile.has_data_dir);
     if lacking.is_empty() {
         return None;
     }
     let names = some_of(&lacking);
-    let present = status.nodes.iter().filter(|member| member.state != NodeState::Left);
+    let present = status.nodes.iter().filter(|node| node.state != NodeState::Left);
     let danger = if lacking.len() == present.count() {
         "No node has a data directory. All data is lost when all nodes stop, as in a power cut."
             .to_owned()
@@ -117,11 +121,11 @@ fn two_voters(voters: &[Voter<'_>]) -> Option<Risk> {
     Some(risk("two_voters", danger, "Add a third node with a data directory."))
 }
 
-fn one_zone(voters: &[Voter<'_>], is_founded: bool) -> Option<Risk> {
+fn one_zone(voters: &[Voter<'_>], is_bootstrapped: bool) -> Option<Risk> {
     let all = voters.len();
     let count = |zone: &str| voters.iter().filter(|voter| voter.1 == Some(zone)).count();
     // A group chooses among more than two nodes, so only its choice shows a zone with half of them.
-    let least = if is_founded && all > 2 { all.div_ceil(2) } else { all.max(2) };
+    let least = if is_bootstrapped && all > 2 { all.div_ceil(2) } else { all.max(2) };
     let zone = voters.iter().filter_map(|voter| voter.1).find(|zone| count(zone) >= least)?;
     let danger = format!(
         "The zone {zone} has {} of the {all} voters. While that zone is down, strict tables \
@@ -132,7 +136,7 @@ fn one_zone(voters: &[Voter<'_>], is_founded: bool) -> Option<Risk> {
 }
 
 fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
-    let lacking = members_with(status, profiles, |profile| profile.lacks_expect);
+    let lacking = nodes_with(status, profiles, |profile| profile.lacks_expect);
     if lacking.is_empty() {
         return None;
     }
@@ -150,13 +154,13 @@ fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
 /// begins so.
 fn sites<'a>(status: &Status, profiles: &'a Profiles) -> BTreeMap<&'a str, usize> {
     let mut sites = BTreeMap::new();
-    for profile in status.nodes.iter().filter_map(|member| profiles.get(&member.name)) {
+    for profile in status.nodes.iter().filter_map(|node| profiles.get(&node.name)) {
         *sites.entry(profile.site()).or_default() += 1;
     }
     sites
 }
 
-fn has_site_scope(profile: &Profile) -> bool {
+fn has_site_scope(profile: &NodeProfile) -> bool {
     profile.failover_scope == FailoverScope::Site
 }
 
@@ -169,13 +173,11 @@ fn tables_with(status: &Status, modes: &[Consistency]) -> Vec<String> {
 
 fn unequal_failover(status: &Status, profiles: &Profiles) -> Option<Risk> {
     let groups = [
-        ("their site", members_with(status, profiles, has_site_scope)),
-        ("the voters", members_with(status, profiles, Profile::fails_over_with_voters)),
+        ("their site", nodes_with(status, profiles, has_site_scope)),
+        ("the voters", nodes_with(status, profiles, NodeProfile::fails_over_with_voters)),
         (
             "all nodes",
-            members_with(status, profiles, |it| {
-                !has_site_scope(it) && !it.fails_over_with_voters()
-            }),
+            nodes_with(status, profiles, |it| !has_site_scope(it) && !it.fails_over_with_voters()),
         ),
     ];
     let used = groups.iter().filter(|(_, names)| !names.is_empty());
@@ -195,7 +197,7 @@ fn unequal_failover(status: &Status, profiles: &Profiles) -> Option<Risk> {
 
 fn master_per_site(status: &Status, profiles: &Profiles) -> Option<Risk> {
     let tables = tables_with(status, &[Consistency::Ordered, Consistency::Eventual]);
-    if tables.is_empty() || members_with(status, profiles, has_site_scope).is_empty() {
+    if tables.is_empty() || nodes_with(status, profiles, has_site_scope).is_empty() {
         return None;
     }
     let danger = format!(
@@ -217,7 +219,7 @@ fn small_site(status: &Status, profiles: &Profiles, sites: &BTreeMap<&str, usize
     if sites.len() < 2 || small.is_empty() {
         return None;
     }
-    members_with(status, profiles, has_site_scope).first()?;
+    nodes_with(status, profiles, has_site_scope).first()?;
     let danger = format!(
         "With --failover-scope site, clients fail over only within their site, and these sites \
          have fewer than three nodes: {}. The loss of one machine can leave such a site without a \
@@ -232,7 +234,7 @@ fn small_site(status: &Status, profiles: &Profiles, sites: &BTreeMap<&str, usize
 
 fn zonal_without_site_scope(status: &Status, profiles: &Profiles) -> Option<Risk> {
     let tables = tables_with(status, &[Consistency::Zonal]);
-    if tables.is_empty() || !members_with(status, profiles, has_site_scope).is_empty() {
+    if tables.is_empty() || !nodes_with(status, profiles, has_site_scope).is_empty() {
         return None;
     }
     let danger = format!(
@@ -247,8 +249,8 @@ fn zonal_without_site_scope(status: &Status, profiles: &Profiles) -> Option<Risk
 }
 
 fn unequal_memory(status: &Status) -> Option<Risk> {
-    let told = status.links.iter().filter(|link| link.memory_used.is_some());
-    let of_peers = told.map(|link| (link.memory_limit, &link.peer));
+    let reporting = status.links.iter().filter(|link| link.memory_used.is_some());
+    let of_peers = reporting.map(|link| (link.memory_limit, &link.peer));
     let of_all = of_peers.chain([(status.memory.limit, &status.name)]);
     let limits = of_all.map(|(limit, name)| (limit.unwrap_or(u64::MAX), name));
     let (least, small) = limits.clone().min()?;
@@ -268,10 +270,10 @@ fn unequal_memory(status: &Status) -> Option<Risk> {
 }
 
 fn unfinished_upgrade(status: &Status) -> Option<Risk> {
-    let highest = status.nodes.iter().filter_map(|member| member.protocol_max).max();
+    let highest = status.nodes.iter().filter_map(|node| node.protocol_max).max();
     let goal = highest.filter(|goal| *goal > status.protocol_version)?;
-    let older = status.nodes.iter().filter(|member| member.protocol_max != Some(goal));
-    let mut behind: Vec<String> = older.map(|member| member.name.clone()).collect();
+    let older = status.nodes.iter().filter(|node| node.protocol_max != Some(goal));
+    let mut behind: Vec<String> = older.map(|node| node.name.clone()).collect();
     behind.sort();
     let danger = format!(
         "The upgrade to protocol version {goal} is not finished. Until it is, the new features \
@@ -294,8 +296,8 @@ mod tests {
     use tombolo_status::NodeStatus;
 
     /// Returns the risks of a cluster at `level`, given the highest protocol of each member.
-    fn risks(level: u16, protocols: [u16; 3]) -> Vec<Risk> {
-        let mut status = Status { protocol_version: level, ..Status::default() };
+    fn risks(protocol_version: u16, protocols: [u16; 3]) -> Vec<Risk> {
+        let mut status = Status { protocol_version, ..Status::default() };
         let mut profiles = Profiles::new();
         for (name, protocol) in ["n1", "n2", "n3"].into_iter().zip(protocols) {
             status.nodes.push(NodeStatus {
@@ -304,10 +306,11 @@ mod tests {
                 protocol_max: Some(protocol),
                 ..NodeStatus::default()
             });
-            let profile = Profile { has_data_dir: true, can_keep_log: true, ..Profile::default() };
+            let profile =
+                NodeProfile { has_data_dir: true, can_keep_log: true, ..NodeProfile::default() };
             profiles.insert(name.to_owned(), profile);
         }
-        of(&status, &profiles)
+        assess(&status, &profiles)
     }
 
     #[test]

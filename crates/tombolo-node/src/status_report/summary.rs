@@ -5,31 +5,32 @@ use std::time::SystemTime;
 use tombolo_core::{Evidence, NodeState, some_of};
 use tombolo_status::{ClusterState, NodeStatus, StrictStatus, TableStatus};
 
-/// Judges the cluster. `unfilled` has the names of the linked nodes that are being filled.
-pub(crate) fn of(
-    members: &[NodeStatus],
+/// Judges the cluster. `in_initial_sync` has the names of the linked nodes that are being filled.
+pub(crate) fn cluster_state(
+    nodes: &[NodeStatus],
     tables: &[TableStatus],
-    unfilled: &[String],
+    in_initial_sync: &[String],
     now: SystemTime,
 ) -> (ClusterState, String) {
-    let here: Vec<&NodeStatus> =
-        members.iter().filter(|member| member.state != NodeState::Left).collect();
-    if let [one] = here[..] {
+    let present: Vec<&NodeStatus> =
+        nodes.iter().filter(|node| node.state != NodeState::Left).collect();
+    if let [one] = present[..] {
         return (ClusterState::Alone, format!("alone: {} knows no other node", one.name));
     }
-    let split = deaf(&here).into_iter().chain(silent(&here, now));
+    let split = missing_links(&present).into_iter().chain(possibly_partitioned(&present, now));
     // A process that has ended cannot write anywhere, so its absence is not a split.
-    let ended = here.iter().filter(|member| member.state.is_presumed_ended(member.evidence));
-    let ended = ended.map(|member| {
-        let name = &member.name;
-        let ago = seconds(member, now);
-        format!("{name} has been down for {ago} s: {}", reason(member.evidence))
+    let ended = present.iter().filter(|node| node.state.is_presumed_ended(node.evidence));
+    let ended = ended.map(|node| {
+        let name = &node.name;
+        let ago = seconds(node, now);
+        format!("{name} has been down for {ago} s: {}", reason(node.evidence))
     });
     // A table that lacks the memory to be filled does not converge.
-    let is_short =
-        |table: &TableStatus| table.pending_merges.iter().any(|held| held.missing_memory.is_some());
+    let lacks_memory = |table: &TableStatus| {
+        table.pending_merges.iter().any(|merge| merge.missing_memory.is_some())
+    };
     let incomplete =
-        tables.iter().filter(|table| !table.complete && !is_short(table)).map(|table| {
+        tables.iter().filter(|table| !table.complete && !lacks_memory(table)).map(|table| {
             if table.paused.is_some() {
                 return format!("table {} is paused on this node", table.name);
             }
@@ -37,14 +38,14 @@ pub(crate) fn of(
         });
     let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
     let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
-    let held = tables.iter().flat_map(|table| {
-        let held = table.pending_merges.iter().filter(|held| held.blocked);
-        held.map(|held| match &held.missing_memory {
-            Some(short) => cannot_merge(&table.name, &held.peer, &short.node, short.bytes),
-            None => format!("the merge of table {} with {} is blocked", table.name, held.peer),
+    let blocked = tables.iter().flat_map(|table| {
+        let blocked = table.pending_merges.iter().filter(|merge| merge.blocked);
+        blocked.map(|merge| match &merge.missing_memory {
+            Some(short) => cannot_merge(&table.name, &merge.peer, &short.node, short.bytes),
+            None => format!("the merge of table {} with {} is blocked", table.name, merge.peer),
         })
     });
-    let apart = held.chain(tables.iter().filter_map(|table| {
+    let unmerged = blocked.chain(tables.iter().filter_map(|table| {
         table.config_mismatch.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
     }));
     // The most severe state comes first, because the first one with findings is the verdict.
@@ -52,26 +53,25 @@ pub(crate) fn of(
         (ClusterState::Split, split.collect()),
         (ClusterState::Degraded, ended.collect()),
         (ClusterState::Converging, incomplete.chain(catching_up).collect()),
-        (ClusterState::MergeBlocked, apart.collect()),
+        (ClusterState::MergeBlocked, unmerged.collect()),
         // Last, because a table that is kept apart may be the reason.
         (
             ClusterState::Converging,
-            unfilled.iter().map(|it| format!("{it} is in its initial sync")).collect(),
+            in_initial_sync.iter().map(|it| format!("{it} is in its initial sync")).collect(),
         ),
     ];
-    if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
-        return (verdict, format!("{verdict}: {}", some_of(&found)));
+    if let Some((state, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
+        return (state, format!("{state}: {}", some_of(&found)));
     }
-    let nodes = here.len();
+    let up = present.len();
     let count = tables.len();
     let tables = if count == 1 { "table is" } else { "tables are" };
-    let line =
-        format!("healthy: all {nodes} nodes reach each other, and {count} {tables} complete");
+    let line = format!("healthy: all {up} nodes reach each other, and {count} {tables} complete");
     (ClusterState::Healthy, line)
 }
 
 /// Returns a suffix for the summary line if the conflict function of some table is missing.
-pub(crate) fn of_functions(tables: &[TableStatus]) -> String {
+pub(crate) fn missing_functions_suffix(tables: &[TableStatus]) -> String {
     let mut lacking = tables.iter().filter(|table| table.missing_function.is_some());
     let Some(TableStatus { name, .. }) = lacking.next() else { return String::new() };
     match lacking.count() {
@@ -81,7 +81,7 @@ pub(crate) fn of_functions(tables: &[TableStatus]) -> String {
 }
 
 /// Returns the end of the summary line: the faults of the strict tables, if they have any.
-pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
+pub(crate) fn strict_suffix(group: Option<&StrictStatus>) -> &'static str {
     match group.map(|group| (group.unavailable.is_some(), !group.alarms.is_empty())) {
         None | Some((false, false)) => "",
         Some((true, false)) => "; strict tables are unavailable on this node",
@@ -91,52 +91,52 @@ pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
 }
 
 /// Describes missing links among the members that are up: between islands, and within an island.
-fn deaf(here: &[&NodeStatus]) -> Vec<String> {
-    let up = here.iter().copied().filter(|member| member.state == NodeState::Up);
-    let islands = islands(up.collect());
+fn missing_links(present: &[&NodeStatus]) -> Vec<String> {
+    let up = present.iter().copied().filter(|node| node.state == NodeState::Up);
+    let sides = sides(up.collect());
     let mut found = Vec::new();
-    for other in islands.iter().skip(1) {
-        found.push(match (&islands[0][..], &other[..]) {
+    for other in sides.iter().skip(1) {
+        found.push(match (&sides[0][..], &other[..]) {
             ([one], [other]) => unlinked(one, other),
             (ours, theirs) => format!("{} cannot reach {}", names(ours), names(theirs)),
         });
     }
     // Within an island, two members may reach each other only through a third one.
-    for island in &islands {
-        for (at, one) in island.iter().enumerate() {
-            let deaf = island[at + 1..].iter().filter(|other| !hear_each_other(one, other));
-            found.extend(deaf.map(|other| unlinked(one, other)));
+    for side in &sides {
+        for (at, one) in side.iter().enumerate() {
+            let unreached = side[at + 1..].iter().filter(|other| !are_linked(one, other));
+            found.extend(unreached.map(|other| unlinked(one, other)));
         }
     }
     found
 }
 
 /// Groups members into islands: the connected components of the link graph.
-fn islands(mut rest: Vec<&NodeStatus>) -> Vec<Vec<&NodeStatus>> {
-    let mut islands = Vec::new();
+fn sides(mut rest: Vec<&NodeStatus>) -> Vec<Vec<&NodeStatus>> {
+    let mut sides = Vec::new();
     while !rest.is_empty() {
-        let mut island = vec![rest.remove(0)];
+        let mut side = vec![rest.remove(0)];
         let mut next = 0;
         // Breadth-first search: each new member of the island may be linked with further ones.
-        while let Some(one) = island.get(next).copied() {
-            let (heard, others): (Vec<_>, Vec<_>) =
-                rest.into_iter().partition(|other| hear_each_other(one, other));
-            island.extend(heard);
+        while let Some(one) = side.get(next).copied() {
+            let (linked, others): (Vec<_>, Vec<_>) =
+                rest.into_iter().partition(|other| are_linked(one, other));
+            side.extend(linked);
             rest = others;
             next += 1;
         }
-        islands.push(island);
+        sides.push(side);
     }
-    islands
+    sides
 }
 
 /// Returns true if both report a link with the other. A path may be broken in one direction.
-fn hear_each_other(one: &NodeStatus, other: &NodeStatus) -> bool {
+fn are_linked(one: &NodeStatus, other: &NodeStatus) -> bool {
     one.linked_to.contains(&other.name) && other.linked_to.contains(&one.name)
 }
 
-fn names(members: &[&NodeStatus]) -> String {
-    some_of(&members.iter().map(|member| member.name.clone()).collect::<Vec<_>>())
+fn names(nodes: &[&NodeStatus]) -> String {
+    some_of(&nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>())
 }
 
 /// Describes two members without a link, with the addresses under which they are dialled: a wrong
@@ -153,16 +153,16 @@ fn unlinked(one: &NodeStatus, other: &NodeStatus) -> String {
 }
 
 /// Describes the members that are down and may be alive on the other side of a split.
-fn silent(here: &[&NodeStatus], now: SystemTime) -> Vec<String> {
+fn possibly_partitioned(present: &[&NodeStatus], now: SystemTime) -> Vec<String> {
     let mut found = Vec::new();
     for evidence in Evidence::OF_RUNNING_PROCESS {
         let is_one =
-            |member: &&NodeStatus| member.state == NodeState::Down && member.evidence == evidence;
-        let silent: Vec<&NodeStatus> = here.iter().copied().filter(is_one).collect();
-        if let Some(first) = silent.iter().min_by_key(|member| member.since) {
+            |node: &&NodeStatus| node.state == NodeState::Down && node.evidence == evidence;
+        let down: Vec<&NodeStatus> = present.iter().copied().filter(is_one).collect();
+        if let Some(first) = down.iter().min_by_key(|node| node.since) {
             let ago = seconds(first, now);
-            let names = names(&silent);
-            let (verb, pronoun) = if silent.len() == 1 { ("is", "it") } else { ("are", "they") };
+            let names = names(&down);
+            let (verb, pronoun) = if down.len() == 1 { ("is", "it") } else { ("are", "they") };
             let reason = reason(evidence);
             found.push(format!(
                 "{names} {verb} down: {reason} for {ago} s; {pronoun} may still be running in a \
@@ -173,8 +173,8 @@ fn silent(here: &[&NodeStatus], now: SystemTime) -> Vec<String> {
     found
 }
 
-fn seconds(member: &NodeStatus, now: SystemTime) -> u64 {
-    now.duration_since(member.since).unwrap_or_default().as_secs()
+fn seconds(node: &NodeStatus, now: SystemTime) -> u64 {
+    now.duration_since(node.since).unwrap_or_default().as_secs()
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]
@@ -197,7 +197,7 @@ mod tests {
         crate::clock::moment(tombolo_core::Millis(millis))
     }
 
-    fn member(name: &str, state: NodeState, evidence: Evidence) -> NodeStatus {
+    fn node(name: &str, state: NodeState, evidence: Evidence) -> NodeStatus {
         let all = ["n1", "n2", "n3"].map(str::to_owned);
         NodeStatus {
             name: name.to_owned(),
@@ -213,67 +213,70 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_member_means_down_and_a_silent_member_means_split() {
-        let told = |evidence| {
-            let members = [
-                member("n1", NodeState::Up, Evidence::None),
-                member("n2", NodeState::Up, Evidence::None),
-                member("n3", NodeState::Down, evidence),
+    fn an_ended_node_means_degraded_and_an_unresponsive_node_means_split() {
+        let summarize = |evidence| {
+            let nodes = [
+                node("n1", NodeState::Up, Evidence::None),
+                node("n2", NodeState::Up, Evidence::None),
+                node("n3", NodeState::Down, evidence),
             ];
-            of(&members, &[], &[], at(13_000))
+            cluster_state(&nodes, &[], &[], at(13_000))
         };
         for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
-            let (verdict, line) = told(evidence);
-            assert_eq!(verdict, ClusterState::Degraded);
+            let (state, line) = summarize(evidence);
+            assert_eq!(state, ClusterState::Degraded);
             assert!(line.starts_with("degraded: n3 has been down for 12 s: "), "{line}");
         }
         for evidence in [Evidence::Timeout, Evidence::Answered] {
-            assert_eq!(told(evidence).0, ClusterState::Split);
+            assert_eq!(summarize(evidence).0, ClusterState::Split);
         }
     }
 
     #[test]
     fn a_node_that_timed_out_is_down_and_may_be_in_a_partition() {
-        let members = [
-            member("n1", NodeState::Up, Evidence::None),
-            member("n3", NodeState::Down, Evidence::Timeout),
+        let nodes = [
+            node("n1", NodeState::Up, Evidence::None),
+            node("n3", NodeState::Down, Evidence::Timeout),
         ];
         let expected = "split: n3 is down: no reply for 18 s; it may still be running in a network \
                         partition";
-        assert_eq!(of(&members, &[], &[], at(19_000)).1, expected);
+        assert_eq!(cluster_state(&nodes, &[], &[], at(19_000)).1, expected);
     }
 
     #[test]
-    fn members_without_a_link_are_named_with_their_addresses() {
-        let told = |addresses: [&str; 2]| {
-            let members = ["n1", "n2"].into_iter().zip(addresses).map(|(name, address)| {
-                let member = member(name, NodeState::Up, Evidence::None);
-                NodeStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
+    fn nodes_without_a_link_are_named_with_their_addresses() {
+        let summarize = |addresses: [&str; 2]| {
+            let nodes = ["n1", "n2"].into_iter().zip(addresses).map(|(name, address)| {
+                let node = node(name, NodeState::Up, Evidence::None);
+                NodeStatus { address: address.to_owned(), linked_to: Vec::new(), ..node }
             });
-            of(&members.collect::<Vec<_>>(), &[], &[], at(13_000)).1
+            cluster_state(&nodes.collect::<Vec<_>>(), &[], &[], at(13_000)).1
         };
-        let line = told(["10.0.0.1:7381", "10.0.0.2:7381"]);
+        let line = summarize(["10.0.0.1:7381", "10.0.0.2:7381"]);
         assert!(line.ends_with("reach each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
-        let line = told(["10.0.0.1:7381", "10.0.0.1:7381"]);
+        let line = summarize(["10.0.0.1:7381", "10.0.0.1:7381"]);
         assert!(line.contains("both advertise 10.0.0.1:7381"), "{line}");
     }
 
     #[test]
-    fn islands_are_told_apart_in_one_sentence() {
-        let members = ["n1", "n2", "n3", "n4"].map(|name| {
-            let island: &[&str] = if name < "n3" { &["n1", "n2"] } else { &["n3", "n4"] };
-            let linked_to = island.iter().map(|&name| name.to_owned()).collect();
-            NodeStatus { linked_to, ..member(name, NodeState::Up, Evidence::None) }
+    fn the_sides_of_a_partition_are_named_in_one_sentence() {
+        let nodes = ["n1", "n2", "n3", "n4"].map(|name| {
+            let side: &[&str] = if name < "n3" { &["n1", "n2"] } else { &["n3", "n4"] };
+            let linked_to = side.iter().map(|&name| name.to_owned()).collect();
+            NodeStatus { linked_to, ..node(name, NodeState::Up, Evidence::None) }
         });
-        assert_eq!(of(&members, &[], &[], at(13_000)).1, "split: n1, n2 cannot reach n3, n4");
+        assert_eq!(
+            cluster_state(&nodes, &[], &[], at(13_000)).1,
+            "split: n1, n2 cannot reach n3, n4"
+        );
     }
 
     #[test]
     fn the_line_stays_short_however_many_are_down() {
-        let mut members = vec![member("n1", NodeState::Up, Evidence::None)];
-        let pod = |number| member(&format!("pod-{number}"), NodeState::Down, Evidence::Refused);
-        members.extend((0..900).map(pod));
-        let (_, line) = of(&members, &[], &[], at(13_000));
+        let mut nodes = vec![node("n1", NodeState::Up, Evidence::None)];
+        let pod = |number| node(&format!("pod-{number}"), NodeState::Down, Evidence::Refused);
+        nodes.extend((0..900).map(pod));
+        let (_, line) = cluster_state(&nodes, &[], &[], at(13_000));
         assert!(line.len() < 500 && line.ends_with(", and 895 more"), "{line}");
     }
 }

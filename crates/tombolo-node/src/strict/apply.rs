@@ -1,8 +1,9 @@
 //! The entries of the log as a node applies them, and the catalog that it shows meanwhile.
 
-use super::catalog::{Catalog, Change, Facts, Named, frame, malformed, parse};
-use super::state::{Command, Reign, Strict, answered, clocks, encode};
-use crate::registry::Host;
+use super::catalog::{Catalog, CatalogData, Change, LoggedTable, frame, malformed, parse};
+use super::epochs::LeaderEpoch;
+use super::state::{Command, Strict, clocks, encode, executed_reply};
+use crate::registry::RegistryHost;
 use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -14,185 +15,6 @@ use tombolo_data::{LogEntry, LogPosition};
 use tombolo_raft::{Capture, Stage};
 use tombolo_store::{ConcurrentStore, SnapshotStream};
 
-impl Strict {
-    /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
-    pub(super) fn apply(&self, command: &[u8]) -> io::Result<()> {
-        let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
-        let is_present = |reign: u64| reign == self.reign.borrow().id;
-        match command {
-            Command::Begin(reign) => {
-                if self.catalog.load().is_none() {
-                    self.replace_catalog(Facts::default(), &[])?;
-                    self.show_if_current();
-                }
-                self.begin_reign(reign, &Reply::Retry);
-                Ok(())
-            }
-            Command::Round { reign, table } if is_present(reign) => {
-                self.table(TableId(table)).map_or(Ok(()), |table| self.apply_round(&table, rest))
-            }
-            Command::Change { reign, request } if is_present(reign) => {
-                self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
-            }
-            Command::Round { .. } | Command::Change { .. } => Ok(()),
-        }
-    }
-
-    /// Adopts a reign, and gives `reply` to the callers of the one before.
-    pub(super) fn begin_reign(&self, reign: Reign, reply: &Reply) {
-        self.reign.send_modify(|present| {
-            *present = reign;
-            self.sequencer.callers().answer_all(reply, 0);
-        });
-    }
-
-    fn apply_round(&self, table: &RawTable, entry: &[u8]) -> io::Result<()> {
-        assert!(table.is_strict(), "the log writes to no table that merges");
-        let me = self.me();
-        let mut own = Vec::new();
-        let answered = |id: RequestId, answer: &[u8], seq| {
-            if id.origin == me {
-                let dot = Some(Dot { origin: Incarnation::LOG, seq });
-                own.push((
-                    id.number,
-                    ExecutedReply { dot, payload: Some(answer.into()), ..ExecutedReply::default() },
-                ));
-            }
-        };
-        let applied =
-            LogEntry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
-        self.timeline.lock().note_entry(table.now().0 as i64);
-        own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Executed(done), 0));
-        // A table that is dropped meanwhile loses its records.
-        applied.or_else(|error| table.is_withdrawn().then_some(()).ok_or(io::Error::other(error)))
-    }
-
-    fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
-        let mut node = self.engine.driver().lock();
-        let mut catalog = Arc::unwrap_or_clone(self.catalog.load_full().ok_or_else(malformed)?);
-        let altered = match &change {
-            Change::Alter(table) => Some(Named::parse(table)?.as_new().id),
-            _ => None,
-        };
-        let outcome = catalog.change(change, |named| node.tables().open_logged(named.as_new()))?;
-        self.catalog.store(Some(Arc::new(catalog)));
-        if self.is_current() {
-            self.show(&mut node);
-            let altered = altered.filter(|_| outcome.is_ok()).and_then(|id| self.table(id));
-            altered.inspect(|table| self.engine.tell_altered(&node, table));
-        }
-        drop(node);
-        if origin == self.me().0 {
-            self.answer(number, answered(&encode(&outcome)), 0);
-        }
-        Ok(())
-    }
-
-    /// Replaces the catalog of this node. Each of `tables` is the frame of a table's `Declare`.
-    /// Tables that this node has already keep their records. Returns the tables in the same order.
-    pub(super) fn replace_catalog(
-        &self,
-        facts: Facts,
-        tables: &[&[u8]],
-    ) -> io::Result<Vec<RawTable>> {
-        let node = self.engine.driver().lock();
-        let mut catalog = Catalog { facts, ..Catalog::default() };
-        let mut opened = Vec::new();
-        for frame in tables {
-            let table = node.tables().open_logged(Named::parse(frame)?.as_new());
-            catalog.insert(table.clone());
-            opened.push(table);
-        }
-        self.catalog.store(Some(Arc::new(catalog)));
-        Ok(opened)
-    }
-
-    pub(super) fn show_if_current(&self) {
-        let mut node = self.engine.driver().lock();
-        if self.is_current() {
-            self.show(&mut node);
-        }
-    }
-
-    /// Shows users the catalog of the last applied entry.
-    fn show(&self, node: &mut Node<Host>) {
-        let Some(catalog) = self.catalog.load_full() else { return };
-        self.engine.show_logged(node, &catalog.tables.values().collect::<Vec<_>>());
-        self.shown.send_modify(|shown| {
-            shown.catalog = Some(catalog);
-            shown.changes += 1;
-        });
-    }
-
-    /// Notes the age of the state. A process shows what its files have until it has caught up.
-    pub(super) fn reach(&self, stage: Stage) {
-        let mut node = self.engine.driver().lock();
-        let is_first = self.shown.borrow().catalog.is_none();
-        let is_shown = stage == Stage::Current || stage == Stage::Loaded && is_first;
-        if is_shown {
-            self.show(&mut node);
-        }
-        if stage == Stage::Current {
-            // The cluster time of a process jumps when it first compares its clock.
-            self.timeline.lock().resume(clocks(), self.offset());
-        }
-        let mut told = None;
-        self.shown.send_modify(|shown| {
-            shown.stage = stage;
-            told = shown.told.take_if(|_| stage == Stage::Current);
-            shown.told_by_peers.retain(|_| stage != Stage::Current);
-            shown.told_numbers.retain(|_| stage != Stage::Current);
-        });
-        // Links that were made before the first catalog lack its names.
-        if is_shown && is_first {
-            self.greet_all();
-        }
-        let catalog = self.catalog.load_full().unwrap_or_default();
-        // Snapshots of tables that were dropped while the node was down are removed.
-        if told.is_some_and(|told| told.iter().any(|name| catalog.named(name).is_none())) {
-            self.engine.tables().note_dropped();
-        }
-        self.keep_names_free(&mut node);
-    }
-
-    /// Takes in names and numbers that the log may have, further on than this node has applied.
-    pub(super) fn hear_names(&self, names: Vec<String>, numbers: Vec<u8>) {
-        let mut node = self.engine.driver().lock();
-        if !self.is_current() {
-            let mut is_news = false;
-            self.shown.send_modify(|shown| {
-                is_news = shown.told.is_none()
-                    || names.iter().any(|name| !shown.told_by_peers.contains(name))
-                    || numbers.iter().any(|number| !shown.told_numbers.contains(number));
-                shown.told.get_or_insert_default().extend(names.iter().cloned());
-                shown.told_by_peers.extend(names);
-                shown.told_numbers.extend(numbers);
-            });
-            if is_news {
-                // A peer may have no link with the node that has told this.
-                self.greet_all();
-            }
-            self.keep_names_free(&mut node);
-        }
-    }
-
-    fn greet_all(&self) {
-        self.engine.mesh().links().iter().for_each(|link| self.greet(link));
-    }
-
-    pub(super) fn keep_names_free(&self, node: &mut Node<Host>) {
-        let mut names = self.shown_names();
-        names.extend(self.shown.borrow().told.iter().flatten().cloned());
-        self.engine.keep_names_free(node, names);
-    }
-
-    pub(super) fn shown_names(&self) -> BTreeSet<String> {
-        let shown = self.shown.borrow();
-        let tables = shown.catalog.iter().flat_map(|catalog| catalog.tables.values());
-        tables.map(|table| table.name().to_owned()).collect()
-    }
-}
-
 // MERGED: Writes and reads the strict tables as a snapshot of the Raft group.
 //
 // A snapshot is a sequence of blocks, each preceded by its length. The first block has the leader
@@ -201,41 +23,188 @@ impl Strict {
 // its records.
 
 /// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
-type SavedCatalog<'a> = (Facts, Vec<&'a [u8]>);
-
-fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
-    out.write_all(&(block.len() as u64).to_le_bytes())?;
-    out.write_all(block)
-}
-
-fn read_block(from: &mut dyn Read) -> io::Result<Vec<u8>> {
-    let mut length = [0; 8];
-    from.read_exact(&mut length)?;
-    let mut block = Vec::new();
-    from.take(u64::from_le_bytes(length)).read_to_end(&mut block)?;
-    Ok(block)
-}
+type SavedCatalog<'a> = (CatalogData, Vec<&'a [u8]>);
 
 impl Strict {
-    pub(super) fn capture(&self) -> Capture {
+    /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
+    pub(super) fn apply(&self, command: &[u8]) -> io::Result<()> {
+        let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
+        let is_present = |epoch: u64| epoch == self.epochs().applied().id;
+        match command {
+            Command::Begin(epoch) => {
+                if self.applied_catalog().is_none() {
+                    self.replace_catalog(CatalogData::default(), &[])?;
+                    self.publish_if_current();
+                }
+                self.begin_epoch(epoch, &Reply::Retry);
+                Ok(())
+            }
+            Command::Batch { epoch, table } if is_present(epoch) => {
+                self.table(TableId(table)).map_or(Ok(()), |table| self.apply_batch(&table, rest))
+            }
+            Command::Change { epoch, request } if is_present(epoch) => {
+                self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
+            }
+            Command::Batch { .. } | Command::Change { .. } => Ok(()),
+        }
+    }
+
+    /// Adopts a reign, and gives `reply` to the callers of the one before.
+    pub(super) fn begin_epoch(&self, epoch: LeaderEpoch, reply: &Reply) {
+        self.epochs().begin(epoch, || self.requests().callers().reply_to_all(reply, 0));
+    }
+
+    fn apply_batch(&self, table: &RawTable, entry: &[u8]) -> io::Result<()> {
+        assert!(table.is_strict(), "the log writes to no table that merges");
+        let me = self.me();
+        let mut own = Vec::new();
+        let collect_reply = |id: RequestId, payload: &[u8], seq| {
+            if id.origin == me {
+                let dot = Some(Dot { origin: Incarnation::LOG, seq });
+                own.push((
+                    id.number,
+                    ExecutedReply {
+                        dot,
+                        payload: Some(payload.into()),
+                        ..ExecutedReply::default()
+                    },
+                ));
+            }
+        };
+        let applied = LogEntry::parse(entry)
+            .and_then(|parsed| table.apply(parsed, entry.len(), collect_reply));
+        self.timeline().note_entry(table.now().0 as i64);
+        own.into_iter()
+            .for_each(|(number, done)| self.reply_to_caller(number, Reply::Executed(done), 0));
+        // A table that is dropped meanwhile loses its records.
+        applied.or_else(|error| table.is_dropped().then_some(()).ok_or(io::Error::other(error)))
+    }
+
+    fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
+        let mut node = self.engine().driver().lock();
+        let mut catalog = Arc::unwrap_or_clone(self.applied_catalog().ok_or_else(malformed)?);
+        let altered = match &change {
+            Change::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
+            _ => None,
+        };
+        let result = catalog.change(change, |named| node.tables().open_strict(named.as_new()))?;
+        self.set_applied_catalog(Some(catalog));
+        if self.is_current() {
+            self.publish(&mut node);
+            let altered = altered.filter(|_| result.is_ok()).and_then(|id| self.table(id));
+            altered.inspect(|table| self.engine().notify_altered(&node, table));
+        }
+        drop(node);
+        if origin == self.me().0 {
+            self.reply_to_caller(number, executed_reply(&encode(&result)), 0);
+        }
+        Ok(())
+    }
+
+    /// Replaces the catalog of this node. Each of `tables` is the frame of a table's `Declare`.
+    /// Tables that this node has already keep their records. Returns the tables in the same order.
+    pub(super) fn replace_catalog(
+        &self,
+        data: CatalogData,
+        tables: &[&[u8]],
+    ) -> io::Result<Vec<RawTable>> {
+        let node = self.engine().driver().lock();
+        let mut catalog = Catalog { data, ..Catalog::default() };
+        let mut opened = Vec::new();
+        for frame in tables {
+            let table = node.tables().open_strict(LoggedTable::parse(frame)?.as_new());
+            catalog.insert(table.clone());
+            opened.push(table);
+        }
+        self.set_applied_catalog(Some(catalog));
+        Ok(opened)
+    }
+
+    pub(super) fn publish_if_current(&self) {
+        let mut node = self.engine().driver().lock();
+        if self.is_current() {
+            self.publish(&mut node);
+        }
+    }
+
+    /// Shows users the catalog of the last applied entry.
+    fn publish(&self, node: &mut Node<RegistryHost>) {
+        let Some(catalog) = self.applied_catalog() else { return };
+        self.engine().publish_strict_tables(node, &catalog.tables.values().collect::<Vec<_>>());
+        self.visible().publish(catalog);
+    }
+
+    /// Notes the age of the state. A process shows what its files have until it has caught up.
+    pub(super) fn set_stage(&self, stage: Stage) {
+        let mut node = self.engine().driver().lock();
+        let is_first = self.visible().borrow().catalog().is_none();
+        let is_published = stage == Stage::Current || stage == Stage::Loaded && is_first;
+        if is_published {
+            self.publish(&mut node);
+        }
+        if stage == Stage::Current {
+            // The cluster time of a process jumps when it first compares its clock.
+            self.timeline().resume(clocks(), self.offset());
+        }
+        let hinted = self.visible().set_stage(stage);
+        // Links that were made before the first catalog lack its names.
+        if is_published && is_first {
+            self.send_hints_to_all();
+        }
+        let catalog = self.applied_catalog().unwrap_or_default();
+        // Snapshots of tables that were dropped while the node was down are removed.
+        if hinted.is_some_and(|names| names.iter().any(|name| catalog.named(name).is_none())) {
+            self.engine().tables().note_dropped();
+        }
+        self.reserve_strict_names(&mut node);
+    }
+
+    /// Takes in names and numbers that the log may have, further on than this node has applied.
+    pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
+        let mut node = self.engine().driver().lock();
+        if !self.is_current() {
+            if self.visible().add_peer_hints(names, numbers) {
+                // A peer may have no link with the node that has told this.
+                self.send_hints_to_all();
+            }
+            self.reserve_strict_names(&mut node);
+        }
+    }
+
+    fn send_hints_to_all(&self) {
+        self.engine().mesh().links().iter().for_each(|link| self.send_hints(link));
+    }
+
+    pub(super) fn reserve_strict_names(&self, node: &mut Node<RegistryHost>) {
+        let mut names = self.visible_names();
+        names.extend(self.visible().borrow().hinted_names().into_iter().flatten().cloned());
+        self.engine().reserve_strict_names(node, names);
+    }
+
+    pub(super) fn visible_names(&self) -> BTreeSet<String> {
+        let visible = self.visible().borrow();
+        let tables = visible.catalog().into_iter().flat_map(|catalog| catalog.tables.values());
+        tables.map(|table| table.name().to_owned()).collect()
+    }
+
+    pub(super) fn snapshot(&self) -> Capture {
         let begin = |table: RawTable| {
             // The replaced records are at most the table as it is now.
-            let (position, recording) = table.with_writer(|writer| {
+            let (position, records) = table.with_writer(|writer| {
                 (writer.position(), SnapshotStream::begin(writer.table, usize::MAX))
             });
-            (frame(&table.declare()), position, recording)
+            (frame(&table.declare()), position, records)
         };
         let tables: Vec<_> = self.tables().into_iter().map(begin).collect();
-        let declared: Vec<&[u8]> =
-            tables.iter().map(|(declaration, ..)| &declaration[..]).collect();
-        let catalog = self.catalog.load_full();
+        let configs: Vec<&[u8]> = tables.iter().map(|(config, ..)| &config[..]).collect();
+        let catalog = self.applied_catalog();
         let head =
-            encode(&(*self.reign.borrow(), catalog.as_ref().map(|it| (&it.facts, declared))));
+            encode(&(*self.epochs().applied(), catalog.as_ref().map(|it| (&it.data, configs))));
         Box::new(move |out| {
             write_block(out, &head)?;
-            for (_, position, recording) in tables {
+            for (_, position, records) in tables {
                 write_block(out, &encode(&position))?;
-                for body in recording {
+                for body in records {
                     let body = body.or(Err(io::ErrorKind::OutOfMemory))?;
                     write_block(
                         out,
@@ -247,46 +216,46 @@ impl Strict {
         })
     }
 
-    pub(super) fn install(&self, captured: Option<&mut dyn Read>) -> io::Result<()> {
+    pub(super) fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()> {
         // No request must be sent, or answered, by a state that is about to be replaced.
-        self.begin_reign(Reign::default(), &Reply::Uncertain);
-        self.applied.send_replace(0);
-        let mut before = self.engine.tables().all();
+        self.begin_epoch(LeaderEpoch::default(), &Reply::Uncertain);
+        self.set_applied_index(0);
+        let mut before = self.engine().tables().all();
         before.retain(|table| table.is_strict());
         let mut installed = BTreeSet::new();
-        let mut reign = Reign::default();
-        if let Some(from) = captured {
+        let mut epoch = LeaderEpoch::default();
+        if let Some(from) = snapshot {
             let tables;
-            (reign, tables) = self.install_catalog(from)?;
+            (epoch, tables) = self.install_catalog(from)?;
             for table in tables {
                 install_table(&table, from)?;
-                self.timeline.lock().note_entry(table.now().0 as i64);
+                self.timeline().note_entry(table.now().0 as i64);
                 installed.insert(table.id());
             }
         } else {
-            self.catalog.store(None);
+            self.set_applied_catalog(None);
         }
         // They stay until the log has caught up, because it may create them again.
         for table in before.iter().filter(|table| !installed.contains(&table.id())) {
             let nothing = table.begin_install();
             table.end_install(&nothing, LogPosition::default());
         }
-        self.show_if_current();
-        self.begin_reign(reign, &Reply::Uncertain);
+        self.publish_if_current();
+        self.begin_epoch(epoch, &Reply::Uncertain);
         Ok(())
     }
 
     /// Reads the first block of a snapshot. Returns its leader epoch, and the tables whose records
     /// follow.
-    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, Vec<RawTable>)> {
+    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(LeaderEpoch, Vec<RawTable>)> {
         let block = read_block(from)?;
-        let (reign, catalog): (Reign, Option<SavedCatalog<'_>>) =
+        let (epoch, catalog): (LeaderEpoch, Option<SavedCatalog<'_>>) =
             postcard::from_bytes(&block).or(Err(malformed()))?;
-        let Some((facts, declared)) = catalog else {
-            self.catalog.store(None);
-            return Ok((reign, Vec::new()));
+        let Some((data, configs)) = catalog else {
+            self.set_applied_catalog(None);
+            return Ok((epoch, Vec::new()));
         };
-        Ok((reign, self.replace_catalog(facts, &declared)?))
+        Ok((epoch, self.replace_catalog(data, &configs)?))
     }
 }
 
@@ -304,7 +273,7 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
             SyncBody::End(_) => break,
             SyncBody::Chunk(chunk) => {
                 let chunk = chunk.without_pages::<ConcurrentStore>().or(Err(malformed()))?;
-                table.peek(|machine| {
+                table.peek_core(|machine| {
                     for ChunkKey { key, entries, .. } in &chunk.keys {
                         entries
                             .iter()
@@ -317,4 +286,17 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
     }
     table.end_install(&installed, position);
     Ok(())
+}
+
+fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
+    out.write_all(&(block.len() as u64).to_le_bytes())?;
+    out.write_all(block)
+}
+
+fn read_block(from: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut length = [0; 8];
+    from.read_exact(&mut length)?;
+    let mut block = Vec::new();
+    from.take(u64::from_le_bytes(length)).read_to_end(&mut block)?;
+    Ok(block)
 }

@@ -1,8 +1,8 @@
 //! The stand-in for strict tables in a build without their feature.
 
 use crate::engine::Engine;
-use crate::error::{StartError, Unchanged, WriteError};
-use crate::links::StrictEnd;
+use crate::error::{CatalogError, StartError, WriteError};
+use crate::links::StrictEndpoint;
 use crate::table::RawTable;
 use crate::transport::link::Link;
 use std::collections::BTreeSet;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use tombolo_core::{ConfigHistory, Reply, TableConfig};
 use tombolo_status::StrictStatus;
 
-const ABSENT: &str = "this application was built without strict tables; enable the Cargo feature \
-                      `strict` of `tombolo`";
+const FEATURE_DISABLED: &str = "this application was built without strict tables; enable \
+                                the Cargo feature `strict` of `tombolo`";
 
 pub(crate) struct Strict;
 
@@ -21,7 +21,7 @@ pub(crate) struct Strict;
 pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
     let file = dir.join("strict").join("identity");
     if tombolo_platform::disk::exists(&file) {
-        return Err(StartError::Unreadable { file, reason: ABSENT.to_owned() });
+        return Err(StartError::Unreadable { file, reason: FEATURE_DISABLED.to_owned() });
     }
     Ok(())
 }
@@ -35,11 +35,11 @@ pub(crate) fn start(
     Arc::new(Strict)
 }
 
-fn absent<T>() -> Result<T, Unchanged> {
-    Err(Unchanged::Refused(ABSENT.to_owned()))
+fn disabled<T>() -> Result<T, CatalogError> {
+    Err(CatalogError::Refused(FEATURE_DISABLED.to_owned()))
 }
 
-impl StrictEnd for Strict {
+impl StrictEndpoint for Strict {
     fn greet(&self, _: &Link) {}
 
     fn receive(&self, link: &Link, message: &[u8]) -> bool {
@@ -58,17 +58,17 @@ impl Strict {
         _: Option<Arc<[u8]>>,
         _: Duration,
     ) -> Result<Reply, WriteError> {
-        Err(WriteError::NoMajority(ABSENT.to_owned()))
+        Err(WriteError::NoMajority(FEATURE_DISABLED.to_owned()))
     }
 
-    pub(crate) fn want_upkeep(&self, _: &RawTable) {}
+    pub(crate) fn request_garbage_collection(&self, _: &RawTable) {}
 
     pub(crate) async fn refusal(&self) -> Option<String> {
-        Some(ABSENT.to_owned())
+        Some(FEATURE_DISABLED.to_owned())
     }
 
     pub(crate) async fn recover(&self) -> Result<String, String> {
-        Err(ABSENT.to_owned())
+        Err(FEATURE_DISABLED.to_owned())
     }
 
     pub(crate) fn status(&self) -> Option<StrictStatus> {
@@ -84,11 +84,11 @@ impl Strict {
     }
 
     pub(crate) fn outage(&self) -> Option<String> {
-        Some(ABSENT.to_owned())
+        Some(FEATURE_DISABLED.to_owned())
     }
 
     pub(crate) async fn next_outage(&self) -> String {
-        ABSENT.to_owned()
+        FEATURE_DISABLED.to_owned()
     }
 
     pub(crate) async fn loaded(&self) {}
@@ -97,7 +97,7 @@ impl Strict {
         None
     }
 
-    pub(crate) async fn look_up(&self, _: &str, _: Duration) -> Result<(), Unchanged> {
+    pub(crate) async fn wait_until_known(&self, _: &str, _: Duration) -> Result<(), CatalogError> {
         Ok(())
     }
 
@@ -107,8 +107,8 @@ impl Strict {
         _: &TableConfig,
         _: Option<()>,
         _: Duration,
-    ) -> Result<(), Unchanged> {
-        absent()
+    ) -> Result<(), CatalogError> {
+        disabled()
     }
 
     pub(crate) async fn alter(
@@ -117,20 +117,20 @@ impl Strict {
         _: TableConfig,
         _: ConfigHistory,
         _: Duration,
-    ) -> Result<bool, Unchanged> {
-        absent()
+    ) -> Result<bool, CatalogError> {
+        disabled()
     }
 
-    pub(crate) async fn drop_table(&self, _: &RawTable, _: Duration) -> Result<bool, Unchanged> {
-        absent()
+    pub(crate) async fn drop_table(&self, _: &RawTable, _: Duration) -> Result<bool, CatalogError> {
+        disabled()
     }
 
-    pub(crate) async fn retire(&self, _: &str) -> Result<bool, Unchanged> {
-        absent()
+    pub(crate) async fn retire(&self, _: &str) -> Result<bool, CatalogError> {
+        disabled()
     }
 
-    pub(crate) fn send_away(&self, _: &Link) -> Result<(), Unchanged> {
-        absent()
+    pub(crate) fn notify_removed(&self, _: &Link) -> Result<(), CatalogError> {
+        disabled()
     }
 
     pub(crate) fn dismiss(&self, _: &str) -> bool {

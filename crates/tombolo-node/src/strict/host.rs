@@ -2,25 +2,22 @@
 
 use super::catalog::Change;
 use super::state::{Command, Message, Refusal, Strict, encode};
-use super::timeline::Timeline;
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::{StartError, StopReason};
-use crate::leader::{Job, Sequencer};
-use crate::links::StrictEnd;
+use crate::leader::Job;
+use crate::links::StrictEndpoint;
 use crate::transport::link::Link;
 use crate::transport::send_queue::FlowId;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tombolo_core::{RequestId, TableId};
 use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
 
 /// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
-const LOST: u64 = 1 << 32;
+const MIN_SKIPPED_SEQS: u64 = 1 << 32;
 
 /// The folder of the group in the data directory.
 const FOLDER: &str = "strict";
@@ -39,53 +36,37 @@ pub(crate) fn start(
     names: BTreeSet<String>,
 ) -> Arc<Strict> {
     let has_zone = engine.admission().local().profile.zone.is_some();
-    let strict = Arc::new_cyclic(|strict| Strict {
-        engine: Arc::clone(engine),
-        group: Arc::new(Group::new(
-            engine.me().name.clone(),
-            has_zone,
-            Arc::new(Node(Weak::clone(strict))),
-        )),
-        reign: watch::Sender::default(),
-        applied: watch::Sender::default(),
-        claimed: watch::Sender::default(),
-        sequencer: Sequencer::new(Arc::clone(engine.procedures())),
-        requests: 0.into(),
-        catalog: Default::default(),
-        shown: watch::Sender::default(),
-        timeline: Timeline::new(engine.admission().local().max_drift).into(),
-        unled: 0.into(),
-        failing: Default::default(),
-        removed: CancellationToken::new(),
-        ended: CancellationToken::new(),
+    let strict = Arc::new_cyclic(|strict| {
+        let host = Arc::new(GroupHost(Weak::clone(strict)));
+        Strict::new(engine, Group::new(engine.me().name.clone(), has_zone, host))
     });
     if !names.is_empty() {
-        strict.shown.send_modify(|shown| shown.told = Some(names));
-        strict.keep_names_free(&mut engine.driver().lock());
-        strict.group.need();
+        strict.visible().set_hints_from_files(names);
+        strict.reserve_strict_names(&mut engine.driver().lock());
+        strict.group().need();
     }
-    engine.links().set_strict(Box::new(Node(Arc::downgrade(&strict))));
+    engine.links().set_strict(Box::new(GroupHost(Arc::downgrade(&strict))));
     let running = Arc::clone(&strict);
     engine.runtime().spawn(async move {
-        let _ends = running.ended.clone().drop_guard();
-        let stop = Box::pin(running.engine.life().ended());
+        let _ends = running.end_guard();
+        let stop = Box::pin(running.engine().life().ended());
         let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), Box::new(lock)));
-        Arc::clone(&running.group).run(dir, stop).await;
+        Arc::clone(running.group()).run(dir, stop).await;
     });
     let watched = Arc::clone(&strict);
     engine.spawn(async move {
         // Only a panic ends the group before its node.
-        watched.ended.cancelled().await;
-        watched.engine.stop(StopReason::Panicked);
+        watched.ended().await;
+        watched.engine().stop(StopReason::Panicked);
     });
-    let group = Arc::clone(&strict.group);
+    let group = Arc::clone(strict.group());
     let had_strict = engine.tables().had_strict();
     engine.spawn(async move {
         had_strict.await;
         group.need();
     });
-    engine.spawn_vital(Arc::clone(&strict).reign());
-    engine.spawn_vital(Arc::clone(&strict).do_duties());
+    engine.spawn_vital(Arc::clone(&strict).maintain_epoch());
+    engine.spawn_vital(Arc::clone(&strict).run_periodic_tasks());
     strict
 }
 
@@ -93,70 +74,69 @@ impl Strict {
     /// Takes in a message of a peer. Returns false if it is malformed.
     fn receive(self: &Arc<Self>, link: &Link, message: &[u8]) -> bool {
         let Ok((head, rest)) = postcard::take_from_bytes(message) else {
-            return message.is_empty() && self.group.receive(&link.peer.name, link.number, &[]);
+            return message.is_empty()
+                && self.group().receive(&link.peer().name, link.number(), &[]);
         };
         match head {
-            Message::Group => return self.group.receive(&link.peer.name, link.number, rest),
-            Message::Request { reign, table, number } => {
-                let id = RequestId { origin: link.incarnation, number };
-                self.take_in(
+            Message::Group => return self.group().receive(&link.peer().name, link.number(), rest),
+            Message::Request { epoch, table, number } => {
+                let id = RequestId { origin: link.incarnation(), number };
+                self.accept_request(
                     TableId(table),
-                    Job { id, term: reign, call: rest.into(), ticket: () },
+                    Job { id, term: epoch, call: rest.into(), ticket: () },
                 );
             }
             Message::Reply { number, index, refusal } => {
                 let Some(reply) = Refusal::reply(refusal, rest) else { return false };
-                self.answer(number, reply, index);
+                self.reply_to_caller(number, reply, index);
             }
-            Message::Change { reign, number } => {
+            Message::Change { epoch, number } => {
                 return self.propose_change(
-                    RequestId { origin: link.incarnation, number },
-                    reign,
+                    RequestId { origin: link.incarnation(), number },
+                    epoch,
                     rest,
                 );
             }
             Message::Await { number, version } => {
-                self.answer_at(version, RequestId { origin: link.incarnation, number });
+                self.reply_when_visible(version, RequestId { origin: link.incarnation(), number });
             }
-            Message::Names { names, numbers } => self.hear_names(names, numbers),
-            Message::Time(told) => self.hear_time(&link.peer.name, told),
-            Message::Removed => self.removed.cancel(),
+            Message::Hints { names, numbers } => self.receive_hints(names, numbers),
+            Message::Time(report) => self.receive_time_report(&link.peer().name, report),
+            Message::Removed => self.note_removed(),
         }
         true
+    }
+
+    /// Tells a peer the names and numbers of the strict tables, if this node knows of a group.
+    /// Even without any, the peer then gives no number to another table.
+    pub(super) fn send_hints(&self, link: &Link) {
+        let is_bound = self.group().is_bound();
+        let names = self.visible_names();
+        let visible = self.visible().borrow();
+        let knows_of_group = is_bound || visible.hinted_names().is_some();
+        if visible.catalog().is_none() && !knows_of_group {
+            return;
+        }
+        let names = names.union(visible.names_from_peers()).cloned().collect();
+        let logged = visible.catalog().into_iter().flat_map(|catalog| catalog.data.numbers.keys());
+        let numbers = logged.chain(visible.hinted_numbers()).copied().collect();
+        drop(visible);
+        link.send_strict(false, &[&encode(&Message::Hints { names, numbers })]);
     }
 }
 
 /// The host of the group, and the end of the links. It does nothing once the node is gone.
-struct Node(Weak<Strict>);
+struct GroupHost(Weak<Strict>);
 
-impl Node {
+impl GroupHost {
     fn strict(&self) -> io::Result<Arc<Strict>> {
         self.0.upgrade().ok_or_else(|| io::Error::other("the node has stopped"))
     }
 }
 
-impl Strict {
-    /// Tells a peer the names and numbers of the strict tables, if this node knows of a group.
-    /// Even without any, the peer then gives no number to another table.
-    pub(super) fn greet(&self, link: &Link) {
-        let is_bound = self.group.is_bound();
-        let names = self.shown_names();
-        let shown = self.shown.borrow();
-        let has_heard = is_bound || shown.told.is_some();
-        if shown.catalog.is_none() && !has_heard {
-            return;
-        }
-        let names = names.union(&shown.told_by_peers).cloned().collect();
-        let logged = shown.catalog.iter().flat_map(|catalog| catalog.facts.numbers.keys());
-        let numbers = logged.chain(&shown.told_numbers).copied().collect();
-        drop(shown);
-        link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
-    }
-}
-
-impl StrictEnd for Node {
+impl StrictEndpoint for GroupHost {
     fn greet(&self, link: &Link) {
-        self.0.upgrade().inspect(|strict| strict.greet(link));
+        self.0.upgrade().inspect(|strict| strict.send_hints(link));
     }
 
     fn receive(&self, link: &Link, message: &[u8]) -> bool {
@@ -164,44 +144,43 @@ impl StrictEnd for Node {
     }
 }
 
-impl Host for Node {
+impl Host for GroupHost {
     fn surroundings(&self) -> Surroundings {
         let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
-        let engine = &strict.engine;
+        let engine = strict.engine();
         // The members belong to no table, so a large transaction does not hold them up.
         let node = engine.driver().lock_for(None);
-        let members = node.nodes();
+        let nodes = node.nodes();
         // Those that return after a goodbye must not be a second majority.
-        let counted = members.others().filter(|known| {
+        let counted = nodes.others().filter(|known| {
             !known.node.left || engine.membership().can_keep_log(&known.node.id.name)
         });
-        let ended =
-            members.others().filter(|known| node.liveness().has_surely_ended(&known.node.id));
-        let catalog = strict.catalog.load();
+        let ended = nodes.others().filter(|known| node.liveness().has_surely_ended(&known.node.id));
+        let catalog = strict.applied_catalog();
         Surroundings {
             links: engine
                 .mesh()
                 .links()
                 .iter()
-                .map(|it| (it.peer.name.clone(), it.number))
+                .map(|it| (it.peer().name.clone(), it.number()))
                 .collect(),
-            expected: engine.membership().expected().least.max(1 + counted.count()),
-            is_whole: members.others().all(|known| node.liveness().is_linked(&known.node.id)),
+            expected: engine.membership().expected().min_nodes.max(1 + counted.count()),
+            is_whole: nodes.others().all(|known| node.liveness().is_linked(&known.node.id)),
             ended: ended.map(|known| known.node.id.name.clone()).collect(),
             zones: engine.membership().zones(),
-            retired: catalog.iter().flat_map(|it| &it.facts.retired).copied().collect(),
+            retired: catalog.iter().flat_map(|it| &it.data.retired).copied().collect(),
         }
     }
 
     fn send(&self, to: &str, urgent: bool, message: &[u8]) {
         let Some(strict) = self.0.upgrade() else { return };
-        let Some(link) = strict.engine.mesh().named(to) else { return };
+        let Some(link) = strict.engine().mesh().named(to) else { return };
         let head = encode(&Message::Group);
         if urgent {
             link.send_strict(true, &[&head, message]);
         } else {
             link.send_strict_in_flow(FlowId::RaftLog, &[&head, message]);
-            strict.engine.mesh().flush_data(&link);
+            strict.engine().mesh().flush_data(&link);
         }
     }
 
@@ -209,20 +188,20 @@ impl Host for Node {
         self.strict()?.apply(command)
     }
 
-    fn retires(&self, command: &[u8], seat: u64) -> bool {
+    fn retires(&self, command: &[u8], member_id: u64) -> bool {
         let Ok((Command::Change { .. }, change)) = postcard::take_from_bytes(command) else {
             return false;
         };
         let change = postcard::from_bytes(change);
-        matches!(change, Ok(Change::Retire { seats, .. }) if seats.contains(&seat))
+        matches!(change, Ok(Change::Retire { member_ids, .. }) if member_ids.contains(&member_id))
     }
 
     fn applied(&self, index: u64) {
-        self.0.upgrade().inspect(|strict| _ = strict.applied.send_replace(index));
+        self.0.upgrade().inspect(|strict| strict.set_applied_index(index));
     }
 
     fn reach(&self, stage: Stage) {
-        self.0.upgrade().inspect(|strict| strict.reach(stage));
+        self.0.upgrade().inspect(|strict| strict.set_stage(stage));
     }
 
     fn skip_lost(&self) -> io::Result<()> {
@@ -230,25 +209,27 @@ impl Host for Node {
         // The numbers go on from the time in microseconds, which also outruns those of a recovery
         // that this node has not heard of. So no fencing token is given twice.
         let least = now().0 * 1_000;
-        for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
-            table.peek(|it| it.skip_log_seqs(least.saturating_sub(it.last_log_seq()).max(LOST)));
+        for table in strict.engine().tables().all().iter().filter(|table| table.is_strict()) {
+            table.peek_core(|it| {
+                it.skip_log_seqs(least.saturating_sub(it.last_log_seq()).max(MIN_SKIPPED_SEQS))
+            });
         }
         Ok(())
     }
 
     fn state_bytes(&self) -> u64 {
-        let tables = self.0.upgrade().map(|it| it.engine.tables().all()).unwrap_or_default();
+        let tables = self.0.upgrade().map(|it| it.engine().tables().all()).unwrap_or_default();
         tables.iter().filter(|it| it.is_strict()).map(|it| it.records().bytes() as u64).sum()
     }
 
     fn capture(&self) -> Capture {
         self.strict().map_or_else(
             |error| Box::new(|_: &mut dyn io::Write| Err(error)) as Capture,
-            |it| it.capture(),
+            |it| it.snapshot(),
         )
     }
 
-    fn install(&self, captured: Option<&mut dyn Read>) -> io::Result<()> {
-        self.strict()?.install(captured)
+    fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()> {
+        self.strict()?.install(snapshot)
     }
 }

@@ -10,11 +10,13 @@
 mod apply;
 mod catalog;
 mod catalog_changes;
+mod epochs;
 mod host;
 mod leader;
 mod requests;
 mod state;
 mod timeline;
+mod visible_catalog;
 
 pub use catalog_changes::Reservation;
 pub(crate) use host::{check, start};

@@ -10,27 +10,27 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Least number of milliseconds by which two times may differ, and still count as the same.
-const TOLERANCE: i64 = 1_000;
+const MIN_TOLERANCE_MS: i64 = 1_000;
 
 /// Milliseconds that the word of a voter may be old.
-const DELAY: i64 = 1_000;
+const MAX_REPORT_AGE_MS: i64 = 1_000;
 
 /// Milliseconds after which a node with a leader gives up an offset that the leader has not logged.
-const ASTRAY: i64 = 10_000;
+const MAX_DIVERGENCE_MS: i64 = 10_000;
 
 /// Milliseconds in which the nodes notice that all clocks have come back, and log that.
-const RETURN: i64 = 2_500;
+const CLOCK_RETURN_MS: i64 = 2_500;
 
 /// Readings of a node's clocks, in milliseconds.
 #[derive(Clone, Copy)]
-pub(super) struct Clocks {
-    pub(super) steady: i64,
+pub(super) struct ClockReadings {
+    pub(super) monotonic: i64,
     pub(super) cluster: i64,
 }
 
 /// The time of one node, as it tells its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Told {
+pub(super) struct TimeReport {
     pub(super) time: i64,
     /// Milliseconds by which that is ahead of the node's cluster time.
     pub(super) offset: i64,
@@ -44,135 +44,151 @@ pub(super) struct Timeline {
     /// Milliseconds by which the time is ahead of the steady clock.
     ahead: i64,
     /// The time of the latest entry, in any table.
-    floor: i64,
+    last_entry_time: i64,
     /// The steady time since which this node's offset is not the logged one.
-    astray: Option<i64>,
+    diverged_since: Option<i64>,
     /// The last words of the other nodes, by name.
-    told: BTreeMap<String, Told>,
+    reports: BTreeMap<String, TimeReport>,
     /// The latest time that enough other voters have told. `None` if none are needed.
     confirmed: Option<i64>,
     /// The earliest time that another voter has told.
     earliest: Option<i64>,
     /// The steady time since which all words of the voters have refuted this node's time.
-    refuted: Option<i64>,
+    refuted_since: Option<i64>,
     /// The steady time since which this machine's clock has not fitted a large logged offset.
-    moved: Option<i64>,
+    clock_moved_since: Option<i64>,
 }
 
 impl Timeline {
     /// `max_drift` is the number of milliseconds by which the clocks of nodes may differ.
     pub(super) fn new(max_drift: u64) -> Timeline {
         let tolerance = max_drift.min(u32::MAX.into()) as i64;
-        Timeline { tolerance: tolerance.max(TOLERANCE), ..Timeline::default() }
+        Timeline { tolerance: tolerance.max(MIN_TOLERANCE_MS), ..Timeline::default() }
     }
 
     /// Returns this node's time, given the logged offset.
-    pub(super) fn read(&mut self, now: Clocks, offset: i64) -> Told {
+    pub(super) fn read(&mut self, now: ClockReadings, offset: i64) -> TimeReport {
         let agreed = now.cluster + offset;
-        let own = now.steady + self.ahead;
-        let is_over = self.astray.is_some_and(|since| now.steady - since >= ASTRAY);
-        let time = if agreed + self.tolerance < self.floor {
-            own.max(self.floor)
+        let own = now.monotonic + self.ahead;
+        let is_over =
+            self.diverged_since.is_some_and(|since| now.monotonic - since >= MAX_DIVERGENCE_MS);
+        let time = if agreed + self.tolerance < self.last_entry_time {
+            own.max(self.last_entry_time)
         } else if (own - agreed).abs() <= self.tolerance || is_over {
             agreed
         } else {
             own
         };
-        self.astray = (time != agreed).then(|| self.astray.unwrap_or(now.steady));
-        self.ahead = time - now.steady;
-        Told { time, offset: time - now.cluster }
+        self.diverged_since =
+            (time != agreed).then(|| self.diverged_since.unwrap_or(now.monotonic));
+        self.ahead = time - now.monotonic;
+        TimeReport { time, offset: time - now.cluster }
     }
 
     /// Takes up the time when the node has caught up with the log. The clocks may have come back
     /// while no node ran. So a positive offset counts only if the latest entry shows that they have
     /// not: a lock may end late, but not early.
-    pub(super) fn resume(&mut self, now: Clocks, offset: i64) {
-        let may_be_back = now.cluster + self.tolerance >= self.floor;
+    pub(super) fn resume(&mut self, now: ClockReadings, offset: i64) {
+        let may_be_back = now.cluster + self.tolerance >= self.last_entry_time;
         self.reset(now, if may_be_back { offset.min(0) } else { offset });
-        self.moved = None;
+        self.clock_moved_since = None;
     }
 
     /// Goes by an offset, whatever the clocks have done.
-    fn reset(&mut self, now: Clocks, offset: i64) {
-        self.ahead = now.cluster + offset - now.steady;
+    fn reset(&mut self, now: ClockReadings, offset: i64) {
+        self.ahead = now.cluster + offset - now.monotonic;
     }
 
     /// Keeps this node's offset for longer, because no leader could have logged it.
-    pub(super) fn wait(&mut self) {
-        self.astray = None;
+    pub(super) fn keep_own_offset(&mut self) {
+        self.diverged_since = None;
     }
 
     pub(super) fn note_entry(&mut self, time: i64) {
-        self.floor = self.floor.max(time);
+        self.last_entry_time = self.last_entry_time.max(time);
     }
 
     /// Returns the latest time that the leader may use.
     pub(super) fn limit(&self) -> i64 {
-        self.confirmed.map_or(i64::MAX, |time| time.saturating_add(self.tolerance + DELAY))
+        self.confirmed
+            .map_or(i64::MAX, |time| time.saturating_add(self.tolerance + MAX_REPORT_AGE_MS))
     }
 
     /// Returns true if the leader may use `time`: the voters are neither far behind it nor ahead.
     pub(super) fn allows(&self, time: i64) -> bool {
-        time <= self.limit() && self.earliest.is_none_or(|it| it <= time + self.tolerance + DELAY)
+        time <= self.limit()
+            && self.earliest.is_none_or(|it| it <= time + self.tolerance + MAX_REPORT_AGE_MS)
     }
 
     /// Returns true for a moment after this machine's clock has left the jump that the logged
     /// offset stands for. All clocks may be back, and the offset would then falsify the absolute
     /// expiries of clients.
-    pub(super) fn doubts(&mut self, offset: i64, steady: i64, wall: impl Fn() -> i64) -> bool {
+    pub(super) fn is_offset_suspect(
+        &mut self,
+        offset: i64,
+        monotonic: i64,
+        wall: impl Fn() -> i64,
+    ) -> bool {
         let is_large = offset.abs() > 2 * self.tolerance;
-        let has_moved = is_large && (wall() + offset - steady - self.ahead).abs() > self.tolerance;
-        self.moved = has_moved.then(|| self.moved.unwrap_or(steady));
-        self.moved.is_some_and(|since| steady - since < RETURN)
+        let has_moved =
+            is_large && (wall() + offset - monotonic - self.ahead).abs() > self.tolerance;
+        self.clock_moved_since = has_moved.then(|| self.clock_moved_since.unwrap_or(monotonic));
+        self.clock_moved_since.is_some_and(|since| monotonic - since < CLOCK_RETURN_MS)
     }
 
     /// Takes in the time of another node.
-    pub(super) fn hear(&mut self, name: &str, told: Told) {
-        self.told.insert(name.to_owned(), told);
+    pub(super) fn add_report(&mut self, name: &str, report: TimeReport) {
+        self.reports.insert(name.to_owned(), report);
     }
 
-    pub(super) fn keep_words_of(&mut self, is_kept: impl Fn(&str) -> bool) {
-        self.told.retain(|name, _| is_kept(name));
+    pub(super) fn retain_reports(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.reports.retain(|name, _| is_kept(name));
     }
 
     /// Returns the words of `others`, and the number of them that are a majority with this node.
-    fn words(&self, others: &[String]) -> (Vec<Told>, usize) {
-        let words = others.iter().filter_map(|name| self.told.get(name).copied());
-        (words.collect(), others.len().div_ceil(2))
+    fn reports_of(&self, others: &[String]) -> (Vec<TimeReport>, usize) {
+        let reports = others.iter().filter_map(|name| self.reports.get(name).copied());
+        (reports.collect(), others.len().div_ceil(2))
     }
 
     /// Sets the limit by the words of the other voters.
-    pub(super) fn count(&mut self, others: &[String]) {
-        let (mut words, needed) = self.words(others);
-        words.sort_by_key(|told| std::cmp::Reverse(told.time));
-        self.earliest = words.last().map(|told| told.time);
-        self.confirmed = needed.checked_sub(1).map(|at| words.get(at).map_or(0, |told| told.time));
+    pub(super) fn update_limits(&mut self, others: &[String]) {
+        let (mut reports, needed) = self.reports_of(others);
+        reports.sort_by_key(|report| std::cmp::Reverse(report.time));
+        self.earliest = reports.last().map(|report| report.time);
+        self.confirmed =
+            needed.checked_sub(1).map(|at| reports.get(at).map_or(0, |report| report.time));
     }
 
     /// Takes the time of the voters, if their words keep refuting this node's. Call it after each
     /// word. A single one may have been on its way for long.
-    pub(super) fn give_in(&mut self, now: Clocks, offset: i64) {
-        let own = now.steady + self.ahead;
+    pub(super) fn yield_to_voters(&mut self, now: ClockReadings, offset: i64) {
+        let own = now.monotonic + self.ahead;
         let is_beyond = own > self.limit();
         // One voter that is ahead may be wrong itself, unless the cluster time agrees with it.
         if !is_beyond && !self.allows(own) && self.allows(now.cluster + offset) {
             return self.reset(now, offset);
         }
         let confirmed = self.confirmed.filter(|time| is_beyond && *time > 0);
-        self.refuted = confirmed.map(|_| self.refuted.unwrap_or(now.steady));
-        if let Some((time, since)) = confirmed.zip(self.refuted)
-            && now.steady - since >= DELAY
+        self.refuted_since = confirmed.map(|_| self.refuted_since.unwrap_or(now.monotonic));
+        if let Some((time, since)) = confirmed.zip(self.refuted_since)
+            && now.monotonic - since >= MAX_REPORT_AGE_MS
         {
-            self.ahead = time - now.steady;
-            self.refuted = None;
+            self.ahead = time - now.monotonic;
+            self.refuted_since = None;
         }
     }
 
     /// Returns the offset that the leader should log in place of `logged`, if most voters have it.
-    pub(super) fn agreed_offset(&self, own: Told, logged: i64, others: &[String]) -> Option<i64> {
+    pub(super) fn agreed_offset(
+        &self,
+        own: TimeReport,
+        logged: i64,
+        others: &[String],
+    ) -> Option<i64> {
         let is_own = |offset: i64| (offset - own.offset).abs() <= self.tolerance;
-        let (words, needed) = self.words(others);
-        let agreeing = words.iter().filter(|told| is_own(told.offset)).count();
+        let (reports, needed) = self.reports_of(others);
+        let agreeing = reports.iter().filter(|report| is_own(report.offset)).count();
         let offset = if is_own(0) { 0 } else { own.offset };
         (!is_own(logged) && agreeing >= needed).then_some(offset)
     }
@@ -186,8 +202,8 @@ mod tests {
     const START: i64 = 1_000 * DAY;
 
     /// The clocks after `passed` milliseconds, of which the cluster time has jumped by `jump`.
-    fn clocks(passed: i64, jump: i64) -> Clocks {
-        Clocks { steady: START + passed, cluster: START + passed + jump }
+    fn clocks(passed: i64, jump: i64) -> ClockReadings {
+        ClockReadings { monotonic: START + passed, cluster: START + passed + jump }
     }
 
     fn others() -> [String; 2] {
@@ -199,79 +215,88 @@ mod tests {
         for jump in [DAY, -DAY] {
             let mut leader = Timeline::new(0);
             let own = leader.read(clocks(100, jump), 0);
-            assert_eq!(own, Told { time: START + 100, offset: -jump });
+            assert_eq!(own, TimeReport { time: START + 100, offset: -jump });
             assert_eq!(leader.agreed_offset(own, 0, &others()), None);
-            leader.hear("b", own);
+            leader.add_report("b", own);
             assert_eq!(leader.agreed_offset(own, 0, &others()), Some(-jump));
-            assert_eq!(leader.read(clocks(ASTRAY * 2, jump), -jump).time, START + ASTRAY * 2);
-            let back = leader.read(clocks(ASTRAY * 3, 7), -jump);
-            leader.hear("c", back);
-            assert_eq!(back.time, START + ASTRAY * 3);
+            assert_eq!(
+                leader.read(clocks(MAX_DIVERGENCE_MS * 2, jump), -jump).time,
+                START + MAX_DIVERGENCE_MS * 2
+            );
+            let back = leader.read(clocks(MAX_DIVERGENCE_MS * 3, 7), -jump);
+            leader.add_report("c", back);
+            assert_eq!(back.time, START + MAX_DIVERGENCE_MS * 3);
             assert_eq!(leader.agreed_offset(back, -jump, &others()), Some(0));
         }
     }
 
     #[test]
-    fn a_leader_whose_steady_clock_jumps_is_limited_and_takes_the_time_of_the_voters() {
+    fn a_leader_whose_monotonic_clock_jumps_is_limited_and_takes_the_time_of_the_voters() {
         let mut leader = Timeline::new(0);
         for passed in [0, 500, 1_000] {
             assert!(leader.read(clocks(DAY + passed, 0), 0).time > START + DAY - 1);
-            leader.hear("b", Told { time: START + passed, offset: 0 });
-            leader.count(&others());
-            assert_eq!(leader.limit(), START + passed + TOLERANCE + DELAY);
-            leader.give_in(clocks(DAY + passed, 0), 0);
+            leader.add_report("b", TimeReport { time: START + passed, offset: 0 });
+            leader.update_limits(&others());
+            assert_eq!(leader.limit(), START + passed + MIN_TOLERANCE_MS + MAX_REPORT_AGE_MS);
+            leader.yield_to_voters(clocks(DAY + passed, 0), 0);
         }
         assert_eq!(leader.read(clocks(DAY + 1_100, -DAY), 0).time, START + 1_100);
     }
 
     #[test]
-    fn a_leader_whose_steady_clock_has_stood_still_uses_no_time_until_it_has_the_voters() {
+    fn a_leader_whose_monotonic_clock_stood_still_uses_no_time_until_it_follows_the_voters() {
         let mut leader = Timeline::new(0);
         let woken = clocks(0, 60_000);
         let own = leader.read(woken, 0).time;
-        leader.hear("b", Told { time: START + 60_000, offset: 0 });
-        leader.count(&others());
+        leader.add_report("b", TimeReport { time: START + 60_000, offset: 0 });
+        leader.update_limits(&others());
         assert!(!leader.allows(own));
-        leader.give_in(woken, 0);
+        leader.yield_to_voters(woken, 0);
         assert_eq!(leader.read(woken, 0).time, START + 60_000);
     }
 
     #[test]
     fn a_clock_that_comes_back_alone_is_waited_for_once() {
         let mut leader = Timeline::new(0);
-        let mut doubts = |passed, jump| {
+        let mut is_offset_suspect = |passed, jump| {
             leader.read(clocks(passed, DAY), -DAY);
-            leader.doubts(-DAY, START + passed, || START + passed + jump)
+            leader.is_offset_suspect(-DAY, START + passed, || START + passed + jump)
         };
-        assert!(!doubts(0, DAY));
-        assert!(doubts(100, 0) && doubts(RETURN, 0));
-        assert!(!doubts(100 + RETURN, 0) && !doubts(ASTRAY, 0));
+        assert!(!is_offset_suspect(0, DAY));
+        assert!(is_offset_suspect(100, 0) && is_offset_suspect(CLOCK_RETURN_MS, 0));
+        assert!(
+            !is_offset_suspect(100 + CLOCK_RETURN_MS, 0)
+                && !is_offset_suspect(MAX_DIVERGENCE_MS, 0)
+        );
     }
 
     #[test]
-    fn a_new_process_skips_no_time_and_doubts_the_offset_if_the_clocks_are_back() {
+    fn a_new_process_skips_no_time_and_suspects_the_offset_if_the_clocks_are_back() {
         for (offset, jump) in [(DAY, 0), (DAY, -DAY), (-DAY, 0), (-DAY, DAY)] {
             let mut node = Timeline::new(0);
             node.note_entry(START);
             node.resume(clocks(5_000, jump), offset);
             let time = node.read(clocks(5_000, jump), offset).time;
             assert!((START..=START + 5_000).contains(&time), "{offset}, {jump}");
-            assert_eq!(node.doubts(offset, START + 5_000, || START + 5_000 + jump), jump == 0);
+            assert_eq!(
+                node.is_offset_suspect(offset, START + 5_000, || START + 5_000 + jump),
+                jump == 0
+            );
         }
     }
 
     #[test]
-    fn a_node_gives_up_an_offset_that_nobody_logs() {
+    fn a_node_discards_an_offset_that_nobody_logs() {
         let mut node = Timeline::new(0);
         assert_eq!(node.read(clocks(0, DAY), 0).offset, -DAY);
-        assert_eq!(node.read(clocks(ASTRAY, DAY), 0).offset, 0);
+        assert_eq!(node.read(clocks(MAX_DIVERGENCE_MS, DAY), 0).offset, 0);
     }
 
     #[test]
     fn a_log_that_is_ahead_goes_on_at_full_speed() {
         let mut node = Timeline::new(0);
         node.note_entry(START + DAY);
-        for passed in [0, ASTRAY, 5 * ASTRAY] {
+        for passed in [0, MAX_DIVERGENCE_MS, 5 * MAX_DIVERGENCE_MS] {
             assert_eq!(node.read(clocks(passed, 0), 0).time, START + DAY + passed);
         }
     }

@@ -1,6 +1,6 @@
 //! The writes of this node to one table, their acknowledgements, and those who wait for them.
 
-use super::work_lists::Entrance;
+use super::work_lists::WorkListHandle;
 use crate::receipt::Receipt;
 use crate::transport::delegation::Delegation;
 use arc_swap::ArcSwap;
@@ -14,36 +14,36 @@ use tokio::time::Instant;
 use tombolo_core::{Incarnation, RequestId};
 
 /// The progress of this node's writes. The numbers change only under the table's lock.
-pub(crate) struct Acks {
+pub(crate) struct AckTracker {
     /// Sequence number of this node's last write.
     written: AtomicU64,
     /// Sequence number up to which every peer that writers wait for has acknowledged.
     acked: AtomicU64,
     /// Writers that wait until every peer has a write of this node.
-    for_all: Waiters,
+    for_all: AckWaiters,
     /// Writers that wait for anything else, such as a number of copies. They check again after
     /// every acknowledgement.
-    for_some: Waiters,
+    for_some: AckWaiters,
     /// A sequence number, and the sorted names of all peers at a moment when each had that write.
     /// The writers of one acknowledgement all return these names, and need no lock for them.
     ///
     /// Invariant: `confirmed` changes under the table's lock, and is reset when the peers change.
     confirmed: ArcSwap<(u64, Arc<[String]>)>,
-    unanswered: Unanswered,
+    deferred_replies: DeferredReplies,
     /// Handle for the list of tables with waiting writers.
-    awaited: Entrance,
+    awaiting_acks: WorkListHandle,
 }
 
-impl Acks {
-    pub(crate) fn new(awaited: Entrance) -> Acks {
-        Acks {
+impl AckTracker {
+    pub(crate) fn new(awaiting_acks: WorkListHandle) -> AckTracker {
+        AckTracker {
             written: 0.into(),
             acked: 0.into(),
-            for_all: Waiters::default(),
-            for_some: Waiters::default(),
+            for_all: AckWaiters::default(),
+            for_some: AckWaiters::default(),
             confirmed: ArcSwap::default(),
-            unanswered: Unanswered::default(),
-            awaited,
+            deferred_replies: DeferredReplies::default(),
+            awaiting_acks,
         }
     }
 
@@ -60,8 +60,8 @@ impl Acks {
     }
 
     /// Returns the requests that this node executed for others and has not answered.
-    pub(crate) fn unanswered(&self) -> &Unanswered {
-        &self.unanswered
+    pub(crate) fn deferred_replies(&self) -> &DeferredReplies {
+        &self.deferred_replies
     }
 
     /// Notes a write. `is_acked` is true if it waits for no peer.
@@ -85,12 +85,12 @@ impl Acks {
         self.confirmed.store(Arc::new((seq, names)));
     }
 
-    /// Undoes [`Acks::confirm`], because a peer was attached or detached.
+    /// Undoes [`AckTracker::confirm`], because a peer was attached or detached.
     pub(crate) fn forget_confirmed(&self) {
         self.confirmed.store(Arc::default());
     }
 
-    /// Returns the names of the last [`Acks::confirm`], if that has covered the write `seq`.
+    /// Returns the names of the last [`AckTracker::confirm`], if that has covered the write `seq`.
     #[inline]
     pub(crate) fn confirmed_by(&self, seq: u64) -> Option<Arc<[String]>> {
         let (confirmed, names) = &**self.confirmed.load();
@@ -116,11 +116,11 @@ impl Acks {
     /// writer was released with it.
     #[inline]
     pub(crate) fn is_alone(&self, seq: u64) -> bool {
-        self.acked() + 1 >= seq && !self.for_all.is_crowd()
+        self.acked() + 1 >= seq && !self.for_all.woke_many()
     }
 
     /// Registers the writer of `seq`, and returns the number of writers that wait like it.
-    /// `is_for_all` is true if [`Acks::acked`] alone ends its wait, and `is_timed` if it has set a
+    /// `is_for_all` is true if [`AckTracker::acked`] alone ends its wait, and `is_timed` if it has set a
     /// timer.
     #[inline]
     pub(crate) fn register(
@@ -131,18 +131,18 @@ impl Acks {
         is_timed: bool,
     ) -> usize {
         let waiters = if is_for_all { &self.for_all } else { &self.for_some };
-        let crowd = waiters.register(seq, waker, is_timed);
-        self.awaited.enter();
-        crowd
+        let waiting = waiters.register(seq, waker, is_timed);
+        self.awaiting_acks.add();
+        waiting
     }
 
     /// Wakes writers that have waited for long, so that they set a timer for their timeout.
-    pub(crate) fn nudge(&self) {
-        let for_all = self.for_all.nudge();
-        let for_some = self.for_some.nudge();
+    pub(crate) fn request_timers(&self) {
+        let for_all = self.for_all.request_timers();
+        let for_some = self.for_some.request_timers();
         if for_all || for_some {
             // Newer writers are still waiting, so list the table for the next nudge.
-            self.awaited.enter();
+            self.awaiting_acks.add();
         }
     }
 }
@@ -152,51 +152,51 @@ impl Acks {
 /// Wakers in the order of the writes that they wait for. One acknowledgement releases many, and a
 /// write needs no allocation.
 #[derive(Default)]
-pub(crate) struct Waiters {
-    line: Mutex<Line>,
+struct AckWaiters {
+    queue: Mutex<WaitQueue>,
     /// Number of wakers that the last release woke.
     woken: AtomicUsize,
 }
 
 #[derive(Default)]
-struct Line {
-    waiting: VecDeque<Waiting>,
-    /// Highest waiting sequence number at the last call of [`Waiters::nudge`].
-    mark: u64,
+struct WaitQueue {
+    waiting: VecDeque<WaitingWriter>,
+    /// Highest waiting sequence number at the last call of [`AckWaiters::request_timers`].
+    last_checked: u64,
 }
 
-struct Waiting {
+struct WaitingWriter {
     seq: u64,
     waker: Waker,
     /// True if the writer has set a timer, and needs no nudge.
     timed: bool,
 }
 
-impl Waiters {
-    /// Registers `waker`, to be woken once [`Waiters::release`] is called with `seq` or more. If
+impl AckWaiters {
+    /// Registers `waker`, to be woken once [`AckWaiters::release`] is called with `seq` or more. If
     /// its writer gives up, the waker may stay: it is woken once, without effect. Returns the
     /// number of wakers that wait now.
-    pub(crate) fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
-        let waiting = &mut self.line.lock().waiting;
+    fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
+        let waiting = &mut self.queue.lock().waiting;
         // Threads may register their writes out of order. The line must be sorted, because a
         // release stops at the first write that is not acknowledged yet.
         let mut at = waiting.len();
         while at > 0 && waiting[at - 1].seq > seq {
             at -= 1;
         }
-        waiting.insert(at, Waiting { seq, waker: waker.clone(), timed });
+        waiting.insert(at, WaitingWriter { seq, waker: waker.clone(), timed });
         waiting.len()
     }
 
     /// Wakes the waiters of all writes up to `seq`, through `delegation`.
-    pub(crate) fn release(&self, seq: u64, delegation: &Delegation) {
+    fn release(&self, seq: u64, delegation: &Delegation) {
         let mut woken = 0;
         // Wake without the lock, because a waker may run its task at once. The wakers are moved to
         // the stack in groups, which needs no allocation.
         loop {
             let mut due: [Option<Waker>; 64] = [const { None }; 64];
-            let mut line = self.line.lock();
-            let waiting = &mut line.waiting;
+            let mut queue = self.queue.lock();
+            let waiting = &mut queue.waiting;
             let mut count = 0;
             while count < due.len() && waiting.front().is_some_and(|first| first.seq <= seq) {
                 due[count] = waiting.pop_front().map(|first| first.waker);
@@ -206,7 +206,7 @@ impl Waiters {
             if waiting.is_empty() && waiting.capacity() > 4_096 {
                 *waiting = VecDeque::new();
             }
-            drop(line);
+            drop(queue);
             woken += count;
             if count < due.len() {
                 // Store the count before waking the last group, because those writers read it at
@@ -221,28 +221,28 @@ impl Waiters {
     }
 
     /// Returns true if the last release woke so many writers that they will share the next flush.
-    pub(crate) fn is_crowd(&self) -> bool {
+    fn woke_many(&self) -> bool {
         self.woken.load(Relaxed) > 2
     }
 
     /// Wakes all waiters, so that they check their conditions again.
-    pub(crate) fn release_all(&self) {
+    fn release_all(&self) {
         // Take the whole line first: a woken writer may register again before the last one is
         // woken.
-        let all = std::mem::take(&mut self.line.lock().waiting);
+        let all = std::mem::take(&mut self.queue.lock().waiting);
         all.into_iter().for_each(|waiting| waiting.waker.wake());
     }
 
     /// Wakes the writers without a timer that have waited since before the last nudge, so that they
     /// set one. Nearly all writes are acknowledged earlier, and never need a timer. Returns true if
     /// some are left that may need a later nudge.
-    pub(crate) fn nudge(&self) -> bool {
+    fn request_timers(&self) -> bool {
         let mut due = Vec::new();
         let are_left = {
-            let Line { waiting, mark } = &mut *self.line.lock();
+            let WaitQueue { waiting, last_checked } = &mut *self.queue.lock();
             let last = waiting.back().map_or(0, |last| last.seq);
             // All writers up to the mark were already waiting at the last call.
-            let reached = std::mem::replace(mark, last);
+            let reached = std::mem::replace(last_checked, last);
             waiting.retain_mut(|one| {
                 let waits = one.timed || one.seq > reached;
                 if !waits {
@@ -261,46 +261,46 @@ impl Waiters {
 // MERGED: Atomic operations that this node executed for others and has not answered (rule 12).
 
 /// A request that was executed, and is answered once its write is acknowledged.
-pub(crate) struct Carried {
-    pub(crate) asker: Incarnation,
+pub(crate) struct DeferredReply {
+    pub(crate) requester: Incarnation,
     pub(crate) id: RequestId,
     pub(crate) attempt: u32,
     pub(crate) receipt: Receipt,
-    pub(crate) told: Option<Arc<[u8]>>,
-    pub(crate) lost: bool,
-    pub(crate) until: Instant,
+    pub(crate) payload: Option<Arc<[u8]>>,
+    pub(crate) is_payload_lost: bool,
+    pub(crate) deadline: Instant,
 }
 
 /// The requests to one table whose writes every linked node must acknowledge, in the order of their
 /// deadlines. One task waits for all of them, because one acknowledgement covers many.
 #[derive(Default)]
-pub(crate) struct Unanswered(Mutex<VecDeque<Carried>>);
+pub(crate) struct DeferredReplies(Mutex<VecDeque<DeferredReply>>);
 
-impl Unanswered {
+impl DeferredReplies {
     /// Adds a request, and returns the number of requests. If it is the only one, the caller must
     /// start the task that waits. A request whose deadline is before that of the last one is
     /// returned as the error.
-    pub(crate) fn push(&self, carried: Carried) -> Result<usize, Carried> {
+    pub(crate) fn push(&self, reply: DeferredReply) -> Result<usize, DeferredReply> {
         let mut all = self.0.lock();
         // The deadlines must stay in order, because the task that waits watches only the first.
-        if all.back().is_some_and(|last| last.until > carried.until) {
-            return Err(carried);
+        if all.back().is_some_and(|last| last.deadline > reply.deadline) {
+            return Err(reply);
         }
-        all.push_back(carried);
+        all.push_back(reply);
         Ok(all.len())
     }
 
     pub(crate) fn first(&self) -> Option<(Receipt, Instant)> {
-        self.0.lock().front().map(|first| (first.receipt, first.until))
+        self.0.lock().front().map(|first| (first.receipt, first.deadline))
     }
 
     /// Takes the first request, and those behind it whose writes have a sequence number up to
     /// `acked`. The flag is true if none is left: then the task that waits ends.
-    pub(crate) fn take(&self, acked: u64) -> (Vec<Carried>, bool) {
+    pub(crate) fn take(&self, acked: u64) -> (Vec<DeferredReply>, bool) {
         let mut all = self.0.lock();
         // The first request is due in any case: its write is acknowledged, or its deadline has
         // passed.
-        let others = all.iter().skip(1).take_while(|carried| carried.receipt.seq <= acked).count();
+        let others = all.iter().skip(1).take_while(|reply| reply.receipt.seq <= acked).count();
         let count = all.len().min(1 + others);
         (all.drain(..count).collect(), all.is_empty())
     }
@@ -324,8 +324,8 @@ mod tests {
     }
 
     #[test]
-    fn one_release_wakes_all_that_are_due_however_they_came() {
-        let waiters = Waiters::default();
+    fn one_release_wakes_all_due_writers_in_any_registration_order() {
+        let waiters = AckWaiters::default();
         let count = Arc::new(Count(AtomicUsize::new(0)));
         let waker = Waker::from(Arc::clone(&count));
         for seq in [5, 3, 200, 4].into_iter().chain(6..160) {
@@ -335,68 +335,76 @@ mod tests {
         assert_eq!(count.0.load(SeqCst), 0);
         waiters.release(159, &Delegation::default());
         assert_eq!(count.0.load(SeqCst), 157);
-        assert!(waiters.is_crowd());
+        assert!(waiters.woke_many());
         waiters.release_all();
         assert_eq!(count.0.load(SeqCst), 158);
     }
 
     #[test]
     fn a_waker_runs_without_the_lock() {
-        struct Inline(Waiters);
+        struct Inline(AckWaiters);
 
         impl Wake for Inline {
             fn wake(self: Arc<Self>) {
-                assert!(!self.0.line.is_locked());
+                assert!(!self.0.queue.is_locked());
             }
         }
 
-        let inline = Arc::new(Inline(Waiters::default()));
+        let inline = Arc::new(Inline(AckWaiters::default()));
         inline.0.register(1, &Waker::from(Arc::clone(&inline)), false);
         inline.0.release(1, &Delegation::default());
     }
 
     #[test]
-    fn a_nudge_wakes_a_writer_without_a_timer_that_waited_at_the_last_nudge() {
-        let waiters = Waiters::default();
+    fn a_writer_without_a_timer_is_woken_at_its_second_timer_check() {
+        let waiters = AckWaiters::default();
         let count = Arc::new(Count(AtomicUsize::new(0)));
         let waker = Waker::from(Arc::clone(&count));
         waiters.register(1, &waker, false);
         waiters.register(2, &waker, true);
-        assert!(waiters.nudge(), "the first has just come");
+        assert!(waiters.request_timers(), "the first has just come");
         waiters.register(3, &waker, false);
         assert_eq!(count.0.load(SeqCst), 0);
-        assert!(waiters.nudge());
+        assert!(waiters.request_timers());
         assert_eq!(count.0.load(SeqCst), 1, "the first has waited long");
         waiters.release(3, &Delegation::default());
         assert_eq!(count.0.load(SeqCst), 3, "the others are still there");
-        assert!(!waiters.nudge());
+        assert!(!waiters.request_timers());
     }
 
-    fn carried(seq: u64, until: Instant) -> Carried {
+    fn reply(seq: u64, deadline: Instant) -> DeferredReply {
         let origin = Incarnation(1);
         let id = RequestId { origin, number: seq };
         let receipt = Receipt { origin, seq };
-        Carried { asker: origin, id, attempt: 1, receipt, told: None, lost: false, until }
+        DeferredReply {
+            requester: origin,
+            id,
+            attempt: 1,
+            receipt,
+            payload: None,
+            is_payload_lost: false,
+            deadline,
+        }
     }
 
-    fn numbers(served: &[Carried]) -> Vec<u64> {
-        served.iter().map(|carried| carried.receipt.seq).collect()
+    fn numbers(served: &[DeferredReply]) -> Vec<u64> {
+        served.iter().map(|reply| reply.receipt.seq).collect()
     }
 
     #[test]
-    fn one_waits_for_all_whose_time_is_not_over_before_his() {
-        let all = Unanswered::default();
+    fn one_task_waits_for_all_replies_with_ascending_deadlines() {
+        let all = DeferredReplies::default();
         let now = Instant::now();
         let later = now + Duration::from_secs(1);
-        assert!(matches!(all.push(carried(1, later)), Ok(1)), "somebody must wait");
-        assert!(matches!(all.push(carried(2, later)), Ok(2)));
-        assert!(all.push(carried(3, now)).is_err(), "its time is over before");
-        assert!(matches!(all.push(carried(4, later)), Ok(3)));
+        assert!(matches!(all.push(reply(1, later)), Ok(1)), "somebody must wait");
+        assert!(matches!(all.push(reply(2, later)), Ok(2)));
+        assert!(all.push(reply(3, now)).is_err(), "its time is over before");
+        assert!(matches!(all.push(reply(4, later)), Ok(3)));
         let (served, were_all) = all.take(2);
         assert_eq!((numbers(&served), were_all), (vec![1, 2], false));
         assert_eq!(all.first().map(|(receipt, _)| receipt.seq), Some(4));
         let (served, were_all) = all.take(0);
         assert_eq!((numbers(&served), were_all), (vec![4], true), "the first goes in any case");
-        assert!(matches!(all.push(carried(5, now)), Ok(1)), "somebody else must wait");
+        assert!(matches!(all.push(reply(5, now)), Ok(1)), "somebody else must wait");
     }
 }

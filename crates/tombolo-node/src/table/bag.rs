@@ -31,7 +31,7 @@ impl RawTable {
     ) -> Result<Receipt, WriteError> {
         self.must_be_bag()?;
         self.check_encoding(key, object)?;
-        let (composite, value) = self.place(key, object);
+        let (composite, value) = self.record_of_object(key, object);
         self.put_record(&composite, value, expires)
     }
 
@@ -43,8 +43,9 @@ impl RawTable {
         expires: Option<SystemTime>,
     ) -> Result<Option<Receipt>, WriteError> {
         self.must_be_bag()?;
-        let placed: Vec<_> = objects.map(|(key, object)| self.place(key, object)).collect();
-        let records: Vec<_> = placed.iter().map(|(key, value)| (&key[..], *value)).collect();
+        let stored: Vec<_> =
+            objects.map(|(key, object)| self.record_of_object(key, object)).collect();
+        let records: Vec<_> = stored.iter().map(|(key, value)| (&key[..], *value)).collect();
         self.put_records(&records, expires)
     }
 
@@ -66,13 +67,13 @@ impl RawTable {
         self.put_strings(composites.iter().map(|composite| (&composite[..], None)), None)
     }
 
-    /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their
+    /// Calls `visit` with every object of a key of a bag, in the order of their bytes or of their
     /// second key. It takes no lock. Does nothing if the table is not a bag.
-    pub fn for_objects(&self, key: &[u8], mut see: impl FnMut(&[u8])) {
+    pub fn for_objects(&self, key: &[u8], mut visit: impl FnMut(&[u8])) {
         let second = self.has_second_key();
         self.walk_key(key, |composite, value| {
             if let Some((_, identity)) = composite::decode(composite) {
-                see(if second { value } else { identity });
+                visit(if second { value } else { identity });
             }
             ControlFlow::Continue(())
         });
@@ -81,7 +82,7 @@ impl RawTable {
     /// Returns the size of an object's record in bytes, key and value together.
     #[inline]
     pub fn object_size(&self, key: &[u8], object: &[u8]) -> usize {
-        let (composite, value) = self.place(key, object);
+        let (composite, value) = self.record_of_object(key, object);
         composite.len() + value.len()
     }
 
@@ -96,15 +97,15 @@ impl RawTable {
     /// expire.
     #[inline]
     pub fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<SystemTime> {
-        let (composite, value) = self.place(key, object);
-        self.read(&composite, |held| held.filter(|held| held.value == value)?.expires)
+        let (composite, value) = self.record_of_object(key, object);
+        self.read(&composite, |record| record.filter(|record| record.value == value)?.expires)
     }
 
     /// True if the policy names a second key. Objects are then identified by that field, not by all
     /// their bytes.
     #[inline]
     pub fn has_second_key(&self) -> bool {
-        self.judge().objects.0.is_some()
+        self.conflict_resolver().objects.0.is_some()
     }
 
     /// Returns the objects of a key of a bag.
@@ -116,7 +117,7 @@ impl RawTable {
 
     /// True if the key of a bag has the object.
     pub fn contains_object(&self, key: &[u8], object: &[u8]) -> bool {
-        let (composite, value) = self.place(key, object);
+        let (composite, value) = self.record_of_object(key, object);
         self.kind() == Kind::Bag
             && self.records().read(&composite, now, |entry| {
                 entry.is_some_and(|entry| entry.value == Some(value))
@@ -138,8 +139,8 @@ impl RawTable {
     }
 
     /// Returns the composite key under which an object is kept, and the value that is stored there.
-    pub fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
-        self.judge().objects.record_of(key, object)
+    pub fn record_of_object<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
+        self.conflict_resolver().objects.record_of(key, object)
     }
 
     /// Returns the composite keys of all objects of a key, in order.
@@ -152,9 +153,9 @@ impl RawTable {
         composites
     }
 
-    /// Calls `see` with the composite key and the value of each object of a key, until `see`
+    /// Calls `visit` with the composite key and the value of each object of a key, until `visit`
     /// returns `Break`.
-    fn walk_key(&self, key: &[u8], mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+    fn walk_key(&self, key: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
         if self.kind() != Kind::Bag {
             return;
         }
@@ -163,7 +164,7 @@ impl RawTable {
         let upper = composite::upper(&prefix);
         let to = upper.as_ref().map(Vec::as_slice);
         self.in_order(Bound::Included(&prefix), to, false, |composite, record| {
-            see(composite, record.value)
+            visit(composite, record.value)
         });
     }
 }

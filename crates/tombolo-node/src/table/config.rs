@@ -1,7 +1,7 @@
 //! The declaration of a table, and what follows from it.
 
 use crate::callback::functions::Functions;
-use crate::callback::policy::{Judge, has_function};
+use crate::callback::policy::{ConflictResolver, has_function};
 use crate::receipt::Receipt;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -14,110 +14,21 @@ use tombolo_core::{
 use tombolo_data::TableRules;
 use tombolo_store::Reader;
 
-/// The settings that an alteration changes. Readers take no lock.
-pub(crate) struct Declared {
-    declaration: ArcSwap<TableConfig>,
-    epochs: ArcSwap<ConfigHistory>,
-    rules: ArcSwap<TableRules>,
-    judge: ArcSwap<Judge>,
-    judging: Judging,
-}
-
-impl Declared {
-    /// Declares the table of `records`.
-    pub(crate) fn new(
-        name: &str,
-        declaration: &TableConfig,
-        epochs: &ConfigHistory,
-        functions: &Arc<Functions>,
-        records: &Reader,
-    ) -> Declared {
-        Declared {
-            epochs: ArcSwap::from_pointee(epochs.clone()),
-            declaration: ArcSwap::from_pointee(declaration.clone()),
-            rules: ArcSwap::from_pointee(rules(declaration)),
-            judge: ArcSwap::new(connect(name, declaration, functions, records)),
-            judging: Judging::default(),
-        }
-    }
-
-    /// Adopts an altered declaration. The caller holds the table's lock.
-    pub(crate) fn alter(
-        &self,
-        name: &str,
-        declaration: &TableConfig,
-        epochs: ConfigHistory,
-        functions: &Arc<Functions>,
-        records: &Reader,
-    ) {
-        let clock_offset = self.rules().clock_offset;
-        self.rules.store(Arc::new(TableRules { clock_offset, ..rules(declaration) }));
-        let before = self.declaration.swap(Arc::new(declaration.clone()));
-        debug_assert_eq!(before.kind, declaration.kind, "no alteration changes the kind");
-        debug_assert_eq!(before.is_strict(), declaration.is_strict(), "a table keeps its back end");
-        self.judge.store(connect(name, declaration, functions, records));
-        // Last, so that a reader of the new epochs finds the new declaration.
-        self.epochs.store(Arc::new(epochs));
-    }
-
-    /// Sets the offset of the table's time. The caller holds the table's lock.
-    #[cfg(feature = "strict")]
-    pub(crate) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
-        self.rules.store(Arc::new(TableRules { clock_offset, ..self.rules() }));
-    }
-
-    pub(crate) fn declaration(&self) -> Arc<TableConfig> {
-        self.declaration.load_full()
-    }
-
-    pub(crate) fn epochs(&self) -> Arc<ConfigHistory> {
-        self.epochs.load_full()
-    }
-
-    #[inline]
-    pub(crate) fn rules(&self) -> TableRules {
-        **self.rules.load()
-    }
-
-    pub(crate) fn judge(&self) -> Arc<Judge> {
-        self.judge.load_full()
-    }
-
-    #[inline]
-    pub(crate) fn judging(&self) -> &Judging {
-        &self.judging
-    }
-}
-
-/// Makes the records show siblings and note uses as the declaration says. Returns their judge.
-fn connect(
-    name: &str,
-    declaration: &TableConfig,
-    functions: &Arc<Functions>,
-    records: &Reader,
-) -> Arc<Judge> {
-    let judge = Arc::new(Judge::new(name, declaration, functions));
-    records.set_view(Arc::clone(&judge) as _);
-    records.set_tracks_usage(declaration.evict.goes_by_use());
-    judge
-}
-
-/// Returns the rules that transactions follow in a table with this declaration.
-pub(crate) fn rules(declaration: &TableConfig) -> TableRules {
-    TableRules { has_function: has_function(&declaration.policy), ..TableRules::of(declaration) }
-}
-
-// MERGED: The names of a table, and the facts about it that never change.
-
 /// End of the name of a table while a strict one has its own. Clients cannot create such a name.
-const SHADOWED: &str = "~shadowed";
+const SHADOWED_SUFFIX: &str = "~shadowed";
+
+/// Maximum number of runs at a time. Each takes a thread.
+const MAX_CONCURRENT_PASSES: usize = 8;
+
+/// Number of runs for which a node leaves the outcomes to each node before it: about two seconds.
+const PASSES_PER_RANK: usize = 40;
 
 /// The names of a table, on one process.
-pub(crate) struct Identity {
+pub(crate) struct TableIdentity {
     me: Incarnation,
     id: TableId,
-    /// The declared name, followed by [`SHADOWED`].
-    names: String,
+    /// The declared name, followed by [`SHADOWED_SUFFIX`].
+    shadowed_name: String,
     is_shadowed: AtomicBool,
     /// Number of times that a table of this name was dropped before.
     generation: u32,
@@ -125,18 +36,18 @@ pub(crate) struct Identity {
     encoding: Encoding,
 }
 
-impl Identity {
-    pub(crate) fn new(me: Incarnation, new: &NewTable<'_>) -> Identity {
-        let NewTable { id, name, generation, config: declaration, .. } = *new;
-        let kind = declaration.kind;
-        Identity {
+impl TableIdentity {
+    pub(crate) fn new(me: Incarnation, new: &NewTable<'_>) -> TableIdentity {
+        let NewTable { id, name, generation, config, .. } = *new;
+        let kind = config.kind;
+        TableIdentity {
             me,
             id,
-            names: format!("{name}{SHADOWED}"),
+            shadowed_name: format!("{name}{SHADOWED_SUFFIX}"),
             is_shadowed: false.into(),
             generation,
             kind,
-            encoding: declaration.encoding,
+            encoding: config.encoding,
         }
     }
 
@@ -152,12 +63,12 @@ impl Identity {
 
     #[inline]
     pub(crate) fn name(&self) -> &str {
-        if self.is_shadowed.load(Relaxed) { &self.names } else { self.declared_name() }
+        if self.is_shadowed.load(Relaxed) { &self.shadowed_name } else { self.original_name() }
     }
 
     #[inline]
-    pub(crate) fn declared_name(&self) -> &str {
-        &self.names[..self.names.len() - SHADOWED.len()]
+    pub(crate) fn original_name(&self) -> &str {
+        &self.shadowed_name[..self.shadowed_name.len() - SHADOWED_SUFFIX.len()]
     }
 
     pub(crate) fn set_shadowed(&self, is_shadowed: bool) {
@@ -175,7 +86,7 @@ impl Identity {
     }
 
     pub(crate) fn full_name(&self) -> String {
-        full_name(self.declared_name(), self.generation)
+        full_name(self.original_name(), self.generation)
     }
 
     #[inline]
@@ -184,14 +95,103 @@ impl Identity {
     }
 }
 
+/// The settings that an alteration changes. Readers take no lock.
+pub(crate) struct LiveConfig {
+    config: ArcSwap<TableConfig>,
+    history: ArcSwap<ConfigHistory>,
+    rules: ArcSwap<TableRules>,
+    conflict_resolver: ArcSwap<ConflictResolver>,
+    resolution_passes: ResolutionPasses,
+}
+
+impl LiveConfig {
+    /// Declares the table of `records`.
+    pub(crate) fn new(
+        name: &str,
+        config: &TableConfig,
+        history: &ConfigHistory,
+        functions: &Arc<Functions>,
+        records: &Reader,
+    ) -> LiveConfig {
+        LiveConfig {
+            history: ArcSwap::from_pointee(history.clone()),
+            config: ArcSwap::from_pointee(config.clone()),
+            rules: ArcSwap::from_pointee(rules(config)),
+            conflict_resolver: ArcSwap::new(configure_records(name, config, functions, records)),
+            resolution_passes: ResolutionPasses::default(),
+        }
+    }
+
+    /// Adopts an altered declaration. The caller holds the table's lock.
+    pub(crate) fn alter(
+        &self,
+        name: &str,
+        config: &TableConfig,
+        history: ConfigHistory,
+        functions: &Arc<Functions>,
+        records: &Reader,
+    ) {
+        let clock_offset = self.rules().clock_offset;
+        self.rules.store(Arc::new(TableRules { clock_offset, ..rules(config) }));
+        let before = self.config.swap(Arc::new(config.clone()));
+        debug_assert_eq!(before.kind, config.kind, "no alteration changes the kind");
+        debug_assert_eq!(before.is_strict(), config.is_strict(), "a table keeps its back end");
+        self.conflict_resolver.store(configure_records(name, config, functions, records));
+        // Last, so that a reader of the new epochs finds the new declaration.
+        self.history.store(Arc::new(history));
+    }
+
+    /// Sets the offset of the table's time. The caller holds the table's lock.
+    #[cfg(feature = "strict")]
+    pub(crate) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
+        self.rules.store(Arc::new(TableRules { clock_offset, ..self.rules() }));
+    }
+
+    pub(crate) fn config(&self) -> Arc<TableConfig> {
+        self.config.load_full()
+    }
+
+    pub(crate) fn config_history(&self) -> Arc<ConfigHistory> {
+        self.history.load_full()
+    }
+
+    #[inline]
+    pub(crate) fn rules(&self) -> TableRules {
+        **self.rules.load()
+    }
+
+    pub(crate) fn conflict_resolver(&self) -> Arc<ConflictResolver> {
+        self.conflict_resolver.load_full()
+    }
+
+    #[inline]
+    pub(crate) fn resolution_passes(&self) -> &ResolutionPasses {
+        &self.resolution_passes
+    }
+}
+
+/// Makes the records show siblings and note uses as the declaration says. Returns their judge.
+fn configure_records(
+    name: &str,
+    config: &TableConfig,
+    functions: &Arc<Functions>,
+    records: &Reader,
+) -> Arc<ConflictResolver> {
+    let conflict_resolver = Arc::new(ConflictResolver::new(name, config, functions));
+    records.set_view(Arc::clone(&conflict_resolver) as _);
+    records.set_tracks_usage(config.evict.goes_by_use());
+    conflict_resolver
+}
+
+/// Returns the rules that transactions follow in a table with this declaration.
+pub(crate) fn rules(config: &TableConfig) -> TableRules {
+    TableRules { has_function: has_function(&config.policy), ..TableRules::of(config) }
+}
+
+// MERGED: The names of a table, and the facts about it that never change.
+
 // MERGED: The runs that resolve the siblings of a table, and this node's turn to write outcomes
 // (rule 8).
-
-/// Maximum number of runs at a time. Each takes a thread.
-const MOST_RUNS: usize = 8;
-
-/// Number of runs for which a node leaves the outcomes to each node before it: about two seconds.
-const PATIENCE: usize = 40;
 
 /// Tells whether some node can run the conflict function of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -207,15 +207,15 @@ pub(crate) enum FunctionState {
 
 /// The state that the runs of one table share.
 #[derive(Default)]
-pub(crate) struct Judging {
-    runs: AtomicUsize,
+pub(crate) struct ResolutionPasses {
+    running: AtomicUsize,
     /// Number of runs that could have written an outcome, since a peer last wrote one.
-    waited: AtomicUsize,
+    passes_waited: AtomicUsize,
     /// Only the engine's periodic check of functions writes this.
     function: Mutex<FunctionState>,
 }
 
-impl Judging {
+impl ResolutionPasses {
     pub(crate) fn function_state(&self) -> FunctionState {
         *self.function.lock()
     }
@@ -230,25 +230,28 @@ impl Judging {
     }
 
     /// Begins a run, unless one is at work: a second would resolve the same keys. Runs that may
-    /// hang in one of `stuck` calls do not count.
-    pub(crate) fn begin(&self, stuck: usize) -> bool {
-        let one_more = |runs| (runs <= stuck && runs < MOST_RUNS).then_some(runs + 1);
-        self.runs.fetch_update(Relaxed, Relaxed, one_more).is_ok()
+    /// hang in one of `hung_calls` calls do not count.
+    pub(crate) fn try_start(&self, hung_calls: usize) -> bool {
+        let one_more = |running| {
+            (running <= hung_calls && running < MAX_CONCURRENT_PASSES).then_some(running + 1)
+        };
+        self.running.fetch_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
     /// Ends a run.
-    pub(crate) fn end(&self, has_decided: bool) {
-        self.waited.fetch_add(has_decided.into(), Relaxed);
-        self.runs.fetch_sub(1, Relaxed);
+    pub(crate) fn finish(&self, has_decided: bool) {
+        self.passes_waited.fetch_add(has_decided.into(), Relaxed);
+        let running = self.running.fetch_sub(1, Relaxed);
+        debug_assert!(running > 0, "only a pass that has started can finish");
     }
 
     /// Notes that a peer writes outcomes.
     pub(crate) fn yield_to_peer(&self) {
-        self.waited.store(0, Relaxed);
+        self.passes_waited.store(0, Relaxed);
     }
 
     /// Returns true if the `rank` nodes before this one have let their turns pass.
-    pub(crate) fn has_outwaited(&self, rank: usize) -> bool {
-        self.waited.load(Relaxed) >= rank * PATIENCE
+    pub(crate) fn has_waited_for_rank(&self, rank: usize) -> bool {
+        self.passes_waited.load(Relaxed) >= rank * PASSES_PER_RANK
     }
 }

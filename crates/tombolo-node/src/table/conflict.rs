@@ -14,7 +14,7 @@ use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction,
 use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
 
 /// Bytes of values at which a list of unresolved keys ends. They are copied under the table's lock.
-const UNDECIDED_BYTES: usize = 16 << 20;
+const MAX_UNRESOLVED_LIST_BYTES: usize = 16 << 20;
 
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub enum Choice<'a> {
 #[non_exhaustive]
 pub enum ResolveError {
     /// None of the key's conflicting values comes from the write with the given id.
-    #[error("no value of the key comes from the write {wanted:?}: {}", writes(known))]
+    #[error("no value of the key comes from the write {wanted:?}: {}", describe_writes(known))]
     NoSibling {
         /// The id of the write that was requested.
         wanted: String,
@@ -82,64 +82,11 @@ pub enum ResolveError {
     Write(#[from] WriteError),
 }
 
-fn writes(known: &[String]) -> String {
+fn describe_writes(known: &[String]) -> String {
     if known.is_empty() {
         return "it does not exist".to_owned();
     }
     format!("its values come from {}", known.join(", "))
-}
-
-/// Returns false if two islands gave a member the same value, and only its position has lost, or
-/// if both have read with one group of a stream.
-fn has_lost(conflict: &CoreConflict) -> bool {
-    let subject = Subject::of(&conflict.key);
-    if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
-        return false;
-    }
-    let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {
-        return true;
-    };
-    let is_moved = |lost: &[u8]| lost != kept && subject.value(lost) == subject.value(kept);
-    let mut lost = conflict.lost.iter().map(|lost| lost.value.as_deref());
-    conflict.lost.is_empty() || !lost.all(|lost| lost.is_some_and(is_moved))
-}
-
-/// Names of all members, by incarnation.
-struct Writers<'t> {
-    names: BTreeMap<Incarnation, String>,
-    table: &'t RawTable,
-}
-
-impl Writers<'_> {
-    fn dot(&self, entry: &Entry) -> String {
-        self.name(entry.dot)
-    }
-
-    fn name(&self, Dot { origin, seq }: Dot) -> String {
-        match self.names.get(&origin) {
-            // Each process of a node counts its writes from 1.
-            Some(node) => format!("{node}:{seq}@{:08x}", origin.0 >> 32),
-            None => format!("{:016x}:{seq}", origin.0),
-        }
-    }
-
-    fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
-        let subject = Subject::of(record);
-        let value = entry.value.as_deref().map(|value| subject.value(value));
-        let fields = value
-            .and_then(|value| StreamEntry::of(subject, value))
-            .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
-        let value = fields.as_deref().or(value);
-        let offset = self.table.clock_offset();
-        KeyEvent {
-            dot: self.dot(entry),
-            written: offset.shown(entry.as_ref().original().timestamp.millis()),
-            value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
-            value: value.map(<[u8]>::to_vec),
-            expires: entry.expires.map(|at| offset.shown(at)),
-            outcome: entry.meta.is_resolution,
-        }
-    }
 }
 
 impl RawTable {
@@ -147,46 +94,46 @@ impl RawTable {
     /// the keys that they could not decide.
     pub fn conflicts(&self) -> Vec<Conflict> {
         // Get the names before locking a table: the lock order puts the node's lock first.
-        let writers = self.writers();
-        let mut all: Vec<Conflict> = self.with(|machine| {
-            let lost = machine.conflict_log().iter().filter(|conflict| has_lost(conflict));
-            lost.map(|conflict| self.shown(conflict, &writers)).collect()
+        let formatter = self.formatter();
+        let mut all: Vec<Conflict> = self.with_core(|core| {
+            let lost = core.conflict_log().iter().filter(|conflict| has_lost_data(conflict));
+            lost.map(|conflict| self.describe_conflict(conflict, &formatter)).collect()
         });
         all.sort_by_key(|conflict| conflict.at);
         all
     }
 
-    /// Returns at most `most` of the keys that the policy leaves unresolved. They wait for a write
+    /// Returns at most `limit` of the keys that the policy leaves unresolved. They wait for a write
     /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
-    pub fn unresolved(&self, most: usize) -> Vec<Unresolved> {
-        self.unresolved_among(&self.unresolved_keys(&[], most))
+    pub fn unresolved(&self, limit: usize) -> Vec<Unresolved> {
+        self.unresolved_among(&self.unresolved_keys(&[], limit))
     }
 
-    /// Returns at most `most` unresolved keys in ascending order, starting at the key `from`.
-    pub fn unresolved_keys(&self, from: &[u8], most: usize) -> Vec<Box<[u8]>> {
-        let unresolved = self.peek(|machine| machine.unresolved(from, most));
+    /// Returns at most `limit` unresolved keys in ascending order, starting at the key `from`.
+    pub fn unresolved_keys(&self, from: &[u8], limit: usize) -> Vec<Box<[u8]>> {
+        let unresolved = self.peek_core(|core| core.unresolved(from, limit));
         unresolved.into_iter().map(|open| open.key).collect()
     }
 
     /// Returns the details of those `keys` that are still unresolved. The list ends with the key at
     /// which it has 16 MiB of values.
     pub fn unresolved_among(&self, keys: &[Box<[u8]>]) -> Vec<Unresolved> {
-        let writers = self.writers();
+        let formatter = self.formatter();
         let mut all: Vec<Unresolved> = Vec::new();
         let mut bytes = 0;
-        self.with(|machine| {
-            for open in keys.iter().filter_map(|key| machine.unresolved_key(key)) {
-                if bytes >= UNDECIDED_BYTES {
+        self.with_core(|core| {
+            for open in keys.iter().filter_map(|key| core.unresolved_key(key)) {
+                if bytes >= MAX_UNRESOLVED_LIST_BYTES {
                     return;
                 }
-                let siblings = machine.visible(&open.key, self.now());
+                let siblings = core.visible(&open.key, self.now());
                 bytes += siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
                 all.push(Unresolved {
                     table: self.name().to_owned(),
                     key_text: self.key_text(&open.key),
                     since: moment(open.since),
                     cause: open.cause.into(),
-                    siblings: siblings.iter().map(|it| writers.event(&open.key, it)).collect(),
+                    siblings: siblings.iter().map(|it| formatter.version(&open.key, it)).collect(),
                     key: open.key.into(),
                 });
             }
@@ -197,14 +144,14 @@ impl RawTable {
     /// Returns the visible values of a key, newest last. There are several if they were written
     /// concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
-        let writers = self.writers();
-        let entries = self.with(|machine| machine.visible(key, self.now()));
-        entries.iter().map(|entry| writers.event(key, entry)).collect()
+        let formatter = self.formatter();
+        let entries = self.with_core(|core| core.visible(key, self.now()));
+        entries.iter().map(|entry| formatter.version(key, entry)).collect()
     }
 
     /// Returns size and counters of the conflict ledger.
-    pub fn ledger(&self) -> ConflictLogStatus {
-        self.with(|machine| ledger_status(machine))
+    pub fn conflict_log(&self) -> ConflictLogStatus {
+        self.with_core(|core| conflict_log_status(core))
     }
 
     /// Resolves a key with an ordinary write. The write replaces all values of the key that this
@@ -229,12 +176,13 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
-        let writers = self.writers();
+        let formatter = self.formatter();
         let check = || {
             let Some(seen) = seen else { return Ok(()) };
-            let held = self.records().siblings(key, self.now());
-            let held: BTreeSet<_> = held.iter().map(|it| writers.name(it.entry().dot)).collect();
-            let is_same = held == seen.iter().map(|dot| (*dot).to_owned()).collect();
+            let current = self.records().siblings(key, self.now());
+            let current: BTreeSet<_> =
+                current.iter().map(|it| formatter.name(it.entry().dot)).collect();
+            let is_same = current == seen.iter().map(|dot| (*dot).to_owned()).collect();
             if is_same { Ok(()) } else { Err(ResolveError::OtherSiblings(self.key_text(key))) }
         };
         let order = if seen.is_some() { Order::Leader } else { Order::Table };
@@ -246,7 +194,7 @@ impl RawTable {
             };
             self.submit(WriteRequest::optimistic(read), ack, timeout).await?;
         }
-        let siblings = self.peek(|machine| machine.visible(key, self.now()));
+        let siblings = self.peek_core(|core| core.visible(key, self.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
                 // In a bag the key of a record identifies its object, so another value would not
@@ -261,8 +209,8 @@ impl RawTable {
             Choice::Delete => (None, None),
             Choice::Take(dot) => {
                 check()?;
-                let Some(entry) = siblings.iter().find(|it| writers.dot(it) == dot) else {
-                    let known = siblings.iter().map(|entry| writers.dot(entry)).collect();
+                let Some(entry) = siblings.iter().find(|it| formatter.dot(it) == dot) else {
+                    let known = siblings.iter().map(|entry| formatter.dot(entry)).collect();
                     return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
                 };
                 (entry.value.as_deref(), Some(entry))
@@ -290,7 +238,7 @@ impl RawTable {
             }
         };
         // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
-        let owner = original.and_then(|entry| self.peek(|machine| machine.owner_of_copy(entry)));
+        let owner = original.and_then(|entry| self.peek_core(|core| core.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {
             stored::rewrite(transaction, record, value, expires, owner)
                 .map_err(WriteError::from)?;
@@ -313,7 +261,7 @@ impl RawTable {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
         let conflict =
-            self.with(|machine| machine.conflict_log().find(number ^ self.id().0).cloned());
+            self.with_core(|core| core.conflict_log().find(number ^ self.id().0).cloned());
         let conflict = conflict.ok_or_else(missing)?;
         if conflict.outcome == Outcome::Unresolved {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
@@ -321,9 +269,9 @@ impl RawTable {
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
         let is_unchanged = || {
-            let held = self.records().siblings(key, self.now());
+            let current = self.records().siblings(key, self.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
-            let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
+            let is_same = current.iter().map(|current| current.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
         };
         let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().recency());
@@ -331,15 +279,19 @@ impl RawTable {
         self.rewrite(key, value, newest, (Order::Table, is_unchanged), ack, timeout).await
     }
 
-    fn writers(&self) -> Writers<'_> {
+    fn formatter(&self) -> VersionFormatter<'_> {
         let node = self.engine().driver().lock();
-        let members = node.nodes();
-        let all = std::iter::once(members.me()).chain(members.others());
+        let nodes = node.nodes();
+        let all = std::iter::once(nodes.me()).chain(nodes.others());
         let named = all.map(|known| (known.node.id.incarnation(), known.node.id.name.clone()));
-        Writers { names: named.collect(), table: self }
+        VersionFormatter { names: named.collect(), table: self }
     }
 
-    fn shown(&self, conflict: &CoreConflict, writers: &Writers<'_>) -> Conflict {
+    fn describe_conflict(
+        &self,
+        conflict: &CoreConflict,
+        formatter: &VersionFormatter<'_>,
+    ) -> Conflict {
         Conflict {
             // Ids derive from dots, and every table counts its dots from 1. The table's id
             // makes them unique on the node.
@@ -350,8 +302,12 @@ impl RawTable {
             key_text: self.key_text(&conflict.key),
             policy: conflict.policy.to_string(),
             outcome: conflict.outcome,
-            kept: conflict.kept.as_ref().map(|entry| writers.event(&conflict.key, entry)),
-            lost: conflict.lost.iter().map(|entry| writers.event(&conflict.key, entry)).collect(),
+            kept: conflict.kept.as_ref().map(|entry| formatter.version(&conflict.key, entry)),
+            lost: conflict
+                .lost
+                .iter()
+                .map(|entry| formatter.version(&conflict.key, entry))
+                .collect(),
             settled: conflict.settled.map(moment),
         }
     }
@@ -385,18 +341,71 @@ impl RawTable {
     }
 }
 
-pub(crate) fn ledger_status<S: tombolo_core::Store>(
-    machine: &tombolo_core::Table<S>,
+pub(crate) fn conflict_log_status<S: tombolo_core::Store>(
+    core: &tombolo_core::Table<S>,
 ) -> ConflictLogStatus {
-    let ledger = machine.conflict_log();
-    let (bytes, limit) = ledger.bytes();
+    let log = core.conflict_log();
+    let (bytes, limit) = log.bytes();
     ConflictLogStatus {
-        noted: ledger.noted(),
-        kept: ledger.len(),
-        dropped: ledger.dropped(),
+        noted: log.noted(),
+        kept: log.len(),
+        dropped: log.dropped(),
         bytes,
         limit,
-        unresolved: machine.alarms(),
+        unresolved: core.alarms(),
+    }
+}
+
+/// Returns false if two islands gave a member the same value, and only its position has lost, or
+/// if both have read with one group of a stream.
+fn has_lost_data(conflict: &CoreConflict) -> bool {
+    let subject = Subject::of(&conflict.key);
+    if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
+        return false;
+    }
+    let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {
+        return true;
+    };
+    let is_moved = |lost: &[u8]| lost != kept && subject.value(lost) == subject.value(kept);
+    let mut lost = conflict.lost.iter().map(|lost| lost.value.as_deref());
+    conflict.lost.is_empty() || !lost.all(|lost| lost.is_some_and(is_moved))
+}
+
+/// Names of all members, by incarnation.
+struct VersionFormatter<'t> {
+    names: BTreeMap<Incarnation, String>,
+    table: &'t RawTable,
+}
+
+impl VersionFormatter<'_> {
+    fn dot(&self, entry: &Entry) -> String {
+        self.name(entry.dot)
+    }
+
+    fn name(&self, Dot { origin, seq }: Dot) -> String {
+        match self.names.get(&origin) {
+            // Each process of a node counts its writes from 1.
+            Some(node) => format!("{node}:{seq}@{:08x}", origin.0 >> 32),
+            None => format!("{:016x}:{seq}", origin.0),
+        }
+    }
+
+    fn version(&self, record: &[u8], entry: &Entry) -> KeyEvent {
+        let subject = Subject::of(record);
+        let value = entry.value.as_deref().map(|value| subject.value(value));
+        let fields = value
+            .and_then(|value| StreamEntry::of(subject, value))
+            .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
+        let value = fields.as_deref().or(value);
+        let offset = self.table.clock_offset();
+        KeyEvent {
+            dot: self.dot(entry),
+            written: offset.shown(entry.as_ref().original().timestamp.millis()),
+            value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
+            value: value.map(<[u8]>::to_vec),
+            expires: entry.expires.map(|at| offset.shown(at)),
+            outcome: entry.meta.is_resolution,
+        }
     }
 }
 

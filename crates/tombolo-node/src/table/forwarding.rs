@@ -51,7 +51,7 @@ pub(crate) enum SingleRequest {
 pub(crate) struct SharedRequest {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
-    content: Mutex<Content>,
+    content: Mutex<SharedContent>,
     /// Set once the node machine has the request.
     id: OnceLock<RequestId>,
     /// The reply, with the name of the leader if the reply is [`Reply::Uncertain`].
@@ -60,10 +60,10 @@ pub(crate) struct SharedRequest {
 }
 
 #[derive(Default)]
-struct Content {
+struct SharedContent {
     call: SharedCall,
     /// True once the call was encoded, so that a change of `call` no longer reaches the leader.
-    is_sealed: bool,
+    is_frozen: bool,
     /// The wakers of the calls that wait for the reply, each with the index of its part.
     wakers: Vec<(usize, Waker)>,
 }
@@ -94,7 +94,7 @@ impl UnsentRequests {
                 return (Arc::clone(newest), call.add(operations));
             }
         }
-        let mut content = Content::default();
+        let mut content = SharedContent::default();
         let index = content.call.add(operations);
         let request = Arc::new(SharedRequest {
             ack,
@@ -115,9 +115,10 @@ impl UnsentRequests {
 
     /// Removes the request of a call that has gone away.
     pub(crate) fn remove_single(&self, request: &Arc<Mutex<SingleRequest>>) {
-        let is_meant = |it: &_| matches!(it, UnsentRequest::Single(it) if Arc::ptr_eq(it, request));
+        let is_request =
+            |it: &_| matches!(it, UnsentRequest::Single(it) if Arc::ptr_eq(it, request));
         let mut queue = self.0.lock();
-        if let Some(index) = queue.iter().position(is_meant) {
+        if let Some(index) = queue.iter().position(is_request) {
             queue.remove(index);
         }
     }
@@ -130,9 +131,9 @@ impl UnsentRequests {
 
 impl SharedRequest {
     /// Encodes the call. `None` if all its parts were cancelled.
-    pub(crate) fn seal(&self, pressure: MemoryPressure) -> Option<Arc<[u8]>> {
-        let Content { call, is_sealed, .. } = &mut *self.content.lock();
-        *is_sealed = true;
+    pub(crate) fn freeze(&self, pressure: MemoryPressure) -> Option<Arc<[u8]>> {
+        let SharedContent { call, is_frozen, .. } = &mut *self.content.lock();
+        *is_frozen = true;
         let mut argument = Vec::new();
         let has_parts = !call.is_empty();
         has_parts.then(|| Call { pressure, ..Call::of_shared(call, &mut argument) }.encode())
@@ -180,13 +181,13 @@ impl SharedRequest {
         let mut content = self.content.lock();
         content.call.cancel_part(index);
         content.wakers.retain(|(part, _)| *part != index);
-        let Content { ref call, is_sealed, .. } = *content;
-        let is_abandoned = is_sealed && call.is_empty();
+        let SharedContent { ref call, is_frozen, .. } = *content;
+        let is_abandoned = is_frozen && call.is_empty();
         drop(content);
         if is_abandoned {
             self.abandoned.notify_one();
         }
-        is_sealed
+        is_frozen
     }
 
     /// Resolves once all calls of the sealed request have gone away.
@@ -202,7 +203,7 @@ impl SharedRequest {
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,
     /// Gets the reply, and a note `N` of the sequencer's back end.
-    pub(crate) answer: oneshot::Receiver<(Reply, N)>,
+    pub(crate) reply: oneshot::Receiver<(Reply, N)>,
     /// Number of the callers that waited when this one joined, itself included.
-    pub(crate) crowd: usize,
+    pub(crate) waiting_callers: usize,
 }

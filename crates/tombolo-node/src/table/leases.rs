@@ -42,7 +42,7 @@ impl GrantedLease {
 }
 
 impl RawTable {
-    /// Examines at most `most` leases whose ids follow `after`, in the order of their ids. With
+    /// Examines at most `limit` leases whose ids follow `after`, in the order of their ids. With
     /// `user`, examines only the leases of that user.
     ///
     /// Returns the granted leases among them, and the `after` of the next page unless this page is
@@ -52,22 +52,22 @@ impl RawTable {
         &self,
         user: Option<u64>,
         after: Option<LeaseId>,
-        most: usize,
+        limit: usize,
     ) -> (Vec<GrantedLease>, Option<LeaseId>) {
-        let mut examined = self.peek(|machine| match user {
-            Some(user) => machine.leases_of(user, after, most + 1),
-            None => machine.leases(after, most + 1),
+        let mut examined = self.peek_core(|core| match user {
+            Some(user) => core.leases_of(user, after, limit + 1),
+            None => core.leases(after, limit + 1),
         });
-        let has_more = examined.len() > most;
-        examined.truncate(most);
+        let has_more = examined.len() > limit;
+        examined.truncate(limit);
         let next = examined.last().map(|lease| lease.id).filter(|_| has_more);
         let now = self.now();
         (examined.iter().filter_map(|lease| GrantedLease::of(lease, now)).collect(), next)
     }
 
-    /// Returns the numbers of at most `most` users that have a lease, ascending from `after`.
-    pub fn lease_users(&self, after: Option<u64>, most: usize) -> Vec<u64> {
-        self.peek(|machine| machine.lease_users(after, most))
+    /// Returns the numbers of at most `limit` users that have a lease, ascending from `after`.
+    pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
+        self.peek_core(|core| core.lease_users(after, limit))
     }
 
     /// Ends leases for good, in one transaction. Returns the number of `ids` that named a lease.

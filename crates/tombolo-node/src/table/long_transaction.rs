@@ -11,118 +11,106 @@ use tombolo_platform::task;
 use tombolo_store::allocated_by_thread;
 
 /// Number of milliseconds for which a transaction waits until closed accounts are empty.
-const WAITS: usize = 200;
+const MAX_MEMORY_WAIT_MILLIS: usize = 200;
 
 /// The signs of life of a long job.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct JobProgress {
     /// True if the job has gone on since the last look.
-    has_news: AtomicBool,
+    has_progressed: AtomicBool,
     /// True once the leader has given the job up. It changes only under the table's lock.
-    is_given_up: AtomicBool,
+    is_cancelled: AtomicBool,
 }
 
-impl Progress {
+impl JobProgress {
     /// Notes that the job makes progress. Returns false if it was given up.
-    pub(crate) fn goes_on(&self) -> bool {
-        self.has_news.store(true, Relaxed);
-        !self.is_given_up.load(Relaxed)
+    pub(crate) fn report_progress(&self) -> bool {
+        self.has_progressed.store(true, Relaxed);
+        !self.is_cancelled.load(Relaxed)
     }
 
     /// Returns true if the job has gone on since the last call.
-    pub(crate) fn take_news(&self) -> bool {
-        self.has_news.swap(false, Relaxed)
+    pub(crate) fn take_progress(&self) -> bool {
+        self.has_progressed.swap(false, Relaxed)
     }
 
     /// Gives the job up, unless it has news. Returns true if it did.
-    pub(crate) fn give_up(&self) -> bool {
-        let is_idle = !self.has_news.load(Relaxed);
-        self.is_given_up.store(is_idle, Relaxed);
+    pub(crate) fn cancel_if_idle(&self) -> bool {
+        let is_idle = !self.has_progressed.load(Relaxed);
+        self.is_cancelled.store(is_idle, Relaxed);
         is_idle
     }
 }
 
+/// Returns the meter for a long transaction that this thread is about to run.
+pub(crate) fn supervised_meter(memory: &Arc<Memory>, progress: Option<&Arc<JobProgress>>) -> Meter {
+    Meter::new(Some(Box::new(TransactionSupervisor {
+        memory: Arc::clone(memory),
+        account: Account::open(memory, || ()),
+        before: allocated_by_thread(),
+        peak: 0.into(),
+        removals: Mutex::new(RemovalMemory {
+            ended: 0,
+            began_with: None,
+            loan: Loan::new(memory, 0),
+        }),
+        progress: progress.cloned(),
+    })))
+}
+
 /// Watches a transaction on the thread that runs it. It asks the allocator what the thread holds,
 /// so that nothing is left out: writes, replies, sorted copies, the memory of scripts.
-struct Oversight {
+struct TransactionSupervisor {
     memory: Arc<Memory>,
     account: Account,
     /// The thread's count of bytes at the beginning.
     before: usize,
     /// The most that the transaction has had or announced, in bytes.
-    most: AtomicUsize,
-    removals: Mutex<Removals>,
-    progress: Option<Arc<Progress>>,
+    peak: AtomicUsize,
+    removals: Mutex<RemovalMemory>,
+    progress: Option<Arc<JobProgress>>,
 }
 
-/// The part of a transaction's memory that serves to remove data, in bytes.
-struct Removals {
-    /// Memory of the removals that have ended.
-    ended: usize,
-    /// Memory of the transaction when the running removal began.
-    began_with: Option<usize>,
-    loan: Loan,
-}
-
-impl Removals {
-    /// Returns their part of the transaction's `held` bytes.
-    fn part_of(&self, held: usize) -> usize {
-        (self.ended + held).saturating_sub(self.began_with.unwrap_or(held)).min(held)
-    }
-}
-
-/// Returns the meter for a long transaction that this thread is about to run.
-pub(crate) fn overseen(memory: &Arc<Memory>, progress: Option<&Arc<Progress>>) -> Meter {
-    Meter::new(Some(Box::new(Oversight {
-        memory: Arc::clone(memory),
-        account: Account::open(memory, || ()),
-        before: allocated_by_thread(),
-        most: 0.into(),
-        removals: Mutex::new(Removals { ended: 0, began_with: None, loan: Loan::new(memory, 0) }),
-        progress: progress.cloned(),
-    })))
-}
-
-impl Oversight {
-    fn held(&self) -> usize {
+impl TransactionSupervisor {
+    fn allocated(&self) -> usize {
         allocated_by_thread().wrapping_sub(self.before).cast_signed().max(0) as usize
     }
 
     /// Borrows the memory of removals, if the node can lend it. Returns what is left for the
     /// account: the bytes that are held, and those of `ahead`.
     fn borrow(&self, ahead: usize) -> (usize, usize) {
-        let held = self.held();
+        let allocated = self.allocated();
         let mut removals = self.removals.lock();
-        let of_held = removals.part_of(held);
+        let of_allocated = removals.part_of(allocated);
         let of_ahead = removals.began_with.map_or(0, |_| ahead);
         // The commit takes as much again.
-        let needed = of_held.saturating_add(of_ahead).saturating_mul(2);
+        let needed = of_allocated.saturating_add(of_ahead).saturating_mul(2);
         if !removals.loan.raise_to(needed) {
-            return (held, ahead);
+            return (allocated, ahead);
         }
-        (held - of_held, ahead - of_ahead)
+        (allocated - of_allocated, ahead - of_ahead)
     }
 }
 
-impl Supervisor for Oversight {
+impl Supervisor for TransactionSupervisor {
     fn begin_removal(&self) {
-        self.removals.lock().began_with = Some(self.held());
+        self.removals.lock().began_with = Some(self.allocated());
     }
 
     fn end_removal(&self, kept: usize) {
         let mut removals = self.removals.lock();
-        removals.ended = removals.part_of(self.held()).saturating_sub(kept);
+        removals.ended = removals.part_of(self.allocated()).saturating_sub(kept);
         removals.began_with = None;
     }
 
     fn allows(&self, ahead: usize) -> bool {
-        let (held, ahead) = self.borrow(ahead);
-        let most = self.most.load(Relaxed).max(held.saturating_add(ahead));
-        self.most.store(most, Relaxed);
+        let (allocated, ahead) = self.borrow(ahead);
+        let peak = self.peak.load(Relaxed).max(allocated.saturating_add(ahead));
+        self.peak.store(peak, Relaxed);
         // The commit and the way to the client take as much again.
-        let promised = most.saturating_mul(2) - held;
-        for _ in 0..WAITS {
-            if self.account.hold_and_promise(held, promised).is_err() {
+        let promised = peak.saturating_mul(2) - allocated;
+        for _ in 0..MAX_MEMORY_WAIT_MILLIS {
+            if self.account.set_usage_and_promise(allocated, promised).is_err() {
                 return false;
             }
             // Clients that were closed for this one need a moment to free their memory.
@@ -131,10 +119,26 @@ impl Supervisor for Oversight {
             }
             task::sleep(Duration::from_millis(1));
         }
-        self.progress.as_ref().is_none_or(|progress| progress.goes_on())
+        self.progress.as_ref().is_none_or(|progress| progress.report_progress())
     }
 
     fn free_memory(&self) -> usize {
         self.memory.left_for_clients() / 2
+    }
+}
+
+/// The part of a transaction's memory that serves to remove data, in bytes.
+struct RemovalMemory {
+    /// Memory of the removals that have ended.
+    ended: usize,
+    /// Memory of the transaction when the running removal began.
+    began_with: Option<usize>,
+    loan: Loan,
+}
+
+impl RemovalMemory {
+    /// Returns their part of the transaction's `allocated` bytes.
+    fn part_of(&self, allocated: usize) -> usize {
+        (self.ended + allocated).saturating_sub(self.began_with.unwrap_or(allocated)).min(allocated)
     }
 }

@@ -6,13 +6,13 @@
 //!
 //! A read of several records must also see one consistent state: if a transaction moves a value
 //! from key `a` to key `b`, no reader may find it under both.
-//! [`RawTable::look`] therefore runs optimistically, checks afterwards that no writer interfered,
+//! [`RawTable::read_transaction`] therefore runs optimistically, checks afterwards that no writer interfered,
 //! and takes the table's lock only after several failed attempts.
 //!
 //! This node's copy may lag behind the leader's. In a strict table, [`RawTable::barrier`] waits
 //! until the copy has all acknowledged writes, which makes the next read linearizable.
 
-use super::long_transaction::overseen;
+use super::long_transaction::supervised_meter;
 use super::write::{RecordsVersion, TransactionBatch};
 use super::{OPTIMISTIC_RUNS, RawTable};
 use crate::clock::{ClockOffset, now_and_nanos};
@@ -33,24 +33,39 @@ use tombolo_store::{OwnedRecord, RecordFilter};
 use tracing::Instrument;
 
 /// Number of runs of a long read.
-const LONG_RUNS: usize = 2;
+const LONG_READ_ATTEMPTS: usize = 2;
 
 /// Maximum number of collection members that one call of a scan skips.
-const MOST_PASSED: usize = 4_096;
+const MAX_SKIPPED_PER_SCAN: usize = 4_096;
+
+/// Maximum number of records that are tried as examples for a key.
+const MAX_EXAMPLES: usize = 4_096;
+
+/// Length of a key from which fewer examples are tried, in bytes.
+const LONG_KEY_BYTES: usize = 1_024;
+
+/// Value and expiry of a key, borrowed while the closure that reads them runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RawRecord<'a> {
+    /// The value.
+    pub value: &'a [u8],
+    /// Expiry in [cluster time](crate::cluster_time). `None` if the value does not expire.
+    pub expires: Option<SystemTime>,
+}
 
 /// A value that outlives the read. It dereferences to its bytes, which its clones share.
 #[derive(Clone)]
 pub struct Value {
-    bytes: Bytes,
+    bytes: ValueBytes,
     expires: Option<SystemTime>,
 }
 
 #[derive(Clone)]
-enum Bytes {
+enum ValueBytes {
     /// Bytes in the memory of this node's table.
-    Kept(OwnedRecord),
+    Shared(OwnedRecord),
     /// A copy, for example from another node's table.
-    Own(Arc<[u8]>),
+    Copied(Arc<[u8]>),
 }
 
 impl PartialEq for Value {
@@ -69,7 +84,7 @@ impl fmt::Debug for Value {
 
 impl Value {
     pub(crate) fn new(bytes: Arc<[u8]>, expires: Option<SystemTime>) -> Value {
-        Value { bytes: Bytes::Own(bytes), expires }
+        Value { bytes: ValueBytes::Copied(bytes), expires }
     }
 
     /// Returns the expiry. `None` if the value does not expire.
@@ -83,19 +98,19 @@ impl Deref for Value {
 
     fn deref(&self) -> &[u8] {
         match &self.bytes {
-            Bytes::Kept(kept) => kept.entry().value.unwrap_or_default(),
-            Bytes::Own(bytes) => bytes,
+            ValueBytes::Shared(record) => record.entry().value.unwrap_or_default(),
+            ValueBytes::Copied(bytes) => bytes,
         }
     }
 }
 
 /// Reads of strings. A counter with increments is a string too (`docs/reference/data-types.md`).
 impl RawTable {
-    /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
+    /// Calls `read` with the record of `key`, without a lock or a copy. `read` should be short and
     /// must not wait, because the table frees no memory meanwhile.
-    pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
+    pub fn read<R>(&self, key: &[u8], read: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
         self.read_entry(key, |entry| {
-            look(entry.and_then(|entry| record(&entry, self.clock_offset())))
+            read(entry.and_then(|entry| record_of(&entry, self.clock_offset())))
         })
     }
 
@@ -116,11 +131,11 @@ impl RawTable {
     /// # }
     /// ```
     pub fn get(&self, key: &[u8]) -> Option<Value> {
-        let kept = self.get_record(key)?;
-        let EntryRef { value, expires, .. } = kept.entry();
+        let record = self.get_record(key)?;
+        let EntryRef { value, expires, .. } = record.entry();
         value?;
         let expires = expires.map(|at| self.clock_offset().shown(at));
-        Some(Value { bytes: Bytes::Kept(kept), expires })
+        Some(Value { bytes: ValueBytes::Shared(record), expires })
     }
 
     /// Returns the receipt of the write that readers see under `key`. It changes with every write,
@@ -163,7 +178,7 @@ impl RawTable {
             return bag.count_all();
         }
         // Only a read finds the keys that a function deletes. The lock keeps the counters in step.
-        let counted = self.with(|_| {
+        let counted = self.with_core(|_| {
             let hidden = records.hidden_keys().filter(|_| !may_have_deleted)?;
             Some(records.keys().saturating_sub(hidden))
         });
@@ -174,51 +189,51 @@ impl RawTable {
         })
     }
 
-    /// Calls `see` with every record, in no order. A record that exists during the whole call is
-    /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
-    pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
+    /// Calls `visit` with every record, in no order. A record that exists during the whole call is
+    /// shown exactly once. Members of collections are left out: see [`RawTable::read_transaction`].
+    pub fn for_each(&self, mut visit: impl FnMut(&[u8], RawRecord<'_>)) {
         self.records().for_each(self.now(), |key, entry| {
-            show(self, key, entry, &mut see);
+            visit_if_string(self, key, entry, &mut visit);
         });
     }
 
-    /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` records or
+    /// Continues a scan at `cursor`, or starts one at 0. It calls `visit` with `at_least` records or
     /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
     /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
     /// exists during the whole scan is shown exactly once. Members of collections are left out: see
-    /// [`RawTable::look`].
+    /// [`RawTable::read_transaction`].
     pub fn scan(
         &self,
         cursor: u64,
         at_least: usize,
-        mut see: impl FnMut(&[u8], RawRecord<'_>),
+        mut visit: impl FnMut(&[u8], RawRecord<'_>),
     ) -> u64 {
         let mut shown = 0;
-        let mut passed = 0;
+        let mut skipped = 0;
         // The keys of members have no special meaning in tables without collections.
         let parts =
             if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
-            match show(self, key, entry, &mut see) {
+            match visit_if_string(self, key, entry, &mut visit) {
                 true => shown += 1,
-                false => passed += 1,
+                false => skipped += 1,
             }
-            let is_enough = shown >= at_least || passed >= MOST_PASSED;
+            let is_enough = shown >= at_least || skipped >= MAX_SKIPPED_PER_SCAN;
             if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     }
 
-    /// Calls `look` with the string that readers see under `key`.
+    /// Calls `read` with the string that readers see under `key`.
     #[inline]
-    pub(crate) fn read_entry<R>(
+    pub(super) fn read_entry<R>(
         &self,
         key: &[u8],
-        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+        read: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         if self.state.records.collections().is_empty() {
-            return self.state.records.read_plain(key, || self.now(), look);
+            return self.state.records.read_plain(key, || self.now(), read);
         }
-        look(self.get_record(key).as_ref().map(OwnedRecord::entry))
+        read(self.get_record(key).as_ref().map(OwnedRecord::entry))
     }
 
     /// Returns the record that readers see under `key`, without copying its value.
@@ -227,35 +242,35 @@ impl RawTable {
         if !self.state.records.collections().has(key) {
             return self.state.records.get(key, || self.now());
         }
-        let keep = |text: Option<StringValue<'_>>| Some(OwnedRecord::new(key, text?.into()));
-        self.look(|transaction| transaction.string(key, keep)).ok().flatten()
+        let to_record = |text: Option<StringValue<'_>>| Some(OwnedRecord::new(key, text?.into()));
+        self.read_transaction(|transaction| transaction.string(key, to_record)).ok().flatten()
     }
 
-    /// Passes a scanned record to `see` as [`stored::fold`] does.
-    pub(crate) fn fold(
+    /// Passes a scanned record to `visit` as [`stored::fold`] does.
+    pub(crate) fn visit_merging_counters(
         &self,
         record: &[u8],
         entry: EntryRef<'_>,
-        see: impl FnOnce(&[u8], EntryRef<'_>),
+        visit: impl FnOnce(&[u8], EntryRef<'_>),
     ) {
         // The objects of a bag are never counters, whatever their keys look like.
         if self.kind() == Kind::Bag || self.state.records.collections().is_empty() {
-            return see(record, entry);
+            return visit(record, entry);
         }
-        stored::visit_merging_counters(&self.state.records, record, entry, self.now(), see);
+        stored::visit_merging_counters(&self.state.records, record, entry, self.now(), visit);
     }
 }
 
 impl TransactionBatch<'_> {
-    /// Does the same as [`RawTable::look`], as the next transaction of the batch. It sees the
+    /// Does the same as [`RawTable::read_transaction`], as the next transaction of the batch. It sees the
     /// earlier writes of the batch, and does not take the lock unless other writers disturb it.
     #[inline]
-    pub fn read<R>(&mut self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+    pub fn read<R>(&mut self, mut read: impl FnMut(&mut Transaction<'_>) -> R) -> R {
         let table = self.table();
         let records = table.records();
         let before = RecordsVersion::of(table);
-        let mut transaction = Transaction::new(records, self.start_of_read(before));
-        let result = look(&mut transaction);
+        let mut transaction = Transaction::new(records, self.next_read_context(before));
+        let result = read(&mut transaction);
         // A single write changes one record in one step, so it cannot disturb the read of one key.
         let is_undisturbed = transaction.is_single_read()
             || before.changes.is_some() && records.change_count() == before.changes;
@@ -263,35 +278,35 @@ impl TransactionBatch<'_> {
             return result;
         }
         self.unlock();
-        table.look_again(&mut look)
+        table.retry_read(&mut read)
     }
 }
 
 /// Read-only transactions.
 impl RawTable {
-    /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at
-    /// one moment. It takes no lock. If writers come in between, `look` is called again, at last
+    /// Calls `read` with a transaction that may only read, and sees this node's copy as it is at
+    /// one moment. It takes no lock. If writers come in between, `read` is called again, at last
     /// under the table's lock; so it must have no other effects.
     #[inline]
-    pub fn look<R>(&self, look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
-        self.transactions().read(look)
+    pub fn read_transaction<R>(&self, read: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        self.transactions().read(read)
     }
 
     /// Repeats a read that writers have disturbed, at last under the table's lock.
     #[cold]
-    fn look_again<R>(&self, mut look: &mut dyn FnMut(&mut Transaction<'_>) -> R) -> R {
-        if let Some(result) = (0..OPTIMISTIC_RUNS).find_map(|_| self.look_freely(&mut look)) {
+    fn retry_read<R>(&self, mut read: &mut dyn FnMut(&mut Transaction<'_>) -> R) -> R {
+        if let Some(result) = (0..OPTIMISTIC_RUNS).find_map(|_| self.try_read_unlocked(&mut read)) {
             return result;
         }
-        self.peek(|_| {
-            look(&mut Transaction::new(
+        self.peek_core(|_| {
+            read(&mut Transaction::new(
                 &self.state.records,
-                self.reading().with_function_calls(false),
+                self.read_context().with_function_calls(false),
             ))
         })
     }
 
-    /// Does the same as [`RawTable::look`], and passes the [barrier](RawTable::barrier) of a strict
+    /// Does the same as [`RawTable::read_transaction`], and passes the [barrier](RawTable::barrier) of a strict
     /// table first. So the read is linearizable there. Other tables are read at once.
     ///
     /// # Errors
@@ -301,56 +316,56 @@ impl RawTable {
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn look_latest<R>(
+    pub async fn read_latest<R>(
         &self,
         timeout: Duration,
-        mut look: impl FnMut(&mut Transaction<'_>) -> R,
+        mut read: impl FnMut(&mut Transaction<'_>) -> R,
     ) -> Result<R, WriteError> {
         loop {
             let reloads = self.reloads();
             self.barrier(timeout).await?;
-            let seen = self.look(&mut look);
+            let seen = self.read_transaction(&mut read);
             if self.reloads() == reloads {
                 return Ok(seen);
             }
         }
     }
 
-    /// Does the same as [`RawTable::look`], for a `look` that may take long. Call it on a thread
+    /// Does the same as [`RawTable::read_transaction`], for a `read` that may take long. Call it on a thread
     /// that may block. It never holds up writers, and its memory counts for the
     /// [budget of clients](crate::Account): the transaction's meter halts if that is used up.
     ///
     /// Returns `None` if writers keep changing what it reads.
     /// A [call](RawTable::call) to the leader is not disturbed so.
-    pub fn look_long<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
-        let mut overseen = |transaction: &mut Transaction<'_>| {
-            transaction.set_meter(overseen(self.memory(), None));
-            look(transaction)
+    pub fn read_long<R>(&self, mut read: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let mut supervised = |transaction: &mut Transaction<'_>| {
+            transaction.set_meter(supervised_meter(self.memory(), None));
+            read(transaction)
         };
-        (0..LONG_RUNS).find_map(|_| self.look_freely(&mut overseen))
+        (0..LONG_READ_ATTEMPTS).find_map(|_| self.try_read_unlocked(&mut supervised))
     }
 
-    /// Calls `look` once, without the lock. `None` if it has not seen one state of the table.
-    fn look_freely<R>(&self, look: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
-        let time = self.state.time.logged();
-        let mut transaction = Transaction::optimistic(&self.state.records, self.reading());
+    /// Calls `read` once, without the lock. `None` if it has not seen one state of the table.
+    fn try_read_unlocked<R>(&self, read: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let time = self.state.clock.log_time();
+        let mut transaction = Transaction::optimistic(&self.state.records, self.read_context());
         // The records of an entry must not be read at the time of the one before.
-        if self.state.time.logged() != time {
+        if self.state.clock.log_time() != time {
             return None;
         }
-        let result = look(&mut transaction);
+        let result = read(&mut transaction);
         if transaction.saw_one_moment() {
             return Some(result);
         }
-        let draft = transaction.finish();
-        self.peek(|_| draft.is_valid(&self.state.records)).then_some(result)
+        let reads = transaction.finish();
+        self.peek_core(|_| reads.is_valid(&self.state.records)).then_some(result)
     }
 
     /// Returns the conditions of a transaction that reads the table now.
     #[inline]
-    fn reading(&self) -> TransactionContext {
+    fn read_context(&self) -> TransactionContext {
         let (now, nanos) = now_and_nanos();
-        let now = self.state.time.logged().unwrap_or(now);
+        let now = self.state.clock.log_time().unwrap_or(now);
         // Picking a random member needs no better seed, and most reads need none.
         TransactionContext::read_only(self.rules(), now, nanos)
     }
@@ -371,9 +386,9 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
-        if self.is_strict() {
-            self.check(0)?;
-            let request = self.node().strict.request(self, None, timeout);
+        if let Some(raft) = self.raft_backend() {
+            self.check_writable()?;
+            let request = raft.request(self, None, timeout);
             Box::pin(request.instrument(tracing::debug_span!("latest", table = self.name())))
                 .await?;
         }
@@ -387,7 +402,7 @@ impl RawTable {
         if self.engine().life().has_ended() {
             return Some(WriteError::Stopped);
         }
-        self.is_strict().then(|| self.node().strict.outage())?.map(WriteError::NoMajority)
+        self.raft_backend()?.outage().map(WriteError::NoMajority)
     }
 
     /// Waits for an [outage](RawTable::outage), and returns it.
@@ -396,62 +411,27 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn next_outage(&self) -> WriteError {
-        let unled = async {
-            if !self.is_strict() {
-                return std::future::pending().await;
-            }
-            WriteError::NoMajority(self.node().strict.next_outage().await)
+        let without_leader = async {
+            let Some(raft) = self.raft_backend() else { return std::future::pending().await };
+            WriteError::NoMajority(raft.next_outage().await)
         };
-        self.engine().life().unless_ended(unled).await.unwrap_or(WriteError::Stopped)
+        self.engine().life().unless_ended(without_leader).await.unwrap_or(WriteError::Stopped)
     }
 
     /// Returns the number of times that this node has begun to replace its copy of a strict table,
     /// by a snapshot or after a fault of its disk. A barrier covers no read after the next time.
     pub fn reloads(&self) -> u64 {
-        self.state.time.reloads()
+        self.state.clock.reloads()
     }
-}
-
-/// Passes a scanned record to `see` if readers see it as a string. Returns false if they do not.
-fn show(
-    table: &RawTable,
-    stored: &[u8],
-    entry: EntryRef<'_>,
-    see: &mut impl FnMut(&[u8], RawRecord<'_>),
-) -> bool {
-    let mut is_shown = false;
-    table.fold(stored, entry, |key, entry| {
-        // The keys of members have no special meaning in tables without collections.
-        is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
-        let shown = record(&entry, table.clock_offset()).filter(|_| is_shown);
-        shown.into_iter().for_each(|record| see(key, record));
-    });
-    is_shown
 }
 
 // MERGED: Records as readers see them.
 
-/// Value and expiry of a key, borrowed while the closure that reads them runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RawRecord<'a> {
-    /// The value.
-    pub value: &'a [u8],
-    /// Expiry in [cluster time](crate::cluster_time). `None` if the value does not expire.
-    pub expires: Option<SystemTime>,
-}
-
-/// Returns the record that an entry of a table with this `offset` holds; `None` for a tombstone.
-#[inline]
-pub(crate) fn record<'a>(entry: &EntryRef<'a>, offset: ClockOffset) -> Option<RawRecord<'a>> {
-    let expires = entry.expires.map(|at| offset.shown(at));
-    entry.value.map(|value| RawRecord { value, expires })
-}
-
 // MERGED: Reading tables in the order of their keys.
 
 impl RawTable {
-    /// Calls `see` with the records from `from` to `to`, in the order of their keys' bytes, until
-    /// `see` returns `Break`. It takes no lock. A record that exists during the whole call is shown
+    /// Calls `visit` with the records from `from` to `to`, in the order of their keys' bytes, until
+    /// `visit` returns `Break`. It takes no lock. A record that exists during the whole call is shown
     /// exactly once.
     ///
     /// # Errors
@@ -461,10 +441,10 @@ impl RawTable {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+        visit: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         self.check_ordered()?;
-        self.in_order(from, to, false, see);
+        self.in_order(from, to, false, visit);
         Ok(())
     }
 
@@ -477,38 +457,38 @@ impl RawTable {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+        visit: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         self.check_ordered()?;
-        self.in_order(from, to, true, see);
+        self.in_order(from, to, true, visit);
         Ok(())
     }
 
-    /// Calls `look` with the record that has the lowest key.
+    /// Calls `read` with the record that has the lowest key.
     ///
     /// # Errors
     ///
     /// [`ReadError`] if the table is not ordered.
     pub fn first<R>(
         &self,
-        look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
+        read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, ReadError> {
-        self.one(Bound::Unbounded, Bound::Unbounded, false, look)
+        self.first_in_range(Bound::Unbounded, Bound::Unbounded, false, read)
     }
 
-    /// Calls `look` with the record that has the greatest key.
+    /// Calls `read` with the record that has the greatest key.
     ///
     /// # Errors
     ///
     /// [`ReadError`] if the table is not ordered.
     pub fn last<R>(
         &self,
-        look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
+        read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, ReadError> {
-        self.one(Bound::Unbounded, Bound::Unbounded, true, look)
+        self.first_in_range(Bound::Unbounded, Bound::Unbounded, true, read)
     }
 
-    /// Calls `look` with the record that has the lowest key above `key`. `key` itself need not
+    /// Calls `read` with the record that has the lowest key above `key`. `key` itself need not
     /// exist.
     ///
     /// # Errors
@@ -517,12 +497,12 @@ impl RawTable {
     pub fn next<R>(
         &self,
         key: &[u8],
-        look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
+        read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, ReadError> {
-        self.one(Bound::Excluded(key), Bound::Unbounded, false, look)
+        self.first_in_range(Bound::Excluded(key), Bound::Unbounded, false, read)
     }
 
-    /// Calls `look` with the record that has the greatest key below `key`. `key` itself need not
+    /// Calls `read` with the record that has the greatest key below `key`. `key` itself need not
     /// exist.
     ///
     /// # Errors
@@ -531,29 +511,29 @@ impl RawTable {
     pub fn previous<R>(
         &self,
         key: &[u8],
-        look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
+        read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, ReadError> {
-        self.one(Bound::Unbounded, Bound::Excluded(key), true, look)
+        self.first_in_range(Bound::Unbounded, Bound::Excluded(key), true, read)
     }
 
-    fn one<R>(
+    fn first_in_range<R>(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         back: bool,
-        look: impl FnOnce(&[u8], RawRecord<'_>) -> R,
+        read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
     ) -> Result<Option<R>, ReadError> {
-        // The walk needs an `FnMut`, but `look` can be called only once.
-        let mut look = Some(look);
+        // The walk needs an `FnMut`, but `read` can be called only once.
+        let mut read = Some(read);
         let mut found = None;
-        let see = |key: &[u8], record: RawRecord<'_>| {
-            found = look.take().map(|look| look(key, record));
+        let visit = |key: &[u8], record: RawRecord<'_>| {
+            found = read.take().map(|read| read(key, record));
             ControlFlow::Break(())
         };
         if back {
-            self.range_back(from, to, see)?;
+            self.range_back(from, to, visit)?;
         } else {
-            self.range(from, to, see)?;
+            self.range(from, to, visit)?;
         }
         Ok(found)
     }
@@ -563,7 +543,7 @@ impl RawTable {
         if kind == Kind::OrderedSet { Ok(()) } else { Err(ReadError::NotSorted(kind)) }
     }
 
-    /// Calls `see` with the records from `from` to `to` in the order of their keys, or in reverse
+    /// Calls `visit` with the records from `from` to `to` in the order of their keys, or in reverse
     /// with `back`. In a bag these are composite keys, which keep the objects of a key together. A
     /// table of kind `set` has no order, and shows nothing.
     pub fn in_order(
@@ -571,29 +551,23 @@ impl RawTable {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         back: bool,
-        mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) {
         let Some(ordered) = self.records().ordered() else { return };
         let offset = self.clock_offset();
-        let see = |key: &[u8], entry: EntryRef<'_>| {
-            record(&entry, offset).map_or(ControlFlow::Continue(()), |record| see(key, record))
+        let visit = |key: &[u8], entry: EntryRef<'_>| {
+            record_of(&entry, offset).map_or(ControlFlow::Continue(()), |record| visit(key, record))
         };
         if back {
-            ordered.range_back(from, to, self.now(), see);
+            ordered.range_back(from, to, self.now(), visit);
         } else {
-            ordered.range(from, to, self.now(), see);
+            ordered.range(from, to, self.now(), visit);
         }
     }
 }
 
 // MERGED: Keys and values as text for people: JSON in a typed table, and the bytes themselves in
 // others.
-
-/// Maximum number of records that are tried as examples for a key.
-const EXAMPLES: usize = 4_096;
-
-/// Length of a key from which fewer examples are tried, in bytes.
-const LONG_KEY: usize = 1_024;
 
 impl RawTable {
     /// Returns true if the table holds Rust values: see [`Encoding::Typed`].
@@ -610,11 +584,11 @@ impl RawTable {
     }
 
     /// Returns a value or an object as text, as [`RawTable::show_key`] does. If it has more than
-    /// `most` bytes, the text ends after about that many.
-    pub fn show_value(&self, value: &[u8], most: usize) -> String {
-        let most = if value.len() > most { most } else { usize::MAX };
-        let json = self.is_typed().then(|| json::show_value(value, most)).flatten();
-        json.unwrap_or_else(|| String::from_utf8_lossy(&value[..most.min(value.len())]).into())
+    /// `limit` bytes, the text ends after about that many.
+    pub fn show_value(&self, value: &[u8], limit: usize) -> String {
+        let limit = if value.len() > limit { limit } else { usize::MAX };
+        let json = self.is_typed().then(|| json::show_value(value, limit)).flatten();
+        json.unwrap_or_else(|| String::from_utf8_lossy(&value[..limit.min(value.len())]).into())
     }
 
     /// Returns the key that a text means. A typed table takes JSON, or a string without its quotes.
@@ -628,10 +602,10 @@ impl RawTable {
         }
         let json = serde_json::from_str::<&RawValue>(text).ok();
         let bare = to_raw_value(text).ok();
-        let most = (EXAMPLES * LONG_KEY / text.len().max(LONG_KEY)).max(1);
+        let limit = (MAX_EXAMPLES * LONG_KEY_BYTES / text.len().max(LONG_KEY_BYTES)).max(1);
         let write = |json| {
             let mut has_examples = false;
-            let found = self.find_example(most, |key, _| {
+            let found = self.find_example(limit, |key, _| {
                 has_examples = true;
                 json::write_key(self.kind(), json, Some(key))
             });
@@ -668,8 +642,8 @@ impl RawTable {
         if let Some(kind) = self.other_kind_than(text) {
             return Err(refused(&format_args!("its values are {kind}, and this value is not")));
         }
-        let held = self.get(key).map(|value| value.to_vec());
-        let example = held.or_else(|| self.find_example(1, |_, value| Some(value.to_vec())));
+        let current = self.get(key).map(|value| value.to_vec());
+        let example = current.or_else(|| self.find_example(1, |_, value| Some(value.to_vec())));
         let value = json::write_value(self.kind(), json, example.as_deref());
         value.ok_or_else(|| refused(&"this value is nested too deeply, or has an invalid string"))
     }
@@ -686,18 +660,18 @@ impl RawTable {
         let wanted =
             kind_of(json).filter(|_| !matches!(json, r#""NaN""# | r#""inf""# | r#""-inf""#))?;
         let mut other = None;
-        let same = self.find_example(EXAMPLES, |_, value| {
+        let same = self.find_example(MAX_EXAMPLES, |_, value| {
             other = kind_of(&json::show_value(value, 16)?).or(other);
             (other == Some(wanted)).then_some(())
         });
         other.filter(|_| same.is_none())
     }
 
-    /// Calls `look` with the keys and values of about `most` records, until it returns something.
+    /// Calls `read` with the keys and values of about `limit` records, until it returns something.
     fn find_example<T>(
         &self,
-        most: usize,
-        mut look: impl FnMut(&[u8], &[u8]) -> Option<T>,
+        limit: usize,
+        mut read: impl FnMut(&[u8], &[u8]) -> Option<T>,
     ) -> Option<T> {
         let mut found = None;
         let mut seen = 0;
@@ -706,10 +680,10 @@ impl RawTable {
             cursor = self.scan(cursor, 1, |stored, record| {
                 let (key, value) =
                     self.object_at(stored, record).unwrap_or((Cow::from(stored), record.value));
-                found = found.take().or_else(|| look(&key, value));
+                found = found.take().or_else(|| read(&key, value));
                 seen += 1;
             });
-            if found.is_some() || seen >= most || cursor == 0 {
+            if found.is_some() || seen >= limit || cursor == 0 {
                 return found;
             }
         }
@@ -739,4 +713,28 @@ impl RawTable {
     pub(crate) fn must_not_be_typed(&self) -> Result<(), WriteError> {
         if self.is_typed() { Err(WriteError::Typed) } else { Ok(()) }
     }
+}
+
+/// Returns the record that an entry of a table with this `offset` holds; `None` for a tombstone.
+#[inline]
+pub(crate) fn record_of<'a>(entry: &EntryRef<'a>, offset: ClockOffset) -> Option<RawRecord<'a>> {
+    let expires = entry.expires.map(|at| offset.shown(at));
+    entry.value.map(|value| RawRecord { value, expires })
+}
+
+/// Passes a scanned record to `visit` if readers see it as a string. Returns false if they do not.
+fn visit_if_string(
+    table: &RawTable,
+    stored: &[u8],
+    entry: EntryRef<'_>,
+    visit: &mut impl FnMut(&[u8], RawRecord<'_>),
+) -> bool {
+    let mut is_shown = false;
+    table.visit_merging_counters(stored, entry, |key, entry| {
+        // The keys of members have no special meaning in tables without collections.
+        is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
+        let shown = record_of(&entry, table.clock_offset()).filter(|_| is_shown);
+        shown.into_iter().for_each(|record| visit(key, record));
+    });
+    is_shown
 }

@@ -1,9 +1,10 @@
 //! A table and its peers: their ops, and their copies of its writes.
 
-use super::state::Machine;
+use super::state::LockedState;
 use super::{RawTable, Value};
-use crate::blocking::give_way;
+use crate::blocking::yield_cpu;
 use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::timeouts::SHORT_ACK_TIMEOUT;
 use crate::transport::FlushClaim;
 use crate::transport::link::Link;
 use std::collections::BTreeMap;
@@ -23,18 +24,25 @@ use tombolo_platform::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
 use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
 
+/// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
+/// in each turn.
+const LOCAL_WRITE_BUDGET: usize = 16;
+
+/// Number of this node's own records that are copied before other tasks get a turn.
+const RECORDS_PER_DUMP_STEP: usize = 1_024;
+
 impl RawTable {
     /// Number of a peer's records that are applied under one hold of the lock. Only a single
     /// transaction may have more.
-    pub(crate) const RECORDS_PER_HOLD: usize = 64;
+    pub(crate) const RECORDS_PER_LOCK: usize = 64;
 
     /// Applies `transactions` of `origin` that the peer `from` has sent, and passes them on if that
     /// is due. Readers see all of a transaction or nothing. Returns [`OpArrival::InOrder`] only if
     /// every transaction followed the one before it.
     ///
     /// All of that happens under one hold of the lock, so the caller passes at most
-    /// [`Self::RECORDS_PER_HOLD`] records, or one transaction.
-    pub(crate) fn take_in(
+    /// [`Self::RECORDS_PER_LOCK`] records, or one transaction.
+    pub(crate) fn apply_transactions(
         &self,
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
@@ -42,22 +50,22 @@ impl RawTable {
         // Load the records into the CPU cache first, all at once and without the lock. This makes
         // the time under the lock a third shorter. More records would displace each other.
         let records = transactions.iter().copied().flatten();
-        self.records().prefetch_keys(records.take(Self::RECORDS_PER_HOLD).map(|record| record.key));
+        self.records().prefetch_keys(records.take(Self::RECORDS_PER_LOCK).map(|record| record.key));
         let mut writes = 0;
         let mut bytes = 0;
         for record in transactions.iter().filter(|records| records.len() > 1).copied().flatten() {
             writes += 1;
             bytes += record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
         }
-        self.hold(writes, bytes, || {
+        self.track_long_lock(writes, bytes, || {
             // Within the hold, or the node machine would wait for these steps with its lock held.
             if writes > 0 && !self.records().collections().is_empty() {
-                let make_room = |done: usize| {
-                    self.peek(|table| {
-                        table.free_cleared_for_ops(from, Self::RECORDS_PER_HOLD.min(writes - done))
+                let free_memory = |done: usize| {
+                    self.peek_core(|table| {
+                        table.free_cleared_for_ops(from, Self::RECORDS_PER_LOCK.min(writes - done))
                     })
                 };
-                _ = (0..writes).step_by(Self::RECORDS_PER_HOLD).all(make_room);
+                _ = (0..writes).step_by(Self::RECORDS_PER_LOCK).all(free_memory);
             }
             self.lock_and_apply((origin, from), transactions)
         })
@@ -68,23 +76,23 @@ impl RawTable {
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
     ) -> OpArrival {
-        let mut machine = self.state.machine.lock();
-        self.set_clock(machine.table_mut());
+        let mut locked = self.state.locked.lock();
+        self.set_clock(locked.table_mut());
         let mut worst = OpArrival::InOrder;
-        let mut passed = Vec::new();
+        let mut to_relay = Vec::new();
         for records in transactions {
             // The resolution of a conflict is a commit of its own.
             if records[0].entry.meta.is_resolution {
-                self.state.declared.judging().yield_to_peer();
+                self.state.live_config.resolution_passes().yield_to_peer();
             }
-            let (arrival, is_passed) = machine.take_in((origin, from), records);
-            passed.extend(is_passed.then_some(*records));
+            let (arrival, must_relay) = locked.apply_transaction((origin, from), records);
+            to_relay.extend(must_relay.then_some(*records));
             if arrival != OpArrival::InOrder {
                 worst = arrival;
             }
         }
-        if !passed.is_empty() {
-            machine.pass_on((origin, from), &passed);
+        if !to_relay.is_empty() {
+            locked.relay((origin, from), &to_relay);
             self.mesh().schedule_flush();
         }
         worst
@@ -93,21 +101,21 @@ impl RawTable {
     /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they
     /// start.
     pub(crate) fn attach(&self, link: &Arc<Link>) {
-        let mut machine = self.state.machine.lock();
-        link.send(&Message::Attach { table: self.id(), seq: machine.attach(link) });
+        let mut locked = self.state.locked.lock();
+        link.send(&Message::Attach { table: self.id(), seq: locked.attach(link) });
         self.acks().forget_confirmed();
     }
 
     /// Resumes the ops on a link whose queue has dropped some of them. Tells the peer where the ops
     /// continue, and repeats the last acknowledgement.
     pub(crate) fn resume(&self, link: &Arc<Link>) {
-        let mut machine = self.state.machine.lock();
-        if machine.table().is_attached(link.incarnation) {
+        let mut locked = self.state.locked.lock();
+        if locked.table().is_attached(link.incarnation()) {
             // The ops in between were dropped with the queue. The peer sees the gap, and asks for a
             // sync.
-            let seq = machine.table_mut().resume();
+            let seq = locked.table_mut().resume();
             link.send(&Message::Attach { table: self.id(), seq });
-            if let Some(seq) = machine.table_mut().ack_for(link.incarnation) {
+            if let Some(seq) = locked.table_mut().ack_for(link.incarnation()) {
                 link.send(&Message::Ack { table: self.id(), seq });
             }
         }
@@ -115,12 +123,12 @@ impl RawTable {
 
     /// Takes in the acknowledgement by `peer` of this node's ops up to `seq`.
     pub(crate) fn on_ack(&self, peer: Incarnation, seq: u64) {
-        self.with(|table| table.on_ack(peer, seq));
+        self.with_core(|table| table.on_ack(peer, seq));
     }
 
     /// Returns true if every member is known to have a write (rule 6).
     pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
-        self.state.machine.lock().table().stable(receipt.origin) >= receipt.seq
+        self.state.locked.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
     /// Does [`RawTable::acked_by`] for a write whose wait has just ended. Of the writers that one
@@ -136,8 +144,8 @@ impl RawTable {
         }
         let last = self.receipt(acks.acked());
         if last.seq > receipt.seq {
-            let machine = self.state.machine.lock();
-            if let Some(names) = all_peers_if_they_have(&machine, last) {
+            let locked = self.state.locked.lock();
+            if let Some(names) = all_peers_if_they_have(&locked, last) {
                 acks.confirm(last.seq, Arc::clone(&names));
                 return names;
             }
@@ -147,7 +155,7 @@ impl RawTable {
 
     /// Returns the names of the linked peers that are known to have a write.
     pub(crate) fn acked_by(&self, receipt: Receipt) -> Arc<[String]> {
-        if let Some(names) = all_peers_if_they_have(&self.state.machine.lock(), receipt) {
+        if let Some(names) = all_peers_if_they_have(&self.state.locked.lock(), receipt) {
             return names;
         }
         let copies = self.copies(receipt).into_iter();
@@ -156,8 +164,8 @@ impl RawTable {
 
     /// Returns true if every linked peer that writers wait for is known to have a write.
     pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
-        let machine = self.state.machine.lock();
-        let table = machine.table();
+        let locked = self.state.locked.lock();
+        let table = locked.table();
         let peers = table.attached_peers().map(|(peer, _)| peer);
         let mut awaited = peers.filter(|peer| table.is_awaited(*peer));
         awaited.all(|peer| table.peer_has(peer, receipt.dot()))
@@ -165,32 +173,28 @@ impl RawTable {
 
     /// Returns true if some linked peer has not acknowledged all writes of this node.
     pub(crate) fn is_ahead(&self) -> bool {
-        let machine = self.state.machine.lock();
-        let written = machine.table().last_written();
-        machine.table().attached_peers().any(|(_, contact)| contact.acked() < written)
+        let locked = self.state.locked.lock();
+        let written = locked.table().last_written();
+        locked.table().attached_peers().any(|(_, progress)| progress.acked() < written)
     }
 
     /// Returns the names of the linked peers, each with true if the peer is known to have a write.
     pub(crate) fn copies(&self, receipt: Receipt) -> Vec<(String, bool)> {
-        let machine = self.state.machine.lock();
-        let table = machine.table();
-        let has = |link: &Arc<Link>| table.peer_has(link.incarnation, receipt.dot());
-        machine.peers().links().iter().map(|link| (link.peer.name.clone(), has(link))).collect()
+        let locked = self.state.locked.lock();
+        let table = locked.table();
+        let has = |link: &Arc<Link>| table.peer_has(link.incarnation(), receipt.dot());
+        locked.peers().links().iter().map(|link| (link.peer().name.clone(), has(link))).collect()
     }
 }
 
 /// Returns the names of all linked peers, if each is known to have a write.
-fn all_peers_if_they_have(machine: &Machine, receipt: Receipt) -> Option<Arc<[String]>> {
-    let table = machine.table();
+fn all_peers_if_they_have(locked: &LockedState, receipt: Receipt) -> Option<Arc<[String]>> {
+    let table = locked.table();
     let all_have = table.attached_peers().all(|(peer, _)| table.peer_has(peer, receipt.dot()));
-    all_have.then(|| machine.peers().names())
+    all_have.then(|| locked.peers().names())
 }
 
 // MERGED: Waiting for the acknowledgements of a write.
-
-/// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
-/// in each turn.
-const LOCAL_WORK: usize = 16;
 
 impl RawTable {
     /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
@@ -213,16 +217,16 @@ impl RawTable {
     ) -> Result<Acked, AckTimeout> {
         // A writer that never waits would keep the other tasks of its thread from running: other
         // writers, and perhaps the node's links. So it yields after eight writes.
-        let work = if ack == Ack::Local { LOCAL_WORK } else { 1 };
+        let work = if ack == Ack::Local { LOCAL_WRITE_BUDGET } else { 1 };
         for _ in 0..work {
             tokio::task::coop::consume_budget().await;
         }
         // The receipt of a strict table is given only once a majority has the write.
-        if ack == Ack::Local || self.is_strict() {
+        if ack == Ack::Local || !self.is_replicated_by_ops() {
             self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
         }
-        let is_acknowledged = Acknowledged::new(self, receipt, ack, timeout).await;
+        let is_acknowledged = AckWait::new(self, receipt, ack, timeout).await;
         self.mesh().delegation().wake_others();
         if is_acknowledged {
             return Ok(Acked { by: self.just_acked_by(receipt), receipt: Some(receipt) });
@@ -268,26 +272,23 @@ impl RawTable {
     }
 }
 
-/// Timeout below which the timer is set at once.
-const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
-
 /// Future that resolves to true once enough nodes have the write. It resolves to false after the
 /// timeout, or if the node has ended before.
-struct Acknowledged<'a> {
+struct AckWait<'a> {
     table: &'a RawTable,
     receipt: Receipt,
     ack: Ack,
     polled: bool,
     timeout: Duration,
     /// Timer of the timeout. Most writes are acknowledged within microseconds, and a timer costs
-    /// more than the write. So it is set only if the wait lasts (`Waiters::nudge`), and a long
+    /// more than the write. So it is set only if the wait lasts (`Waiters::request_timers`), and a long
     /// timeout ends up to 100 ms late.
     timer: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>>,
 }
 
-impl<'a> Acknowledged<'a> {
+impl<'a> AckWait<'a> {
     fn new(table: &'a RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Self {
-        Acknowledged { table, receipt, ack, polled: false, timeout, timer: None }
+        AckWait { table, receipt, ack, polled: false, timeout, timer: None }
     }
 
     fn set_timer(&mut self) {
@@ -323,7 +324,7 @@ impl<'a> Acknowledged<'a> {
     }
 }
 
-impl Future for Acknowledged<'_> {
+impl Future for AckWait<'_> {
     type Output = bool;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<bool> {
@@ -331,7 +332,7 @@ impl Future for Acknowledged<'_> {
             return Poll::Ready(outcome);
         }
         if !std::mem::replace(&mut self.polled, true) {
-            if self.timeout < SHORT_TIMEOUT {
+            if self.timeout < SHORT_ACK_TIMEOUT {
                 self.set_timer();
             }
             if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
@@ -350,9 +351,9 @@ impl Future for Acknowledged<'_> {
         }
         let is_for_all = self.ack == Ack::All && self.is_ours();
         let is_timed = self.timer.is_some();
-        let crowd =
+        let waiting =
             self.table.state.acks.register(self.receipt.seq, is_for_all, context.waker(), is_timed);
-        self.table.mesh().batching().note(crowd);
+        self.table.mesh().batching().note(waiting);
         // The acknowledgement may have come between the first check and the registration.
         self.outcome().map_or(Poll::Pending, Poll::Ready)
     }
@@ -432,30 +433,30 @@ impl RawTable {
     ///
     /// For a strict table it compares the positions in the log, which all strict tables share.
     pub fn converged(&self) -> Convergence {
-        let others = self.engine().driver().other_members();
+        let others = self.engine().driver().other_nodes();
         let start = |(_, node): &(Incarnation, String)| {
             let node = node.clone();
             NodeConvergence { node, known: true, lacks: 0, ahead: 0, differs: false }
         };
-        let mut members: Vec<NodeConvergence> = others.iter().map(start).collect();
-        if self.is_strict() {
-            let group = self.node().strict.status().unwrap_or_default();
+        let mut nodes: Vec<NodeConvergence> = others.iter().map(start).collect();
+        if let Some(raft) = self.raft_backend() {
+            let group = raft.status().unwrap_or_default();
             // Before its group is founded, the table is empty on all nodes.
-            for standing in members.iter_mut().filter(|_| group.bootstrapped) {
-                stand_in_log(&group, &self.engine().me().name, standing);
+            for convergence in nodes.iter_mut().filter(|_| group.bootstrapped) {
+                compare_log_positions(&group, &self.engine().me().name, convergence);
             }
         } else {
-            self.with(|table| {
+            self.with_core(|table| {
                 let seen = table.seen();
-                for ((peer, _), standing) in others.iter().zip(&mut members) {
-                    stand(table, &seen, *peer, standing);
+                for ((peer, _), convergence) in others.iter().zip(&mut nodes) {
+                    compare_with_peer(table, &seen, *peer, convergence);
                 }
             });
         }
-        let equal = |member: &NodeConvergence| {
-            member.known && member.lacks == 0 && member.ahead == 0 && !member.differs
+        let equal = |node: &NodeConvergence| {
+            node.known && node.lacks == 0 && node.ahead == 0 && !node.differs
         };
-        Convergence { converged: members.iter().all(equal), nodes: members }
+        Convergence { converged: nodes.iter().all(equal), nodes }
     }
 
     /// Returns a digest of the table in 256 parts. It walks the whole table, and releases the lock
@@ -465,13 +466,13 @@ impl RawTable {
     /// at different times, so compare parts only for a moment in the future. `UNIX_EPOCH` leaves
     /// nothing out.
     pub fn digest(&self, lasting: SystemTime) -> Digest {
-        let before = self.state();
+        let before = self.seen_and_fingerprint();
         let mut parts = vec![0u64; Digest::PARTS as usize];
-        self.walk(lasting, |key, print| {
+        self.walk(lasting, |key, fingerprint| {
             let part = &mut parts[part_of(key, Digest::PARTS) as usize];
-            *part = part.wrapping_add(print);
+            *part = part.wrapping_add(fingerprint);
         });
-        let after = self.state();
+        let after = self.seen_and_fingerprint();
         // Equal version vectors mean that no write happened during the walk.
         let at_rest = before.0 == after.0;
         let (seen, fingerprint) = after;
@@ -482,34 +483,34 @@ impl RawTable {
     /// values. See [`RawTable::digest`] for `lasting`.
     pub fn digest_part(&self, part: u32, lasting: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-        self.walk(lasting, |key, print| {
+        self.walk(lasting, |key, fingerprint| {
             if part_of(key, Digest::PARTS) == part {
                 let sum = keys.entry(key.to_vec()).or_default();
-                *sum = sum.wrapping_add(print);
+                *sum = sum.wrapping_add(fingerprint);
             }
         });
         keys.into_iter().collect()
     }
 
     /// Returns the number of writes taken in from each process, and the fingerprint of the table.
-    fn state(&self) -> (Vec<(u64, u64)>, u64) {
-        self.with(|table| {
+    fn seen_and_fingerprint(&self) -> (Vec<(u64, u64)>, u64) {
+        self.with_core(|table| {
             let seen = table.seen().iter().map(|(origin, seq)| (origin.0, seq)).collect();
             (seen, table.fingerprint())
         })
     }
 
-    /// Calls `see` with the key and fingerprint of every live value that does not expire before
+    /// Calls `visit` with the key and fingerprint of every live value that does not expire before
     /// `lasting`. Hidden values are included.
-    fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
+    fn walk(&self, lasting: SystemTime, mut visit: impl FnMut(&[u8], u64)) {
         let lasting = self.clock_offset().stored(lasting);
         let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
-            next = self.peek(|table| {
+            next = self.peek_core(|table| {
                 table.store().walk(&from, &mut |key, entry| {
                     let lasts = entry.expires.is_none_or(|at| at >= lasting);
-                    if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
-                        see(key, print);
+                    if let Some(fingerprint) = fingerprint_of(key, &entry).filter(|_| lasts) {
+                        visit(key, fingerprint);
                     }
                 })
             });
@@ -519,15 +520,15 @@ impl RawTable {
     }
 }
 
-/// Compares the table with the copy of `peer`, and stores the result in `standing`.
-fn stand<S: Store>(
+/// Compares the table with the copy of `peer`, and stores the result in `convergence`.
+fn compare_with_peer<S: Store>(
     table: &Table<S>,
     seen: &VersionVector,
     peer: Incarnation,
-    standing: &mut NodeConvergence,
+    convergence: &mut NodeConvergence,
 ) {
     let Some((theirs, fingerprint)) = table.reported(peer) else {
-        standing.known = false;
+        convergence.known = false;
         return;
     };
     let beyond = |one: &VersionVector, other: &VersionVector| {
@@ -537,26 +538,23 @@ fn stand<S: Store>(
     let lacks = beyond(seen, &theirs);
     let ahead = beyond(&theirs, seen);
     // Only replicas that have seen the same writes must have equal fingerprints.
-    standing.differs = lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
-    standing.lacks = lacks;
-    standing.ahead = ahead;
+    convergence.differs = lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
+    convergence.lacks = lacks;
+    convergence.ahead = ahead;
 }
 
 /// Compares the position of a member in the log of the strict tables with that of the node `me`.
-fn stand_in_log(group: &StrictStatus, me: &str, standing: &mut NodeConvergence) {
+fn compare_log_positions(group: &StrictStatus, me: &str, convergence: &mut NodeConvergence) {
     let lag = |name: &str| group.nodes.iter().find(|it| it.name == name && it.up)?.lag;
-    let Some((ours, theirs)) = lag(me).zip(lag(&standing.node)) else {
-        standing.known = false;
+    let Some((ours, theirs)) = lag(me).zip(lag(&convergence.node)) else {
+        convergence.known = false;
         return;
     };
-    standing.lacks = theirs.saturating_sub(ours);
-    standing.ahead = ours.saturating_sub(theirs);
+    convergence.lacks = theirs.saturating_sub(ours);
+    convergence.ahead = ours.saturating_sub(theirs);
 }
 
 // MERGED: Another node's copy of a table, read over the link part by part.
-
-/// Number of this node's own records that are copied before other tasks get a turn.
-const COPIED: usize = 1_024;
 
 /// An error from `Table::remote_dump`. It is safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -643,9 +641,9 @@ impl RawTable {
         if node == engine.me().name {
             let mut next = Some(WalkCursor::START);
             while let Some(from) = next {
-                let mut left = COPIED;
+                let mut left = RECORDS_PER_DUMP_STEP;
                 next = self.records().resume(&from, self.now(), |stored, entry| {
-                    self.fold(stored, entry, |key, entry| {
+                    self.visit_merging_counters(stored, entry, |key, entry| {
                         let bytes = entry.value.unwrap_or_default().into();
                         let expires = entry.expires.map(|at| self.clock_offset().shown(at));
                         records.push((key.to_vec(), Value::new(bytes, expires)));
@@ -654,13 +652,13 @@ impl RawTable {
                     if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 });
                 // Other tasks of the thread run between two steps.
-                give_way().await;
+                yield_cpu().await;
             }
         } else {
             let linked = engine.mesh().named(node);
             let link = linked.ok_or_else(|| DumpError::NotLinked {
                 node: node.to_owned(),
-                linked: engine.mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
+                linked: engine.mesh().links().iter().map(|link| link.peer().name.clone()).collect(),
             })?;
             self.dump_from(&link, self.id(), timeout, &mut records).await?;
         }
@@ -681,7 +679,7 @@ impl RawTable {
         loop {
             let page = self.dump_part(link, table, cursor, timeout).await?;
             let page = page.ok_or_else(|| DumpError::UnknownTable {
-                node: link.peer.name.clone(),
+                node: link.peer().name.clone(),
                 table: self.name().to_owned(),
             })?;
             records.extend(page.records.into_iter().map(|DumpRecord { key, value, expires }| {
@@ -706,16 +704,16 @@ impl RawTable {
         cursor: u64,
         timeout: Duration,
     ) -> Result<Option<DumpPage>, DumpError> {
-        let node = || link.peer.name.clone();
+        let node = || link.peer().name.clone();
         let begun = Instant::now();
-        let asking = link.dumps.ask(|call| {
-            let ask = DumpRequest { table, call, cursor };
-            link.data.push_message(|out| tombolo_wire::encode_dump_request(out, &ask));
+        let pending = link.dumps().request(|call| {
+            let request = DumpRequest { table, call, cursor };
+            link.data().push_message(|out| tombolo_wire::encode_dump_request(out, &request));
             // Flush now, because there may be no later write to flush the request.
             self.engine().mesh().flush_data(link);
         });
         tokio::select! {
-            answered = timer::timeout(timeout, asking) => match answered {
+            reply = timer::timeout(timeout, pending) => match reply {
                 // A late answer can arrive before the coarse timer fires, so check the elapsed
                 // time.
                 Ok(Some(part)) if begun.elapsed() < timeout => Ok(part.page),
@@ -723,7 +721,7 @@ impl RawTable {
                 Ok(Some(_)) | Err(_) => Err(DumpError::Timeout { node: node() }),
             },
             // Other tasks may keep a closed link alive, so the request would not fail by itself.
-            () = link.closed.cancelled() => Err(DumpError::Lost { node: node() }),
+            () = link.closing() => Err(DumpError::Lost { node: node() }),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Work lists of the tables that need attention. A node can have thousands of idle tables, so
 //! frequent tasks must not scan all of them.
 
-use crate::blocking::Holds;
+use crate::blocking::LongSteps;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,82 +11,82 @@ use tombolo_core::TableId;
 
 /// The work lists of a node.
 #[derive(Clone, Default)]
-pub(crate) struct Lists {
+pub(crate) struct WorkLists {
     /// Tables that changed, for the next tick of the node machine.
-    pub(crate) stirred: List,
+    pub(crate) dirty: WorkList,
     /// Tables that changed or have records left to expire or drop, for the next round of upkeep.
-    pub(crate) unkept: List,
+    pub(crate) gc_due: WorkList,
     /// Tables that have collections, for the next round of their upkeep.
-    pub(crate) collected: List,
+    pub(crate) collection_gc_due: WorkList,
     /// Tables whose keys were used, for the next report to the peers.
-    pub(crate) used: List,
+    pub(crate) keys_used: WorkList,
     /// Tables with writers that wait and may need a timer.
-    pub(crate) awaited: List,
+    pub(crate) awaiting_acks: WorkList,
     /// Tables that a large transaction holds.
-    pub(crate) holds: Holds,
+    pub(crate) long_locks: LongSteps,
 }
 
 /// A list of tables.
 #[derive(Clone, Default)]
-pub(crate) struct List {
-    places: Arc<Mutex<Vec<Arc<Place>>>>,
+pub(crate) struct WorkList {
+    entries: Arc<Mutex<Vec<Arc<WorkListEntry>>>>,
     /// Notified when a table enters the empty list.
-    entered: Arc<Notify>,
+    added: Arc<Notify>,
 }
 
 /// Entry of one table in a work list, with a flag that is set while the table is listed.
-struct Place {
+struct WorkListEntry {
     table: TableId,
-    is_taken: AtomicBool,
+    is_listed: AtomicBool,
 }
 
 /// Handle with which one table adds itself to a work list.
-pub(crate) struct Entrance {
-    place: Arc<Place>,
-    list: List,
+pub(crate) struct WorkListHandle {
+    entry: Arc<WorkListEntry>,
+    list: WorkList,
 }
 
-impl List {
+impl WorkList {
     /// Returns the tables in the list, and empties it.
     pub(crate) fn take(&self) -> Vec<TableId> {
-        let places = std::mem::take(&mut *self.places.lock());
-        let leave = |place: Arc<Place>| {
+        let entries = std::mem::take(&mut *self.entries.lock());
+        let leave = |entry: Arc<WorkListEntry>| {
             // Clear the flag before the caller locks the table, so that any later change lists the
             // table again.
-            place.is_taken.store(false, Relaxed);
-            place.table
+            entry.is_listed.store(false, Relaxed);
+            entry.table
         };
-        places.into_iter().map(leave).collect()
+        entries.into_iter().map(leave).collect()
     }
 
     /// Waits until there is a table in the list.
-    pub(crate) async fn filled(&self) {
+    pub(crate) async fn non_empty(&self) {
         // Register for the notification first, so that a table added right after the check is not
         // missed.
-        let entered = self.entered.notified();
-        if self.places.lock().is_empty() {
-            entered.await;
+        let added = self.added.notified();
+        if self.entries.lock().is_empty() {
+            added.await;
         }
     }
 
-    pub(crate) fn entrance(&self, table: TableId) -> Entrance {
-        let place = Arc::new(Place { table, is_taken: AtomicBool::new(false) });
-        Entrance { place, list: self.clone() }
+    pub(crate) fn handle_for(&self, table: TableId) -> WorkListHandle {
+        let entry = Arc::new(WorkListEntry { table, is_listed: AtomicBool::new(false) });
+        WorkListHandle { entry, list: self.clone() }
     }
 }
 
-impl Entrance {
+impl WorkListHandle {
     /// Adds the table to the list. This costs next to nothing if the table is there already, as
     /// after most writes.
     #[inline]
-    pub(crate) fn enter(&self) {
+    pub(crate) fn add(&self) {
         // Most calls end at the load. A swap would take the cache line from the other writers.
-        if !self.place.is_taken.load(Relaxed) && !self.place.is_taken.swap(true, Relaxed) {
-            let mut places = self.list.places.lock();
-            places.push(Arc::clone(&self.place));
-            if places.len() == 1 {
-                drop(places);
-                self.list.entered.notify_waiters();
+        if !self.entry.is_listed.load(Relaxed) && !self.entry.is_listed.swap(true, Relaxed) {
+            let mut entries = self.list.entries.lock();
+            entries.push(Arc::clone(&self.entry));
+            if entries.len() == 1 {
+                drop(entries);
+                self.list.added.notify_waiters();
             }
         }
     }
@@ -98,15 +98,15 @@ mod tests {
 
     #[test]
     fn a_table_is_listed_once_until_the_list_is_taken() {
-        let list = List::default();
-        let one = list.entrance(TableId(1));
-        let other = list.entrance(TableId(2));
-        one.enter();
-        other.enter();
-        one.enter();
+        let list = WorkList::default();
+        let one = list.handle_for(TableId(1));
+        let other = list.handle_for(TableId(2));
+        one.add();
+        other.add();
+        one.add();
         assert_eq!(list.take(), [TableId(1), TableId(2)]);
         assert_eq!(list.take(), []);
-        one.enter();
+        one.add();
         assert_eq!(list.take(), [TableId(1)]);
     }
 }

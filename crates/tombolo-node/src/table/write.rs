@@ -42,7 +42,7 @@
 //!
 //! # Invariants
 //!
-//! - Only [`Access::route`](crate::table::access::Access::route) decides whether a write may run
+//! - Only [`WriteAccess::route`](crate::table::access::WriteAccess::route) decides whether a write may run
 //!   locally. It reads atomics that may be stale, so the commit checks the leader's lease again
 //!   under the table's lock.
 //! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
@@ -62,15 +62,16 @@
 //! [optimistic concurrency control]: https://en.wikipedia.org/wiki/Optimistic_concurrency_control
 
 use super::access::Route;
-use super::long_transaction::Progress;
-use super::state::{BellGuard, Machine};
+use super::long_transaction::JobProgress;
+use super::state::{LockedState, NotifyingGuard};
 use super::watch::keys::KeyWatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
-use crate::callback::events::Guard;
+use crate::callback::events::CleanupGuard;
 use crate::clock::{millis_at, moment, now, now_and_nanos};
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::timeouts::{MAX_PROPOSAL_TIME, PROPOSAL_RETRY_DELAY};
 use std::fmt;
 use std::iter::once;
 use std::sync::Arc;
@@ -86,20 +87,14 @@ use tombolo_platform::timer;
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::MAX_RECORD;
 
-/// Upper limit of the time for which a proposal is repeated, whatever the caller's timeout.
-const MAX_PROPOSAL_TIME: Duration = Duration::from_secs(300);
-
-/// Pause before a refused proposal is repeated, in which the conflicting write can reach this node.
-const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(1);
-
 /// Number of keys of a bulk write that are loaded into the CPU cache at once.
 const PREFETCHED_KEYS: usize = 64;
 
 /// Number of writes beyond which a transaction holds its table for milliseconds.
-const MANY_WRITES: usize = 4_096;
+const LONG_LOCK_WRITES: usize = 4_096;
 
 /// Number of written bytes that take as long as one write.
-const BYTES_OF_WRITE: usize = 4_096;
+const BYTES_PER_WRITE: usize = 4_096;
 
 // The public methods. They check their arguments and describe a write, but do not route it.
 
@@ -124,8 +119,8 @@ impl<'a> Call<'a> {
     /// Converts the call to the form that is sent to the leader. Fails with [`Refused::Changed`] if
     /// this node already knows that a watched key has changed.
     fn with_condition(&self) -> Result<data::Call<'a>, Refused> {
-        let both = |all: ReadSet, watch: &&KeyWatch| Some(all.and(watch.condition()?));
-        let condition = self.unless_changed.iter().try_fold(ReadSet::default(), both);
+        let add_watch = |all: ReadSet, watch: &&KeyWatch| Some(all.and(watch.condition()?));
+        let condition = self.unless_changed.iter().try_fold(ReadSet::default(), add_watch);
         let condition = condition.ok_or(Refused::Changed)?;
         let Call { procedure, argument, long, .. } = *self;
         Ok(data::Call { procedure, argument, is_long: long, condition, ..data::Call::default() })
@@ -485,7 +480,7 @@ impl RawTable {
         if request.may_run_locally {
             // Only a write that cannot be sent to the leader may call a closure of the application.
             let locking =
-                if request.remote.is_some() { Locking::EditInPlace } else { Locking::Hold };
+                if request.remote.is_some() { Locking::EditInPlace } else { Locking::UnderLock };
             let claim = (self.route(request.order) != Route::Leader).then(|| self.claim_flush(ack));
             let outcome =
                 self.transactions().run_locally(request.order, locking, &mut request.run)?;
@@ -510,7 +505,7 @@ impl RawTable {
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
-        match self.transactions().run_locally(order, Locking::Hold, run)? {
+        match self.transactions().run_locally(order, Locking::UnderLock, run)? {
             LocalOutcome::Committed(receipt, output) => Ok((receipt, output)),
             LocalOutcome::Forward(ForwardReason::NotLeader) => Err(WriteError::NotLeader.into()),
             LocalOutcome::Forward(ForwardReason::Paused) => Err(WriteError::Paused.into()),
@@ -526,15 +521,22 @@ impl RawTable {
     /// Checks that the table accepts writes now, and that `size` bytes fit into one record.
     #[inline]
     pub fn check(&self, size: usize) -> Result<(), WriteError> {
+        self.check_writable()?;
+        if size > MAX_RECORD {
+            return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
+        }
+        Ok(())
+    }
+
+    /// Checks that the table is open, and that the node has not stopped.
+    #[inline]
+    pub(super) fn check_writable(&self) -> Result<(), WriteError> {
         if !self.is_writable() {
-            let withdrawn = self.is_withdrawn();
-            return Err(if withdrawn { WriteError::TableDropped } else { WriteError::NotReady });
+            let is_dropped = self.is_dropped();
+            return Err(if is_dropped { WriteError::TableDropped } else { WriteError::NotReady });
         }
         if self.mesh().has_ended() {
             return Err(WriteError::Stopped);
-        }
-        if size > MAX_RECORD {
-            return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
         }
         Ok(())
     }
@@ -570,7 +572,7 @@ impl TransactionBatch<'_> {
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<LocalOutcome<R>, E> {
         let table = self.table();
-        table.check(0)?;
+        table.check_writable()?;
         let rules = self.rules();
         // Ask without the lock first, because a large transaction may hold the lock for seconds.
         let route = table.state.access.route(rules, order);
@@ -600,24 +602,25 @@ impl TransactionBatch<'_> {
             let was_locked = self.is_locked();
             return self.with_writer(|writer| {
                 // If the batch had the lock, `route` is current, and `transact` checks the rest.
-                if !was_locked && let Some(early) = admit(writer) {
-                    return early;
+                if !was_locked && let Some(early_result) = admit(writer) {
+                    return early_result;
                 }
                 let checked_run = |transaction: &mut Transaction<'_>| {
                     let output = guarded_run(transaction);
                     transaction.check_decided().or(Err(WriteError::Unresolved))?;
                     output
                 };
-                let done = writer.transact(order, checked_run)?;
-                done.map_or_else(refuse, |(output, seq)| committed(output, seq))
+                let outcome = writer.transact(order, checked_run)?;
+                outcome.map_or_else(refuse, |(output, seq)| committed(output, seq))
             });
         }
-        let locking = if rules.has_function { Locking::AvoidForResolver } else { Locking::Hold };
-        self.run_and_commit(locking, admit, guarded_run, |writer, draft, result| match result {
+        let locking =
+            if rules.has_function { Locking::AvoidForResolver } else { Locking::UnderLock };
+        self.run_and_commit(locking, admit, guarded_run, |writer, rw_set, result| match result {
             Err(UnresolvedConflict) => Some(Err(WriteError::Unresolved.into())),
             // An error counts only if the reads that led to it are still valid.
-            Ok(Err(error)) => draft.is_valid(writer.records).then_some(Err(error)),
-            Ok(Ok(output)) => match writer.commit(draft, order) {
+            Ok(Err(error)) => rw_set.is_valid(writer.records).then_some(Err(error)),
+            Ok(Ok(output)) => match writer.commit(rw_set, order) {
                 Ok(seq) => Some(committed(output, seq)),
                 Err(Refusal::Changed) => None,
                 Err(refusal) => Some(refuse(refusal)),
@@ -686,11 +689,11 @@ impl RawTable {
     ) -> Result<Option<Receipt>, WriteError> {
         self.route(Order::Table).require_local()?;
         let run = |transaction: &mut Transaction<'_>| {
-            let done = strings.clone().try_for_each(|(key, value)| match value {
+            let result = strings.clone().try_for_each(|(key, value)| match value {
                 Some(value) => transaction.put(key, value, expires.map(moment)),
                 None => transaction.delete_stored(key).map(drop),
             });
-            done.map_err(WriteError::from)
+            result.map_err(WriteError::from)
         };
         Ok(self.try_submit(Order::Table, run)?.0)
     }
@@ -707,14 +710,14 @@ impl RawTable {
     }
 
     #[cold]
-    fn protect_new_records(&self, guard: Arc<Guard>, transaction: &mut Transaction<'_>) {
+    fn protect_new_records(&self, guard: Arc<CleanupGuard>, transaction: &mut Transaction<'_>) {
         let records = self.state.records.clone();
         let table = self.id();
-        let logged = self.state.time.logged();
+        let log_time = self.state.clock.log_time();
         let offset = self.clock_offset();
         transaction.protect(move |key| {
-            let siblings = records.siblings(key, logged.unwrap_or_else(now));
-            siblings.iter().any(|kept| guard.spares(table, offset, &kept.entry()))
+            let siblings = records.siblings(key, log_time.unwrap_or_else(now));
+            siblings.iter().any(|version| guard.protects(table, offset, &version.entry()))
         });
     }
 }
@@ -766,8 +769,8 @@ impl RawTable {
             return Ok(ForwardOutcome::Propose(ProposalReason::Guarded));
         }
         let shared_reply = match remote.body {
-            CallBody::Operations(ops) if !self.is_strict() => {
-                self.check(0)?;
+            CallBody::Operations(ops) if self.is_replicated_by_ops() => {
+                self.check_writable()?;
                 self.engine().request_shared(self, ops, ack, timeout).await
             }
             _ => None,
@@ -803,15 +806,14 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<LeaderReply, WriteError> {
-        self.check(0)?;
-        if call.argument.len() > self.memory().room() {
+        self.check_writable()?;
+        if call.argument.len() > self.memory().max_request_bytes() {
             return Err(WriteError::MemoryFull);
         }
         let encoded = data::Call { pressure: self.pressure(), ..call }.encode();
-        let reply = if self.is_strict() {
-            (Box::pin(self.node().strict.request(self, Some(encoded), timeout)).await?, None)
-        } else {
-            self.engine().request(self, encoded, ack, timeout).await
+        let reply = match self.raft_backend() {
+            Some(raft) => (Box::pin(raft.request(self, Some(encoded), timeout)).await?, None),
+            None => self.engine().request(self, encoded, ack, timeout).await,
         };
         self.finish_request(reply, ack, timeout).await
     }
@@ -825,14 +827,14 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<LeaderReply, WriteError> {
         // A dropped table has no leader, so a retry would not help.
-        if self.is_withdrawn() {
+        if self.is_dropped() {
             return Err(WriteError::TableDropped);
         }
         match reply {
             Reply::Executed(ExecutedReply { is_payload_lost: true, .. }) => Err(WriteError::Lost),
-            Reply::Executed(mut done) => {
-                let output = done.payload.take().unwrap_or_default();
-                let acked = self.acknowledged_after_reply(done, ack, timeout).await;
+            Reply::Executed(mut executed) => {
+                let output = executed.payload.take().unwrap_or_default();
+                let acked = self.acknowledged_after_reply(executed, ack, timeout).await;
                 Ok(LeaderReply::Committed(Committed { output, acked }))
             }
             Reply::Refused(refused) => Ok(LeaderReply::Refused(refused)),
@@ -895,17 +897,17 @@ impl RawTable {
         loop {
             // In a strict table, the draft must see all committed writes and the leader's time.
             self.barrier(timeout).await?;
-            let (draft, result) = match request.remote {
+            let (rw_set, result) = match request.remote {
                 Some(RemoteCall { body: CallBody::Procedure(call), decode }) => {
-                    let (draft, output) = self.draft_procedure(call, reason).await?;
-                    (draft, output.and_then(|output| decode(output.into())).map_err(E::from))
+                    let (rw_set, output) = self.run_procedure_uncommitted(call, reason).await?;
+                    (rw_set, output.and_then(|output| decode(output.into())).map_err(E::from))
                 }
-                _ => self.draft(&mut request.run)?,
+                _ => self.run_uncommitted(&mut request.run)?,
             };
             // A failed run is proposed too, without writes. Its error may come from a stale read,
             // and counts only once the leader has validated the reads.
             let mut buffer = Vec::new();
-            let proposal = data::Call::of_proposal(draft, &mut buffer);
+            let proposal = data::Call::of_proposal(rw_set, &mut buffer);
             match self.send_to_leader(proposal, ack, timeout).await? {
                 LeaderReply::Committed(Committed { acked, .. }) => {
                     return Ok(Committed { output: result?, acked });
@@ -922,7 +924,7 @@ impl RawTable {
 
     /// Runs a transaction on this node's copy, without the lock and without a commit. Returns the
     /// draft, which is the set of its reads and writes, and the result of `run`.
-    fn draft<R, E>(
+    fn run_uncommitted<R, E>(
         &self,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(ReadWriteSet, Result<R, E>), WriteError> {
@@ -931,14 +933,14 @@ impl RawTable {
         self.apply_guard(&mut transaction);
         let result = transaction.attempt(run);
         transaction.check_decided().or(Err(WriteError::Unresolved))?;
-        let draft = transaction.finish();
-        self.with_writer(|writer| writer.reserve(&draft));
-        Ok((draft, result))
+        let rw_set = transaction.finish();
+        self.with_writer(|writer| writer.reserve(&rw_set));
+        Ok((rw_set, result))
     }
 
-    /// Does the same as [`RawTable::draft`] for a procedure of the application. The procedure may
+    /// Does the same as [`RawTable::run_uncommitted`] for a procedure of the application. The procedure may
     /// block, so it runs on a thread of its own.
-    async fn draft_procedure(
+    async fn run_procedure_uncommitted(
         &self,
         call: Call<'_>,
         reason: ProposalReason,
@@ -952,13 +954,19 @@ impl RawTable {
         }
         // The thread needs its own copy of the call, and must not keep the node running.
         let encoded = call.with_condition()?.encode();
-        let table = self.with_node(self.node().lend(self.guard().cloned()));
-        let draft = move || {
+        let table = self.with_node(self.node().non_owning(self.guard().cloned()));
+        let run_on_thread = move || {
             let call = data::Call::decode(&encoded).expect("this node has encoded the call");
-            let run = |at: &mut Transaction<'_>, _: &[u8]| procedures.run(&table, &call, None, at);
-            table.draft(|transaction| Ok(call.run(transaction, &run)?))
+            let run = |transaction: &mut Transaction<'_>, _: &[u8]| {
+                procedures.run(&table, &call, None, transaction)
+            };
+            table.run_uncommitted(|transaction| Ok(call.run(transaction, &run)?))
         };
-        self.engine().runtime().spawn_blocking(draft).await.unwrap_or(Err(WriteError::Stopped))
+        self.engine()
+            .runtime()
+            .spawn_blocking(run_on_thread)
+            .await
+            .unwrap_or(Err(WriteError::Stopped))
     }
 }
 
@@ -992,10 +1000,10 @@ impl RawTable {
                 call.run(transaction, run)
                     .inspect(|_| _ = transaction.build_pages(request.id.origin))
             },
-            |writer, draft, output| match output {
+            |writer, rw_set, output| match output {
                 Ok(output) => {
-                    let served =
-                        cancelled().or_else(|| writer.commit_request(request, call, draft, output));
+                    let served = cancelled()
+                        .or_else(|| writer.commit_request(request, call, rw_set, output));
                     // `is_wanted` also records progress, so a long commit counts as no hang.
                     is_wanted();
                     served
@@ -1010,8 +1018,8 @@ impl RawTable {
 
     /// Cancels a long request that hangs, so that it writes nothing. Returns false if the request
     /// has made progress, or may be committing.
-    pub(crate) fn give_up(&self, job: &Progress) -> bool {
-        self.state.machine.try_lock_for(Duration::ZERO).is_some_and(|_locked| job.give_up())
+    pub(crate) fn cancel_if_idle(&self, job: &JobProgress) -> bool {
+        self.state.locked.try_lock_for(Duration::ZERO).is_some_and(|_locked| job.cancel_if_idle())
     }
 }
 
@@ -1022,9 +1030,9 @@ pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
 /// The reading of the clock that all writes under one hold of the lock share.
 #[derive(Clone, Copy)]
-pub(crate) struct WriteTime {
+struct WriteTime {
     /// The time of the table.
-    pub(crate) now: Millis,
+    now: Millis,
     /// True if the process has stood still, and does not know yet whether it still leads.
     has_stalled: bool,
 }
@@ -1037,7 +1045,7 @@ enum Locking {
     /// wait meanwhile, so this is not for the code of an application.
     EditInPlace,
     /// The transaction is short, and runs under the lock.
-    Hold,
+    UnderLock,
     /// The transaction is short, but may call the application's resolver, which may be slow.
     AvoidForResolver,
     /// The transaction may take long, like a Lua script.
@@ -1053,7 +1061,7 @@ impl TransactionBatch<'_> {
     ///
     /// Before each run, `admit` may return a result that ends the attempt. After the run, `commit`
     /// returns the result, or `None` if the reads are stale and `run` must be called again. Both
-    /// are called under the lock. The batch keeps the lock only with [`Locking::Hold`].
+    /// are called under the lock. The batch keeps the lock only with [`Locking::UnderLock`].
     #[inline]
     fn run_and_commit<R, T>(
         &mut self,
@@ -1066,7 +1074,7 @@ impl TransactionBatch<'_> {
             let output = run(transaction);
             transaction.check_decided().map(|()| output).or(Err(UnresolvedConflict))
         };
-        if locking == Locking::Hold {
+        if locking == Locking::UnderLock {
             return self.with_writer(|writer| run_locked(writer, admit, checked_run, commit));
         }
         self.unlock();
@@ -1082,8 +1090,8 @@ fn run_locked<R, T>(
     mut run: impl FnMut(&mut Transaction<'_>) -> R,
     commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, R) -> Option<T>,
 ) -> T {
-    if let Some(early) = admit(writer) {
-        return early;
+    if let Some(early_result) = admit(writer) {
+        return early_result;
     }
     let mut transaction = writer.begin();
     let result = run(&mut transaction);
@@ -1106,21 +1114,21 @@ impl RawTable {
                 self.with_writer(|writer| admit(writer).map_or_else(|| Ok(writer.start()), Err));
             let start = match admitted {
                 Ok(start) => start.with_function_calls(locking == Locking::AvoidForResolver),
-                Err(early) => return early,
+                Err(early_result) => return early_result,
             };
             let mut transaction = Transaction::optimistic(&self.state.records, start);
             let result = run(&mut transaction);
             let writes = transaction.written();
-            let draft = transaction.finish();
-            let bytes = draft.bytes();
-            let validate = || self.with_writer(|writer| commit(writer, draft, result));
-            if let Some(done) = self.hold(writes, bytes, validate) {
-                return done;
+            let rw_set = transaction.finish();
+            let bytes = rw_set.bytes();
+            let validate = || self.with_writer(|writer| commit(writer, rw_set, result));
+            if let Some(result) = self.track_long_lock(writes, bytes, validate) {
+                return result;
             }
         }
         let locked_run = || self.with_writer(|writer| run_locked(writer, admit, run, commit));
         if locking == Locking::AvoidForLongRun {
-            self.state.common.lists.holds.run(self.congestion(), locked_run)
+            self.state.resources.lists.long_locks.run(self.congestion(), locked_run)
         } else {
             locked_run()
         }
@@ -1130,12 +1138,12 @@ impl RawTable {
     /// begin here, because they write only to this node's copy and need no route.
     #[inline]
     pub(crate) fn with_writer<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
-        let mut machine = self.state.machine.lock();
-        let result = self.write_to(&mut machine, step);
-        let displaced = machine.keyspace().take_displaced();
-        drop(machine);
+        let mut locked = self.state.locked.lock();
+        let result = self.write_to(&mut locked, step);
+        let displaced = locked.keyspace().take_displaced();
+        drop(locked);
         if !displaced.is_empty() {
-            self.state.common.caches.evict_displaced(displaced);
+            self.state.resources.evictable_tables.evict_displaced(displaced);
         }
         result
     }
@@ -1144,31 +1152,31 @@ impl RawTable {
     #[inline]
     pub(crate) fn write_to<'r, R>(
         &'r self,
-        machine: &mut Machine,
+        locked: &mut LockedState,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
-        let time = self.write_time(machine);
-        let result = step(&mut self.writer(machine, time));
-        self.finish_writes(machine);
+        let time = self.write_time(locked);
+        let result = step(&mut self.writer(locked, time));
+        self.finish_writes(locked);
         result
     }
 
     /// Reads the clock for the writes under one hold of the lock.
     #[inline]
-    pub(crate) fn write_time(&self, machine: &mut Machine) -> WriteTime {
-        let (now, steady) = self.read_clock(machine.table_mut());
-        WriteTime { now, has_stalled: self.mesh().has_stalled(steady) }
+    fn write_time(&self, locked: &mut LockedState) -> WriteTime {
+        let (now, monotonic_now) = self.read_clock(locked.table_mut());
+        WriteTime { now, has_stalled: self.mesh().has_stalled(monotonic_now) }
     }
 
     /// Returns the writer of the locked table. Every write that this node makes passes through such
     /// a writer. The caller must call [`RawTable::finish_writes`] before it releases the lock.
     #[inline]
-    pub(crate) fn writer<'w, 'r: 'w>(
+    fn writer<'w, 'r: 'w>(
         &'r self,
-        machine: &'w mut Machine,
+        locked: &'w mut LockedState,
         WriteTime { now, has_stalled }: WriteTime,
     ) -> Writer<'w, 'r> {
-        let (table, keyspace, peers) = machine.writing();
+        let (table, keyspace, peers) = locked.split_for_write();
         Writer {
             table,
             keyspace,
@@ -1177,29 +1185,38 @@ impl RawTable {
             outbox: peers,
             now,
             pressure: self.pressure(),
-            memory_limit: self.memory().room(),
+            memory_limit: self.memory().max_request_bytes(),
             has_stalled,
         }
     }
 
     /// Ends the writes under one hold of the lock, and has their ops flushed to the peers.
     #[inline]
-    pub(crate) fn finish_writes(&self, machine: &mut Machine) {
-        let (table, keyspace, peers) = machine.writing();
-        let Some(seq) = peers.take_last() else { return };
+    fn finish_writes(&self, locked: &mut LockedState) {
+        let (table, keyspace, peers) = locked.split_for_write();
+        let Some(seq) = peers.take_last_seq() else { return };
         self.memory().count_evictions(keyspace.take_evicted());
         // Without a peer to wait for, no acknowledgement will come, so the write counts as
         // acknowledged. After the end of the node the peers are missing only because the links were
         // closed.
-        let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation));
+        let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation()));
         self.state.acks.wrote(seq, !is_awaited && !self.mesh().has_ended());
         self.mesh().schedule_flush_of_ops();
     }
 
     /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.
-    pub(crate) fn hold<R>(&self, writes: usize, bytes: usize, step: impl FnOnce() -> R) -> R {
-        let is_long = writes + bytes / BYTES_OF_WRITE > MANY_WRITES;
-        if is_long { self.state.common.lists.holds.run(self.congestion(), step) } else { step() }
+    pub(crate) fn track_long_lock<R>(
+        &self,
+        writes: usize,
+        bytes: usize,
+        step: impl FnOnce() -> R,
+    ) -> R {
+        let is_long = writes + bytes / BYTES_PER_WRITE > LONG_LOCK_WRITES;
+        if is_long {
+            self.state.resources.lists.long_locks.run(self.congestion(), step)
+        } else {
+            step()
+        }
     }
 
     /// Returns the shortage of memory that this node's writes to the table meet.
@@ -1224,7 +1241,7 @@ impl RawTable {
 // A batch is not a transaction. Each of its transactions commits or fails alone, and readers on
 // other threads may see the first before the second has run. [`TransactionBatch::write`] is in
 // `write.rs`, and [`TransactionBatch::read`] in `read.rs`. A single local write, and a single
-// [`RawTable::look`], is a batch of one.
+// [`RawTable::read_transaction`], is a batch of one.
 //
 // Invariant: no transaction sees a write that was made at a later time than its own. While the
 // batch holds the lock, nobody else writes. Without the lock, it reads the clock again whenever
@@ -1239,7 +1256,7 @@ pub struct TransactionBatch<'t> {
     table: &'t RawTable,
     rules: TableRules,
     /// The table's lock, with the time at which it was taken.
-    lock: Option<(BellGuard<'t, Machine>, WriteTime)>,
+    lock: Option<(NotifyingGuard<'t, LockedState>, WriteTime)>,
     /// The time of the reads without the lock.
     read_time: Millis,
     /// The version of the records just before `read_time` was read from the clock.
@@ -1307,18 +1324,18 @@ impl<'t> TransactionBatch<'t> {
 
     #[inline(never)]
     fn release_lock(&mut self) {
-        if let Some((mut machine, _)) = self.lock.take() {
-            self.table.finish_writes(&mut machine);
+        if let Some((mut locked, _)) = self.lock.take() {
+            self.table.finish_writes(&mut locked);
         }
     }
 
     #[inline(never)]
     fn take_lock(&mut self) {
-        let mut machine = self.table.state.machine.lock();
-        let time = self.table.write_time(&mut machine);
-        self.rules = machine.keyspace().rules();
+        let mut locked = self.table.state.locked.lock();
+        let time = self.table.write_time(&mut locked);
+        self.rules = locked.keyspace().rules();
         self.read_version = None;
-        self.lock = Some((machine, time));
+        self.lock = Some((locked, time));
     }
 
     #[inline]
@@ -1334,24 +1351,24 @@ impl<'t> TransactionBatch<'t> {
 
     /// Does the same as [`RawTable::with_writer`], but usually keeps the lock.
     #[inline]
-    pub(crate) fn with_writer<R>(&mut self, step: impl FnOnce(&mut Writer<'_, 't>) -> R) -> R {
+    fn with_writer<R>(&mut self, step: impl FnOnce(&mut Writer<'_, 't>) -> R) -> R {
         if !self.is_locked() {
             self.take_lock();
         }
-        let (machine, time) = self.lock.as_mut().expect("the lock was just taken");
-        let result = step(&mut self.table.writer(machine, *time));
+        let (locked, time) = self.lock.as_mut().expect("the lock was just taken");
+        let result = step(&mut self.table.writer(locked, *time));
         // The next write may need the memory of these keys, and their tables have other locks.
-        let displaced = machine.keyspace().take_displaced();
+        let displaced = locked.keyspace().take_displaced();
         if !displaced.is_empty() {
             self.release_lock();
-            self.table.state.common.caches.evict_displaced(displaced);
+            self.table.state.resources.evictable_tables.evict_displaced(displaced);
         }
         result
     }
 
     /// Returns the conditions of the next read, which finds the records at `version`.
     #[inline]
-    pub(crate) fn start_of_read(&mut self, version: RecordsVersion) -> TransactionContext {
+    pub(crate) fn next_read_context(&mut self, version: RecordsVersion) -> TransactionContext {
         // Such a read may call the application's resolver, which must not run under the lock.
         if self.rules.has_function {
             self.unlock();
@@ -1370,9 +1387,9 @@ impl<'t> TransactionBatch<'t> {
         let (now, nanos) = now_and_nanos();
         // Picking a random member needs no better seed, and most reads need none.
         self.seed = self.seed.max(nanos);
-        if let Some(logged) = self.table.state.time.logged() {
+        if let Some(log_time) = self.table.state.clock.log_time() {
             // The log changes the time and its offset also without a write, so neither is kept.
-            self.read_time = logged;
+            self.read_time = log_time;
             self.rules = self.table.rules();
         } else {
             self.read_time = now;
@@ -1409,30 +1426,32 @@ impl Drop for TransactionBatch<'_> {
 #[derive(Clone)]
 pub struct RawBatch {
     table: RawTable,
-    steps: Vec<Step>,
+    writes: Vec<BatchedWrite>,
 }
 
-debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.steps.len());
+debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.writes.len());
 
 #[derive(Clone)]
-enum Step {
+enum BatchedWrite {
     Put { key: Vec<u8>, value: Vec<u8>, expires: Option<SystemTime> },
     Delete { key: Vec<u8> },
     DeleteObject { key: Vec<u8>, object: Vec<u8> },
 }
 
-impl Step {
+impl BatchedWrite {
     fn key(&self) -> &[u8] {
         match self {
-            Step::Put { key, .. } | Step::Delete { key } | Step::DeleteObject { key, .. } => key,
+            BatchedWrite::Put { key, .. }
+            | BatchedWrite::Delete { key }
+            | BatchedWrite::DeleteObject { key, .. } => key,
         }
     }
 
     fn size(&self) -> usize {
         let value = match self {
-            Step::Put { value, .. } => value.len(),
-            Step::DeleteObject { object, .. } => object.len(),
-            Step::Delete { .. } => 0,
+            BatchedWrite::Put { value, .. } => value.len(),
+            BatchedWrite::DeleteObject { object, .. } => object.len(),
+            BatchedWrite::Delete { .. } => 0,
         };
         self.key().len() + value
     }
@@ -1441,28 +1460,28 @@ impl Step {
 impl RawTable {
     /// Begins a batch of writes of this table.
     pub fn batch(&self) -> RawBatch {
-        RawBatch { table: self.clone(), steps: Vec::new() }
+        RawBatch { table: self.clone(), writes: Vec::new() }
     }
 }
 
 impl RawBatch {
     /// Adds a put to the batch; see [`RawTable::insert`].
     pub fn insert(mut self, key: &[u8], value: &[u8], expires: Option<SystemTime>) -> RawBatch {
-        self.steps.push(Step::Put { key: key.to_vec(), value: value.to_vec(), expires });
+        self.writes.push(BatchedWrite::Put { key: key.to_vec(), value: value.to_vec(), expires });
         self
     }
 
     /// Adds a delete to the batch; see [`RawTable::remove`]. In a bag it deletes all objects of the
     /// key.
     pub fn remove(mut self, key: &[u8]) -> RawBatch {
-        self.steps.push(Step::Delete { key: key.to_vec() });
+        self.writes.push(BatchedWrite::Delete { key: key.to_vec() });
         self
     }
 
     /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
     /// looked up when the batch is written.
     pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
-        self.steps.push(Step::DeleteObject { key: key.to_vec(), object: object.to_vec() });
+        self.writes.push(BatchedWrite::DeleteObject { key: key.to_vec(), object: object.to_vec() });
         self
     }
 
@@ -1475,12 +1494,12 @@ impl RawBatch {
     /// [`WriteError`]; no part of the batch is written then. An `ordered` table takes
     /// [`RawTable::write`] instead.
     pub fn write(self) -> Result<Option<Receipt>, WriteError> {
-        for step in &self.steps {
-            if let Step::Put { key, value, .. } = step {
+        for write in &self.writes {
+            if let BatchedWrite::Put { key, value, .. } = write {
                 self.table.check_encoding(key, value)?;
             }
         }
-        self.make()
+        self.try_write()
     }
 
     /// Returns the table that the batch writes to.
@@ -1492,50 +1511,50 @@ impl RawBatch {
     /// Writes the batch as [`RawBatch::write`] does, but keeps it, so that the caller can try again
     /// after a pause of the table.
     #[inline]
-    pub fn make(&self) -> Result<Option<Receipt>, WriteError> {
-        let RawBatch { table, steps } = self;
-        if steps.is_empty() {
+    pub fn try_write(&self) -> Result<Option<Receipt>, WriteError> {
+        let RawBatch { table, writes } = self;
+        if writes.is_empty() {
             return Ok(None);
         }
         table.route(Order::Table).require_local()?;
-        Ok(table.try_submit(Order::Table, |transaction| self.fill(transaction))?.0)
+        Ok(table.try_submit(Order::Table, |transaction| self.apply_to(transaction))?.0)
     }
 
     /// Returns the writes of the batch as operations, for a table that is no bag.
     pub fn operations(&self) -> Result<Vec<AtomicOp>, WriteError> {
-        let operation = |step: &Step| match step {
-            Step::Put { key, value, expires } => {
+        let operation = |write: &BatchedWrite| match write {
+            BatchedWrite::Put { key, value, expires } => {
                 let put = Edit::Put { value: value[..].into(), expiry: (*expires).into() };
                 Ok(AtomicOp::new(&key[..], put))
             }
-            Step::Delete { key } => Ok(AtomicOp::new(&key[..], Edit::Delete)),
-            Step::DeleteObject { .. } => Err(WriteError::Kind(self.table.kind())),
+            BatchedWrite::Delete { key } => Ok(AtomicOp::new(&key[..], Edit::Delete)),
+            BatchedWrite::DeleteObject { .. } => Err(WriteError::Kind(self.table.kind())),
         };
-        self.steps.iter().map(operation).collect()
+        self.writes.iter().map(operation).collect()
     }
 
     /// Makes the writes of the batch in a transaction.
-    fn fill(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
+    fn apply_to(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
         let table = &self.table;
-        for step in &self.steps {
-            table.check(step.size())?;
-            match step {
-                Step::Put { key, value, expires } => {
+        for write in &self.writes {
+            table.check(write.size())?;
+            match write {
+                BatchedWrite::Put { key, value, expires } => {
                     table.must_not_be_bag()?;
                     transaction.put(key, value, *expires)?;
                 }
-                Step::Delete { key } if table.kind() == Kind::Bag => {
+                BatchedWrite::Delete { key } if table.kind() == Kind::Bag => {
                     for composite in &table.composites(key) {
                         transaction.delete_stored(composite)?;
                     }
                 }
-                Step::Delete { key } => drop(transaction.delete_stored(key)?),
-                Step::DeleteObject { key, object } => {
+                BatchedWrite::Delete { key } => drop(transaction.delete_stored(key)?),
+                BatchedWrite::DeleteObject { key, object } => {
                     table.must_be_bag()?;
-                    let (composite, value) = table.place(key, object);
+                    let (composite, value) = table.record_of_object(key, object);
                     // With a second key the bag may hold another version, which must stay.
                     if transaction
-                        .string(&composite, |held| held.map(|held| held.bytes()) == Some(value))?
+                        .string(&composite, |stored| stored.map(|it| it.bytes()) == Some(value))?
                     {
                         transaction.delete_stored(&composite)?;
                     }

@@ -4,7 +4,8 @@
 //! they asked. None of them takes a lock. Nothing here judges the peer: the engine turns the
 //! timestamps into a [`LinkSample`], and [`Liveness`](tombolo_core::Liveness) decides.
 
-use crate::clock::{millis, steady};
+use crate::clock::{millis, monotonic};
+use crate::timeouts::MAX_BUSY_TIME;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,6 +13,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{LinkSample, LivenessTimeouts, Millis, TICK};
 use tombolo_platform::timer::sleep_until;
+
+/// Milliseconds for which a slow answer is remembered.
+const SLOW_REPLY_MEMORY_MILLIS: u64 = 60_000;
 
 /// The timestamps of one link, in milliseconds of the steady clock.
 ///
@@ -219,66 +223,65 @@ impl DataProbes {
 
 // MERGED: Record of a peer's slowest answer.
 
-/// Milliseconds for which a slow answer is remembered.
-const TOLD: u64 = 60_000;
-
 /// The slowest recent answer of a peer.
 #[derive(Default)]
-pub(crate) struct Slowest(Mutex<Answer>);
+pub(crate) struct SlowestReply(Mutex<TimedReply>);
 
 #[derive(Clone, Copy, Default)]
-struct Answer {
+struct TimedReply {
     took: u64,
-    came: u64,
+    arrived: u64,
 }
 
-impl Slowest {
+impl SlowestReply {
     /// Notes an answer that took `took` milliseconds.
     pub(crate) fn note(&self, took: u64) {
-        let came = steady().0;
+        let arrived = monotonic().0;
         let mut slowest = self.0.lock();
-        if took >= slowest.took || came.saturating_sub(slowest.came) >= TOLD {
-            *slowest = Answer { took, came };
+        if took >= slowest.took
+            || arrived.saturating_sub(slowest.arrived) >= SLOW_REPLY_MEMORY_MILLIS
+        {
+            *slowest = TimedReply { took, arrived };
         }
     }
 
     /// Returns the time that the slowest answer took, in milliseconds, or 0 if there was none
     /// recently.
-    pub(crate) fn took(&self) -> u64 {
+    pub(crate) fn millis(&self) -> u64 {
         let slowest = *self.0.lock();
-        if steady().0.saturating_sub(slowest.came) < TOLD { slowest.took } else { 0 }
+        if monotonic().0.saturating_sub(slowest.arrived) < SLOW_REPLY_MEMORY_MILLIS {
+            slowest.took
+        } else {
+            0
+        }
     }
 }
 
 // MERGED: Time in which late answers are expected, because a node is busy.
 
-/// Longest time for which a node counts as busy with one step, and by which a timeout is extended.
-/// A node that needs longer may hang, and is treated as frozen.
-pub(crate) const LONGEST: Duration = Duration::from_secs(120);
-
 /// The end of the time in which lateness is excused, by the steady clock.
 #[derive(Default)]
-pub(crate) struct Excuse(AtomicU64);
+pub(crate) struct GracePeriod(AtomicU64);
 
-impl Excuse {
+impl GracePeriod {
     /// Makes the excuse hold for at least `span` from now.
     pub(crate) fn extend(&self, span: Duration) {
-        self.0.fetch_max(steady().plus(millis(span)).0, Relaxed);
+        self.0.fetch_max(monotonic().plus(millis(span)).0, Relaxed);
     }
 
-    pub(crate) fn holds(&self) -> bool {
-        !self.left().is_zero()
+    pub(crate) fn is_active(&self) -> bool {
+        !self.remaining().is_zero()
     }
 
-    fn left(&self) -> Duration {
-        Duration::from_millis(self.0.load(Relaxed).saturating_sub(steady().0))
+    fn remaining(&self) -> Duration {
+        Duration::from_millis(self.0.load(Relaxed).saturating_sub(monotonic().0))
     }
 
-    /// Waits until `deadline`, and then while the excuse holds, for at most [`LONGEST`].
-    pub(crate) async fn outlast(&self, deadline: Instant) {
+    /// Waits until `deadline`, and then while the excuse holds, for at most [`MAX_BUSY_TIME`].
+    pub(crate) async fn wait_past(&self, deadline: Instant) {
         sleep_until(deadline).await;
-        while self.holds() && deadline.elapsed() < LONGEST {
-            sleep_until((Instant::now() + self.left()).min(deadline + LONGEST)).await;
+        while self.is_active() && deadline.elapsed() < MAX_BUSY_TIME {
+            sleep_until((Instant::now() + self.remaining()).min(deadline + MAX_BUSY_TIME)).await;
         }
     }
 }

@@ -28,15 +28,13 @@
 //!
 //! A node on the program's runtime delegates nothing, because its wake-ups are cheap.
 
+use crate::timeouts::WATCHDOG_INTERVAL;
 use parking_lot::Mutex;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
 use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::Notify;
-
-/// Time after which the node does a job that the program has not done.
-const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of waiters from which only the first is woken by the node.
 const MIN_DELEGATED_WAITERS: usize = 4;

@@ -9,9 +9,9 @@
 //! pause cannot cost the lead, but leaves the node behind: see [`crate::transport::pauses`].
 
 use super::Mesh;
-use super::activity::LONGEST;
 use super::link::Link;
-use crate::clock::{millis, steady};
+use crate::clock::{millis, monotonic};
+use crate::timeouts::{MAX_BUSY_TIME, STALL_PING_INTERVAL};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
@@ -23,74 +23,78 @@ use tokio::sync::oneshot;
 use tombolo_core::{LivenessTimeouts, Millis};
 use tombolo_platform::task;
 
-/// Interval of the pings after a stall.
-const ASKS_EVERY: Duration = Duration::from_millis(10);
-
 /// Handle of the thread, which ends when the handle is dropped.
-pub(crate) struct Pulse {
-    /// Time of the last [`Pulse::note_round`], by the steady clock.
-    round: Arc<AtomicU64>,
+pub(crate) struct HeartbeatThread {
+    /// Time of the last [`HeartbeatThread::note_tick`], by the steady clock.
+    last_tick: Arc<AtomicU64>,
     mesh: Arc<Mesh>,
     timeouts: LivenessTimeouts,
     _alive: oneshot::Sender<Infallible>,
 }
 
-impl Pulse {
+impl HeartbeatThread {
     /// Starts the thread.
-    pub(crate) fn start(mesh: Arc<Mesh>, timeouts: LivenessTimeouts) -> io::Result<Pulse> {
-        let round = Arc::new(AtomicU64::new(steady().0));
+    pub(crate) fn start(
+        mesh: Arc<Mesh>,
+        timeouts: LivenessTimeouts,
+    ) -> io::Result<HeartbeatThread> {
+        let last_tick = Arc::new(AtomicU64::new(monotonic().0));
         let (alive, mut ended) = oneshot::channel();
-        mesh.awake_until.store(steady().plus(millis(timeouts.longest_stall())).0, Relaxed);
-        let pulse =
-            Pulse { round: Arc::clone(&round), mesh: Arc::clone(&mesh), timeouts, _alive: alive };
+        mesh.awake_until.store(monotonic().plus(millis(timeouts.longest_stall())).0, Relaxed);
+        let handle = HeartbeatThread {
+            last_tick: Arc::clone(&last_tick),
+            mesh: Arc::clone(&mesh),
+            timeouts,
+            _alive: alive,
+        };
         task::spawn_thread("tombolo-pulse", move || {
             let mut peers = BTreeSet::new();
             while task::block_for(timeouts.busy_interval(), &mut ended).is_none() {
-                let stalled = time_since(&round);
+                let stalled = time_since(&last_tick);
                 beat(&mesh, &timeouts, stalled);
                 // A node that was busy for too long has told its peers nothing, like a frozen one.
-                if stalled >= LONGEST {
+                if stalled >= MAX_BUSY_TIME {
                     continue;
                 }
                 // The links are read before the clock, because a stall breaks them.
                 let mut linked = std::mem::take(&mut *mesh.newly_linked.lock());
-                linked.extend(mesh.links().iter().map(|link| link.peer.name.clone()));
-                let now = steady();
+                linked.extend(mesh.links().iter().map(|link| link.peer().name.clone()));
+                let now = monotonic();
                 if mesh.has_stalled(now) {
                     peers.extend(linked);
-                    hear_from(&mesh, &timeouts, &round, peers.clone());
+                    wait_for_peers(&mesh, &timeouts, &last_tick, peers.clone());
                 } else {
                     peers = linked;
                     mesh.awake_until.store(now.plus(millis(timeouts.longest_stall())).0, Relaxed);
                 }
             }
         })?;
-        Ok(pulse)
+        Ok(handle)
     }
 
     /// Notes that the node's tasks run, and get the node's lock.
-    pub(crate) fn note_round(&self) {
-        let now = steady();
-        self.round.store(now.0, Relaxed);
-        self.mesh.pauses.note_sign(now, self.timeouts.longest_pause());
+    pub(crate) fn note_tick(&self) {
+        let now = monotonic();
+        self.last_tick.store(now.0, Relaxed);
+        self.mesh.pauses.note_alive(now, self.timeouts.longest_pause());
     }
 }
 
-fn time_since(round: &AtomicU64) -> Duration {
-    Duration::from_millis(steady().since(Millis(round.load(Relaxed))))
+fn time_since(last_tick: &AtomicU64) -> Duration {
+    Duration::from_millis(monotonic().since(Millis(last_tick.load(Relaxed))))
 }
 
 /// Ends a stall once each of `peers` has answered a ping, or after the silence timeout.
 ///
 /// An answer on an old link shows that the peer has not given this node up. One on a new link comes
 /// after the peer's declarations, so the tables then wait for its lease.
-fn hear_from(
+fn wait_for_peers(
     mesh: &Mesh,
     timeouts: &LivenessTimeouts,
-    round: &AtomicU64,
+    last_tick: &AtomicU64,
     mut peers: BTreeSet<String>,
 ) {
-    let woken = steady();
+    let woken = monotonic();
     tracing::warn!(
         "this process was paused, for example by a suspended VM; it does not act as leader until \
          its peers have replied"
@@ -98,14 +102,14 @@ fn hear_from(
     let mut ends = woken;
     while !peers.is_empty() && ends.since(woken) < millis(timeouts.node_timeout) {
         for link in peers.iter().filter_map(|name| mesh.named(name)) {
-            link.ask_fresh();
+            link.ping_data();
             mesh.flush_data(&link);
         }
-        task::sleep(ASKS_EVERY);
-        beat(mesh, timeouts, time_since(round));
-        ends = steady();
-        let has_answered = |link: Arc<Link>| link.counters.fresh.load(Relaxed) >= woken.0;
-        peers.retain(|name| !mesh.named(name).is_some_and(has_answered));
+        task::sleep(STALL_PING_INTERVAL);
+        beat(mesh, timeouts, time_since(last_tick));
+        ends = monotonic();
+        let has_replied = |link: Arc<Link>| link.fresh_until() >= woken.0;
+        peers.retain(|name| !mesh.named(name).is_some_and(has_replied));
     }
     mesh.awake_until.store(ends.plus(millis(timeouts.longest_stall())).0, Relaxed);
 }
@@ -114,19 +118,19 @@ fn hear_from(
 fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     let links = mesh.links();
     // On a runtime with several threads the rounds go on while a link waits for a table.
-    let applying = links.iter().filter(|link| link.counters.applying.load(Relaxed));
-    let applying_for = applying.map(|link| link.activity.data_silent_for(steady()));
+    let applying = links.iter().filter(|link| link.is_applying());
+    let applying_for = applying.map(|link| link.activity().data_silent_for(monotonic()));
     let longest = applying_for.map(Duration::from_millis).fold(stalled, Duration::max);
-    let is_busy = (timeouts.busy_after()..LONGEST).contains(&longest);
+    let is_busy = (timeouts.busy_after()..MAX_BUSY_TIME).contains(&longest);
     if is_busy {
-        mesh.pauses.note_sign(steady(), timeouts.longest_pause());
+        mesh.pauses.note_alive(monotonic(), timeouts.longest_pause());
     }
     for link in links.iter() {
         if is_busy {
-            mesh.excuse(link, timeouts.node_timeout);
-            link.say_busy();
+            mesh.extend_grace(link, timeouts.node_timeout);
+            link.send_busy();
         }
-        link.follow_excuse(timeouts.tcp_timeout());
+        link.adjust_tcp_timeout(timeouts.tcp_timeout());
     }
 }
 
@@ -139,13 +143,13 @@ mod tests {
     #[test]
     fn a_stall_does_not_end_at_once_because_it_has_broken_a_link() {
         let timeouts = LivenessTimeouts {
-            ping_interval: ASKS_EVERY,
-            node_timeout: 20 * ASKS_EVERY,
+            ping_interval: STALL_PING_INTERVAL,
+            node_timeout: 20 * STALL_PING_INTERVAL,
             ..LivenessTimeouts::default()
         };
-        let woken = steady();
-        hear_from(&Mesh::default(), &timeouts, &woken.0.into(), ["lost".to_owned()].into());
-        assert!(steady().since(woken) >= millis(timeouts.node_timeout));
+        let woken = monotonic();
+        wait_for_peers(&Mesh::default(), &timeouts, &woken.0.into(), ["lost".to_owned()].into());
+        assert!(monotonic().since(woken) >= millis(timeouts.node_timeout));
     }
 
     #[tokio::test]
@@ -160,15 +164,15 @@ mod tests {
         let b = node("b").join([a.status().address]).start().await.unwrap();
         until("they are linked", || a.engine().mesh().named("b").is_some()).await;
         let mesh = a.engine().mesh();
-        for stalled in [Duration::ZERO, LONGEST] {
+        for stalled in [Duration::ZERO, MAX_BUSY_TIME] {
             beat(mesh, a.engine().links().timeouts(), stalled);
-            assert!(!mesh.excuse.holds(), "after {stalled:?}");
+            assert!(!mesh.grace.is_active(), "after {stalled:?}");
         }
         beat(mesh, a.engine().links().timeouts(), rarely);
-        until("the peer knows", || b.engine().mesh().excuse.holds()).await;
+        until("the peer knows", || b.engine().mesh().grace.is_active()).await;
         let deadline = tokio::time::Instant::now();
         let wait = |deadline, limit| tokio::time::timeout(limit, mesh.overdue(deadline));
         assert!(wait(deadline, Duration::from_millis(100)).await.is_err(), "the wait goes on");
-        assert!(wait(deadline - LONGEST, rarely).await.is_ok(), "but not for ever");
+        assert!(wait(deadline - MAX_BUSY_TIME, rarely).await.is_ok(), "but not for ever");
     }
 }

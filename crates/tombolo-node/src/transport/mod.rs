@@ -5,17 +5,17 @@ pub(crate) mod delegation;
 pub(crate) mod flow_control;
 pub(crate) mod handshake;
 pub(crate) mod heartbeat;
-pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod noise;
 mod pauses;
 pub(crate) mod security;
 pub(crate) mod send_queue;
+pub(crate) mod writer;
 
-use activity::Excuse;
+use crate::timeouts::MAX_BACKPRESSURE_DELAY;
+use activity::GracePeriod;
 use arc_swap::ArcSwap;
 use delegation::Delegation;
-use lane::Flushed;
 use link::Link;
 use pauses::Pauses;
 use send_queue::Packet;
@@ -29,34 +29,14 @@ use tombolo_core::{Incarnation, Millis, TableId};
 use tombolo_platform::net::{Keepalive, Stream};
 use tombolo_platform::timer;
 use tombolo_wire::OpsEncoder;
-
-/// Longest time for which a writer with `Ack::Local` is held up.
-const PACE: Duration = Duration::from_millis(5);
+use writer::FlushResult;
 
 /// Number of queued writes below which a flush is left to the writer that has claimed it.
 const MIN_CLAIMED_FLUSH: usize = 64;
 
-/// Sets the socket options of a link. Small packets are sent at once. The system gives up a
-/// connection after `silence` without an acknowledgement, also an idle one. An option that the
-/// system refuses only costs speed.
-pub(crate) fn tune(stream: &Stream, silence: Duration) {
-    // The probes begin before `silence` is over. Otherwise one lost probe would end the connection.
-    let every = (silence / 5).max(Duration::from_secs(1));
-    let after = silence.saturating_sub(2 * every).max(every);
-    // The number of probes is the default of Linux. It counts only while the timeout is lifted.
-    let _ = stream.tune(Keepalive { after, every, probes: 9 });
-    let _ = stream.set_timeout(Some(silence));
-}
-
-/// Finishes the frame of `ops`, unless it is empty, and queues it on each of `links`.
-pub(crate) fn send_ops<'l>(ops: &mut OpsEncoder, links: impl IntoIterator<Item = &'l Arc<Link>>) {
-    let table = ops.table();
-    let records = ops.records();
-    if records > 0 {
-        let packet = Packet::from(ops.finish());
-        links.into_iter().for_each(|link| link.data.push_ops(table, &packet, records));
-    }
-}
+/// Smallest number of waiting writers that is split into halves. Below it, an early flush costs
+/// more than it gains.
+const MIN_SPLIT_WAITERS: usize = 16;
 
 /// Every link that is up.
 #[derive(Default)]
@@ -66,14 +46,14 @@ pub(crate) struct Mesh {
     scheduled: AtomicBool,
     wake: Notify,
     /// The writers and requests that wait for the peers.
-    batching: Batching,
+    batching: WaiterPeak,
     delegation: Delegation,
     /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
-    room: Notify,
+    sync_capacity: Notify,
     /// Wakes writers that were too fast for every peer.
     drained: Notify,
     /// Holds while this node or a linked peer is busy.
-    excuse: Excuse,
+    grace: GracePeriod,
     /// Time by the steady clock after which the process counts as stalled; 0 before the first beat
     /// of the pulse, which moves it on.
     awake_until: AtomicU64,
@@ -83,23 +63,6 @@ pub(crate) struct Mesh {
     /// True once the node has ended. Links that close after that say nothing about what the peers
     /// have.
     ended: AtomicBool,
-}
-
-/// A writer's promise to flush all links, on which other writers rely. Dropping the claim flushes.
-pub struct FlushClaim<'a>(&'a Mesh);
-
-impl FlushClaim<'_> {
-    /// Lets the other tasks of the caller's runtime write for as long as they do, and then flushes.
-    pub(crate) async fn flush_with_others(self) {
-        self.0.delegation.wait_for_writers().await;
-    }
-}
-
-impl Drop for FlushClaim<'_> {
-    fn drop(&mut self) {
-        self.0.delegation.end_claim();
-        self.0.flush();
-    }
 }
 
 impl Mesh {
@@ -114,18 +77,18 @@ impl Mesh {
 
     /// Returns the count of the waiting writers and requests, which decides when to flush.
     #[inline]
-    pub(crate) fn batching(&self) -> &Batching {
+    pub(crate) fn batching(&self) -> &WaiterPeak {
         &self.batching
     }
 
     /// Wakes the task that drives syncs, because a link may take more.
-    pub(crate) fn note_room(&self) {
-        self.room.notify_one();
+    pub(crate) fn note_sync_capacity(&self) {
+        self.sync_capacity.notify_one();
     }
 
     /// Waits until a link may take more. Only one task may wait.
-    pub(crate) async fn room_noted(&self) {
-        self.room.notified().await;
+    pub(crate) async fn sync_capacity_noted(&self) {
+        self.sync_capacity.notified().await;
     }
 
     pub(crate) fn end(&self) {
@@ -152,15 +115,15 @@ impl Mesh {
 
     /// Notes that one end of `link` is busy. For `span`, its late answers break no link and end no
     /// wait.
-    pub(crate) fn excuse(&self, link: &Link, span: Duration) {
-        link.excuse.extend(span);
-        self.excuse.extend(span);
+    pub(crate) fn extend_grace(&self, link: &Link, span: Duration) {
+        link.extend_grace(span);
+        self.grace.extend(span);
     }
 
     /// Resolves when a wait for peers has timed out: at `deadline`, or later if this node or a
     /// linked peer is busy then.
     pub(crate) async fn overdue(&self, deadline: tokio::time::Instant) {
-        self.excuse.outlast(deadline).await;
+        self.grace.wait_past(deadline).await;
     }
 
     pub(crate) fn links(&self) -> Arc<Vec<Arc<Link>>> {
@@ -168,7 +131,7 @@ impl Mesh {
     }
 
     pub(crate) fn link(&self, to: Incarnation) -> Option<Arc<Link>> {
-        self.links.load().iter().find(|link| link.incarnation == to).map(Arc::clone)
+        self.links.load().iter().find(|link| link.incarnation() == to).map(Arc::clone)
     }
 
     /// Returns true if this link is up. Another link to the same peer does not count.
@@ -177,30 +140,30 @@ impl Mesh {
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<Arc<Link>> {
-        self.links.load().iter().find(|link| link.peer.name == name).map(Arc::clone)
+        self.links.load().iter().find(|link| link.peer().name == name).map(Arc::clone)
     }
 
     /// Returns the sorted names of those `peers` that are linked.
     pub(crate) fn names(&self, peers: &[Incarnation]) -> Vec<String> {
         let links = self.links.load();
-        let named = links.iter().filter(|link| peers.contains(&link.incarnation));
-        let mut names: Vec<String> = named.map(|link| link.peer.name.clone()).collect();
+        let named = links.iter().filter(|link| peers.contains(&link.incarnation()));
+        let mut names: Vec<String> = named.map(|link| link.peer().name.clone()).collect();
         names.sort();
         names
     }
 
     pub(crate) fn add(&self, link: Arc<Link>) {
         // No change is lost between load and store: links are added and removed under
-        // `Gate::linking`.
+        // `LinkGate::linking`.
         let mut links = self.links().as_ref().clone();
-        self.newly_linked.lock().insert(link.peer.name.clone());
+        self.newly_linked.lock().insert(link.peer().name.clone());
         links.push(link);
         self.links.store(Arc::new(links));
     }
 
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         let mut links = self.links().as_ref().clone();
-        self.pauses.note_lost(link.incarnation);
+        self.pauses.note_lost(link.incarnation());
         links.retain(|other| !Arc::ptr_eq(other, link));
         self.links.store(Arc::new(links));
     }
@@ -232,8 +195,8 @@ impl Mesh {
             return;
         }
         // The writer with the claim flushes when its runtime is idle, so small halves gain nothing.
-        let least = if is_claimed { MIN_CLAIMED_FLUSH } else { 0 };
-        let half = self.batching.half().map(|half| half.max(least));
+        let min_entries = if is_claimed { MIN_CLAIMED_FLUSH } else { 0 };
+        let half = self.batching.half().map(|half| half.max(min_entries));
         if links.iter().any(|link| link.is_due(half)) {
             self.flush();
             return;
@@ -254,17 +217,17 @@ impl Mesh {
     /// that. As long as one peer keeps up, writers are not slowed down for the others.
     pub(crate) async fn pace(&self, table: TableId) {
         let links = self.links();
-        let crowded = || links.iter().all(|link| link.data.is_crowded_by(table));
-        if !links.is_empty() && crowded() {
+        let is_congested = || links.iter().all(|link| link.data().is_congested_by(table));
+        if !links.is_empty() && is_congested() {
             // Boxed, so that the timer does not enlarge the future of every write.
             let wait = Box::pin(async {
                 // Register for the notification before the flush, so that room freed by the flush
                 // is not missed.
                 let drained = self.drained.notified();
                 self.flush();
-                if crowded() {
+                if is_congested() {
                     // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
-                    let _ = timer::timeout(PACE, drained).await;
+                    let _ = timer::timeout(MAX_BACKPRESSURE_DELAY, drained).await;
                 }
             });
             wait.await;
@@ -275,7 +238,7 @@ impl Mesh {
     pub(crate) fn flush(&self) {
         for link in self.links.load().iter() {
             self.flush_data(link);
-            if link.topics.waiting() > 0 {
+            if link.topics().waiting() > 0 {
                 link.flush_topics();
             }
         }
@@ -283,18 +246,18 @@ impl Mesh {
 
     /// Writes the queues of the control lanes, as far as the sockets take them.
     pub(crate) fn flush_control(&self) {
-        for link in self.links.load().iter().filter(|link| link.control.waiting() > 0) {
+        for link in self.links.load().iter().filter(|link| link.control().waiting() > 0) {
             link.flush_control();
         }
     }
 
     /// Writes the queue of a link's data lane, as far as the socket takes it.
     pub(crate) fn flush_data(&self, link: &Link) {
-        if link.data.flush() == Flushed::Failed {
-            link.closed.cancel();
+        if link.data().flush() == FlushResult::Failed {
+            link.close();
         }
-        if link.data.has_resumed() {
-            self.room.notify_one();
+        if link.data().has_resumed() {
+            self.sync_capacity.notify_one();
         }
     }
 
@@ -302,22 +265,22 @@ impl Mesh {
     /// connections is broken.
     pub(crate) async fn resume_flushes(&self, link: &Link) {
         let data = async {
-            while link.data.unblocked().await {
+            while link.data().unblocked().await {
                 self.flush_data(link);
-                if !link.data.is_crowded() {
+                if !link.data().is_congested() {
                     self.drained.notify_waiters();
                 }
                 // One table may have room for a sync, however long the backlog of another is.
-                self.room.notify_one();
+                self.sync_capacity.notify_one();
             }
         };
         let control = async {
-            while link.control.unblocked().await {
+            while link.control().unblocked().await {
                 link.flush_control();
             }
         };
         let topics = async {
-            while link.topics.unblocked().await {
+            while link.topics().unblocked().await {
                 link.flush_topics();
             }
         };
@@ -347,11 +310,46 @@ impl Mesh {
     }
 }
 
-// MERGED: Size of the largest group of writers and requests that wait for the peers at once.
+/// A writer's promise to flush all links, on which other writers rely. Dropping the claim flushes.
+pub struct FlushClaim<'a>(&'a Mesh);
 
-/// Smallest number of waiting writers that is split into halves. Below it, an early flush costs
-/// more than it gains.
-const LEAST: usize = 16;
+impl FlushClaim<'_> {
+    /// Lets the other tasks of the caller's runtime write for as long as they do, and then flushes.
+    pub(crate) async fn flush_with_others(self) {
+        self.0.delegation.wait_for_writers().await;
+    }
+}
+
+impl Drop for FlushClaim<'_> {
+    fn drop(&mut self) {
+        self.0.delegation.end_claim();
+        self.0.flush();
+    }
+}
+
+/// Sets the socket options of a link. Small packets are sent at once. The system gives up a
+/// connection after `silence` without an acknowledgement, also an idle one. An option that the
+/// system refuses only costs speed.
+pub(crate) fn tune(stream: &Stream, silence: Duration) {
+    // The probes begin before `silence` is over. Otherwise one lost probe would end the connection.
+    let every = (silence / 5).max(Duration::from_secs(1));
+    let after = silence.saturating_sub(2 * every).max(every);
+    // The number of probes is the default of Linux. It counts only while the timeout is lifted.
+    let _ = stream.tune(Keepalive { after, every, probes: 9 });
+    let _ = stream.set_timeout(Some(silence));
+}
+
+/// Finishes the frame of `ops`, unless it is empty, and queues it on each of `links`.
+pub(crate) fn send_ops<'l>(ops: &mut OpsEncoder, links: impl IntoIterator<Item = &'l Arc<Link>>) {
+    let table = ops.table();
+    let records = ops.records();
+    if records > 0 {
+        let packet = Packet::from(ops.finish());
+        links.into_iter().for_each(|link| link.data().push_ops(table, &packet, records));
+    }
+}
+
+// MERGED: Size of the largest group of writers and requests that wait for the peers at once.
 
 /// Number of writers and requests that wait for the same acknowledgement.
 ///
@@ -360,14 +358,14 @@ const LEAST: usize = 16;
 /// two halves: one writes while the other waits. A flush is therefore due as soon as half of the
 /// writers have queued something.
 #[derive(Default)]
-pub(crate) struct Batching {
+pub(crate) struct WaiterPeak {
     /// Peak number of waiters in the current tick period (`now`) and in the previous one
     /// (`before`).
     now: AtomicUsize,
     before: AtomicUsize,
 }
 
-impl Batching {
+impl WaiterPeak {
     /// Notes that `waiting` writers or requests wait for the same acknowledgement.
     pub(crate) fn note(&self, waiting: usize) {
         // The peak rarely changes, and a load is cheaper than a read-modify-write.
@@ -383,8 +381,8 @@ impl Batching {
 
     /// Returns half the peak number of waiters, or `None` if they are too few to split.
     pub(crate) fn half(&self) -> Option<usize> {
-        let crowd = self.now.load(Relaxed).max(self.before.load(Relaxed));
-        (crowd >= LEAST).then_some(crowd.div_ceil(2))
+        let peak = self.now.load(Relaxed).max(self.before.load(Relaxed));
+        (peak >= MIN_SPLIT_WAITERS).then_some(peak.div_ceil(2))
     }
 }
 
@@ -393,19 +391,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_largest_crowd_of_late_counts() {
-        let crowd = Batching::default();
-        assert_eq!(crowd.half(), None);
-        crowd.note(LEAST - 1);
-        assert_eq!(crowd.half(), None, "a small one is not divided");
-        [31, 63, 20].iter().for_each(|waiting| crowd.note(*waiting));
-        assert_eq!(crowd.half(), Some(32));
-        crowd.tick();
-        crowd.note(17);
-        assert_eq!(crowd.half(), Some(32));
-        crowd.tick();
-        assert_eq!(crowd.half(), Some(9), "the larger one is long ago");
-        crowd.tick();
-        assert_eq!(crowd.half(), None);
+    fn half_of_the_recent_peak_of_waiters_counts() {
+        let peak = WaiterPeak::default();
+        assert_eq!(peak.half(), None);
+        peak.note(MIN_SPLIT_WAITERS - 1);
+        assert_eq!(peak.half(), None, "a small one is not divided");
+        [31, 63, 20].iter().for_each(|waiting| peak.note(*waiting));
+        assert_eq!(peak.half(), Some(32));
+        peak.tick();
+        peak.note(17);
+        assert_eq!(peak.half(), Some(32));
+        peak.tick();
+        assert_eq!(peak.half(), Some(9), "the larger one is long ago");
+        peak.tick();
+        assert_eq!(peak.half(), None);
     }
 }

@@ -64,15 +64,15 @@ pub(crate) struct Opener {
 }
 
 /// A key exchange that waits for the acceptor's key.
-pub(crate) struct Exchange(HandshakeState);
+pub(crate) struct KeyExchange(HandshakeState);
 
-impl Exchange {
+impl KeyExchange {
     /// Begins an exchange as the dialer. Returns the key for the hello.
-    pub(crate) fn begin() -> (Exchange, DialerKey) {
+    pub(crate) fn begin() -> (KeyExchange, DialerKey) {
         let mut state = builder().build_initiator().expect("the pattern needs no keys");
         let mut key = DialerKey::default();
         state.write_message(&[], &mut key).expect("the first message is a key");
-        (Exchange(state), key)
+        (KeyExchange(state), key)
     }
 
     /// Ends the exchange with the key of the welcome.
@@ -83,7 +83,7 @@ impl Exchange {
 }
 
 /// Answers the key of a hello. Returns the key for the welcome.
-pub(crate) fn answer(theirs: &DialerKey) -> Result<(Cipher, AcceptorKey), Forged> {
+pub(crate) fn respond(theirs: &DialerKey) -> Result<(Cipher, AcceptorKey), Forged> {
     let mut state = builder().build_responder().expect("the pattern needs no keys");
     state.read_message(theirs, &mut []).map_err(|_| Forged)?;
     let mut key = [0; size_of::<AcceptorKey>()];
@@ -96,14 +96,14 @@ fn builder() -> Builder<'static> {
     let code = FallbackResolver::new(Box::new(RingResolver), Box::new(DefaultResolver));
     #[cfg(not(feature = "tls"))]
     let code = DefaultResolver;
-    let resolver = FallbackResolver::new(Box::new(OfPlatform), Box::new(code));
+    let resolver = FallbackResolver::new(Box::new(PlatformRandom), Box::new(code));
     Builder::with_resolver(PATTERN.parse().expect("the pattern is valid"), Box::new(resolver))
 }
 
 /// Gives Noise the randomness of the platform, and nothing else.
-struct OfPlatform;
+struct PlatformRandom;
 
-impl Random for OfPlatform {
+impl Random for PlatformRandom {
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), snow::Error> {
         for word in bytes.chunks_mut(size_of::<u64>()) {
             word.copy_from_slice(&tombolo_platform::random().to_le_bytes()[..word.len()]);
@@ -112,9 +112,9 @@ impl Random for OfPlatform {
     }
 }
 
-impl CryptoResolver for OfPlatform {
+impl CryptoResolver for PlatformRandom {
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
-        Some(Box::new(OfPlatform))
+        Some(Box::new(PlatformRandom))
     }
 
     fn resolve_dh(&self, _: &DHChoice) -> Option<Box<dyn Dh>> {
@@ -200,8 +200,8 @@ mod tests {
     use super::*;
 
     fn pair() -> (Cipher, Cipher) {
-        let (exchange, key) = Exchange::begin();
-        let (acceptor, key) = answer(&key).unwrap();
+        let (exchange, key) = KeyExchange::begin();
+        let (acceptor, key) = respond(&key).unwrap();
         (exchange.end(&key).unwrap(), acceptor)
     }
 
@@ -232,8 +232,8 @@ mod tests {
         let mut state = in_rust.build_initiator().unwrap();
         let mut key = DialerKey::default();
         state.write_message(&[], &mut key).unwrap();
-        let (mut b, key) = answer(&key).unwrap();
-        let mut a = Exchange(state).end(&key).unwrap();
+        let (mut b, key) = respond(&key).unwrap();
+        let mut a = KeyExchange(state).end(&key).unwrap();
         assert_eq!(b.opener.open_all(&sealed(&mut a, b"there")), Ok(b"there".to_vec()));
         assert_eq!(a.opener.open_all(&sealed(&mut b, b"back")), Ok(b"back".to_vec()));
     }
@@ -270,9 +270,9 @@ mod tests {
 
     #[test]
     fn a_key_that_was_changed_on_its_way_ends_the_exchange() {
-        let (exchange, mut key) = Exchange::begin();
+        let (exchange, mut key) = KeyExchange::begin();
         key[0] ^= 1;
-        let (_, answered) = answer(&key).unwrap();
+        let (_, answered) = respond(&key).unwrap();
         assert!(exchange.end(&answered).is_err());
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tombolo_core::{Incarnation, Millis};
 
 /// Milliseconds that a server needs after a pause to look at all its connections.
-const AFTERMATH: u64 = 250;
+const INPUT_DRAIN_MILLIS: u64 = 250;
 
 /// The pauses of this process. All times are those of the steady clock.
 pub(crate) struct Pauses {
@@ -24,13 +24,13 @@ pub(crate) struct Pauses {
     old_before: AtomicU64,
     /// The longest pause in milliseconds that does not make the node fall behind.
     longest_unnoticed: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<PauseState>,
     woken: Notify,
     caught_up: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct PauseState {
     /// Time by which the next sign of life is due. `None` before the first one.
     due: Option<Millis>,
     /// End of the latest pause, until the node has caught up.
@@ -73,7 +73,7 @@ impl Pauses {
     }
 
     /// Notes a sign of life. The next one is due within `longest`.
-    pub(super) fn note_sign(&self, now: Millis, longest: Duration) {
+    pub(super) fn note_alive(&self, now: Millis, longest: Duration) {
         let mut state = self.state.lock();
         if state.has_ended {
             return;
@@ -87,7 +87,7 @@ impl Pauses {
         self.publish(&mut state);
     }
 
-    fn publish(&self, state: &mut State) {
+    fn publish(&self, state: &mut PauseState) {
         let until = state.due.filter(|_| state.woken.is_none());
         self.current_until.store(until.map_or(0, |until| until.0), Release);
         if until.is_some() {
@@ -126,7 +126,7 @@ impl Pauses {
         }
         state.woken = None;
         // In this order, so that no reader finds old input to be new.
-        self.old_before.store(now.plus(AFTERMATH).0, Release);
+        self.old_before.store(now.plus(INPUT_DRAIN_MILLIS).0, Release);
         self.publish(&mut state);
         drop(state);
         self.caught_up.notify_waiters();
@@ -139,7 +139,7 @@ impl Pauses {
 
     /// Ends all waits. A node that has stopped gives no signs of life, and never catches up.
     pub(super) fn end(&self) {
-        *self.state.lock() = State { has_ended: true, ..State::default() };
+        *self.state.lock() = PauseState { has_ended: true, ..PauseState::default() };
         self.current_until.store(u64::MAX, Release);
         self.caught_up.notify_waiters();
     }
@@ -154,7 +154,7 @@ mod tests {
     /// Returns the state after signs of life at these times.
     fn after(signs: &[u64]) -> Pauses {
         let pauses = Pauses::default();
-        signs.iter().for_each(|at| pauses.note_sign(Millis(*at), LONGEST));
+        signs.iter().for_each(|at| pauses.note_alive(Millis(*at), LONGEST));
         pauses
     }
 
@@ -177,10 +177,10 @@ mod tests {
     }
 
     #[test]
-    fn only_input_from_before_the_aftermath_of_a_pause_is_old() {
+    fn only_input_found_soon_after_a_pause_may_be_delayed() {
         let pauses = after(&[1_000, 2_000]);
         pauses.note_caught_up(Millis(2_000), Millis(2_000));
-        let now = Millis(2_000 + AFTERMATH);
+        let now = Millis(2_000 + INPUT_DRAIN_MILLIS);
         assert!(pauses.may_have_delayed(Millis(900), now));
         assert!(pauses.may_have_delayed(Millis(2_001), now));
         assert!(!pauses.may_have_delayed(now, now));

@@ -8,8 +8,9 @@
 //! A node that has both accepts either and dials with the secret. So a running cluster gets its
 //! certificates node by node, and then gives up the secret in the same way.
 
-use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
+use super::handshake::{self, AuthenticatedPeer, HandshakeConfig, HandshakeError};
 use super::noise::{self, Cipher, Forged};
+use crate::timeouts::HANDSHAKE_TIMEOUT;
 use tokio::time::timeout;
 use tombolo_core::NodeInfo;
 use tombolo_platform::net::Stream;
@@ -78,22 +79,28 @@ impl Opener {
 /// Makes a lane of a connection that this node opened; see [`crate::transport::handshake::dial`].
 pub(crate) async fn dial(
     mut stream: Stream,
-    local: &Local,
-    lane: ConnectionKind,
+    local: &HandshakeConfig,
+    kind: ConnectionKind,
     link: u64,
     confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<(Connection, Peer), HandshakeError> {
+) -> Result<(Connection, AuthenticatedPeer), HandshakeError> {
     // A node that has a secret dials with it, even while the cluster changes to certificates.
     #[cfg(feature = "tls")]
     if let Some(tls) = local.certificate.as_ref().filter(|_| local.secrets.is_empty()) {
-        let connecting = timeout(TIME_LIMIT, tls.connect(stream)).await;
+        let connecting = timeout(HANDSHAKE_TIMEOUT, tls.connect(stream)).await;
         let mut stream = connecting.map_err(|_| HandshakeError::Timeout)??;
-        let peer =
-            handshake::dial(TIME_LIMIT, &mut stream, &within_tls(local), lane, link, confirm)
-                .await?;
+        let peer = handshake::dial(
+            HANDSHAKE_TIMEOUT,
+            &mut stream,
+            &within_tls(local),
+            kind,
+            link,
+            confirm,
+        )
+        .await?;
         return Ok(by_certificate(stream, peer));
     }
-    let peer = handshake::dial(TIME_LIMIT, &mut stream, local, lane, link, confirm).await?;
+    let peer = handshake::dial(HANDSHAKE_TIMEOUT, &mut stream, local, kind, link, confirm).await?;
     Ok(by_secret(stream, peer))
 }
 
@@ -101,20 +108,22 @@ pub(crate) async fn dial(
 /// [`crate::transport::handshake::accept`].
 pub(crate) async fn accept(
     mut stream: Stream,
-    local: &Local,
+    local: &HandshakeConfig,
     admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<(Connection, Peer), HandshakeError> {
+) -> Result<(Connection, AuthenticatedPeer), HandshakeError> {
     // The first byte tells which handshake it is. Peeking leaves it for that handshake to read.
-    let first = timeout(TIME_LIMIT, stream.peek()).await.map_err(|_| HandshakeError::Timeout)??;
+    let first =
+        timeout(HANDSHAKE_TIMEOUT, stream.peek()).await.map_err(|_| HandshakeError::Timeout)??;
     let is_tls = first == Some(FIRST_BYTE_OF_TLS);
     #[cfg(feature = "tls")]
     if let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) {
-        let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
+        let accepting = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
         let mut stream = accepting.map_err(|_| HandshakeError::Timeout)??;
-        let peer = handshake::accept(TIME_LIMIT, &mut stream, &within_tls(local), admit).await?;
+        let peer =
+            handshake::accept(HANDSHAKE_TIMEOUT, &mut stream, &within_tls(local), admit).await?;
         return Ok(by_certificate(stream, peer));
     }
-    let accepted = handshake::accept(TIME_LIMIT, &mut stream, local, admit).await;
+    let accepted = handshake::accept(HANDSHAKE_TIMEOUT, &mut stream, local, admit).await;
     // If the other side uses TLS and this node does not, the refusal has already told it so.
     let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
     Ok(by_secret(stream, peer))
@@ -122,20 +131,24 @@ pub(crate) async fn accept(
 
 /// Describes the certificate that this node shows to other nodes, and their authority.
 #[cfg(feature = "tls")]
-pub(crate) fn certificates(local: &Local) -> Vec<CertificateStatus> {
+pub(crate) fn certificates(local: &HandshakeConfig) -> Vec<CertificateStatus> {
     let ends = local.certificate.iter().flat_map(|it| it.ends());
     tombolo_tls::statuses("nodes", ends.collect())
 }
 
 #[cfg(not(feature = "tls"))]
-pub(crate) fn certificates(_: &Local) -> Vec<CertificateStatus> {
+pub(crate) fn certificates(_: &HandshakeConfig) -> Vec<CertificateStatus> {
     Vec::new()
 }
 
 /// Settings for a handshake inside of TLS: certificates have proved already what a secret would.
 #[cfg(feature = "tls")]
-fn within_tls(local: &Local) -> Local {
-    Local { secrets: vec![tombolo_wire::hello::Secret::none()], encrypts: false, ..local.clone() }
+fn within_tls(local: &HandshakeConfig) -> HandshakeConfig {
+    HandshakeConfig {
+        secrets: vec![tombolo_wire::hello::Secret::none()],
+        encrypts: false,
+        ..local.clone()
+    }
 }
 
 fn no_certificate() -> HandshakeError {
@@ -143,7 +156,7 @@ fn no_certificate() -> HandshakeError {
     HandshakeError::Tls(why.to_owned())
 }
 
-fn by_secret(stream: Stream, mut peer: Peer) -> (Connection, Peer) {
+fn by_secret(stream: Stream, mut peer: AuthenticatedPeer) -> (Connection, AuthenticatedPeer) {
     let cipher = peer.cipher.take();
     let both =
         cipher.map(|Cipher { sealer, opener }| (Sealer::Noise(sealer), Opener::Noise(opener)));
@@ -151,7 +164,10 @@ fn by_secret(stream: Stream, mut peer: Peer) -> (Connection, Peer) {
 }
 
 #[cfg(feature = "tls")]
-fn by_certificate(stream: tokio_rustls::TlsStream<Stream>, peer: Peer) -> (Connection, Peer) {
+fn by_certificate(
+    stream: tokio_rustls::TlsStream<Stream>,
+    peer: AuthenticatedPeer,
+) -> (Connection, AuthenticatedPeer) {
     let (stream, sealer, opener) = tombolo_tls::split(stream);
     ((stream, Some((Sealer::Tls(sealer), Opener::Tls(opener)))), peer)
 }

@@ -57,6 +57,18 @@ const MAX_WAITING_PONGS: usize = 16;
 const MAX_SPARE_BUFFERS: usize = 32;
 const MAX_LARGE_SPARE_BUFFERS: usize = 2;
 
+/// Capacity beyond which a buffer is freed once it is empty.
+const MAX_KEPT_CAPACITY: usize = 1024 * 1024;
+
+/// Capacity that a buffer keeps however little of it is used.
+const SMALL_CAPACITY: usize = 16 * 1024;
+
+/// Number of times in a row that a larger buffer may be filled to less than an eighth.
+const MAX_UNDERUSED: u8 = 64;
+
+/// Number of bytes from which a system call of their own costs less than copying them.
+const MIN_SHARED_BYTES: usize = 64 * 1024;
+
 /// A sequence of packets that keep their order, and share a connection fairly with other flows.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum FlowId {
@@ -79,7 +91,7 @@ pub(crate) enum FlowId {
 
 /// Statistics of the ops that were queued.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Tally {
+pub(crate) struct OpsStats {
     /// Number of records that were queued, including dropped ones.
     pub(crate) queued: u64,
     /// Number of overflows.
@@ -95,7 +107,7 @@ struct Flow {
     /// The number by which the peer knows the packet of `rest`.
     rest_number: u64,
     /// The complete packets behind `rest`.
-    packets: Packets,
+    packets: PacketBuffer,
     /// The position after the last byte. Each queued byte advances it by one.
     ///
     /// Invariant: a new flow begins at or after the `end` of every earlier flow. So a position
@@ -113,7 +125,7 @@ impl Flow {
     }
 
     /// Moves up to `share` bytes to `out`. `fragmented` counts the packets that had to be cut.
-    fn take_turn(&mut self, share: usize, fragmented: &mut u64, out: &mut Packets) {
+    fn take_turn(&mut self, share: usize, fragmented: &mut u64, out: &mut PacketBuffer) {
         if self.rest.is_empty() {
             if self.packets.len() <= share {
                 return out.append(&mut self.packets);
@@ -143,13 +155,13 @@ struct WaitingPong {
 /// The order in which flows are served. Flows that have not had a turn yet alternate with the
 /// others, so that neither group can starve the other.
 #[derive(Default)]
-struct Turns {
+struct FlowSchedule {
     new: VecDeque<FlowId>,
     backlogged: VecDeque<FlowId>,
     was_new: bool,
 }
 
-impl Turns {
+impl FlowSchedule {
     fn next(&mut self) -> Option<FlowId> {
         self.was_new = !self.new.is_empty() && (!self.was_new || self.backlogged.is_empty());
         if self.was_new { self.new.pop_front() } else { self.backlogged.pop_front() }
@@ -159,12 +171,12 @@ impl Turns {
 /// Everything that waits for one connection.
 #[derive(Default)]
 pub(super) struct SendQueue {
-    messages: Packets,
+    messages: PacketBuffer,
     /// Invariant: each flow has bytes or has overflowed, and is listed exactly once in `turns`.
     flows: BTreeMap<FlowId, Flow>,
-    turns: Turns,
+    turns: FlowSchedule,
     /// Buffers of removed flows, so that a new flow needs no allocation.
-    spare_buffers: Vec<Packets>,
+    spare_buffers: Vec<PacketBuffer>,
     pongs: VecDeque<WaitingPong>,
     /// Bytes that were ever queued in flows.
     pushed: u64,
@@ -180,7 +192,7 @@ pub(super) struct SendQueue {
     resumed: Vec<TableId>,
     /// Number of overflows for which [`SendQueue::note_announced`] has not been called.
     unannounced_gaps: usize,
-    tally: Tally,
+    ops_stats: OpsStats,
 }
 
 /// Queueing.
@@ -214,7 +226,7 @@ impl SendQueue {
 
     /// Queues a packet with the ops of `count` records of a table, or with a request or a reply.
     pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
-        self.tally.queued += count;
+        self.ops_stats.queued += count;
         let flow = self.open_flow(FlowId::Ops(table));
         // The peer has to sync after the overflow, which also brings these ops.
         if flow.has_overflowed {
@@ -277,7 +289,7 @@ impl SendQueue {
         self.droppable_bytes -= dropped;
         self.pongs.clear();
         self.unannounced_gaps += 1;
-        self.tally.overflows += 1;
+        self.ops_stats.overflows += 1;
     }
 }
 
@@ -285,7 +297,7 @@ impl SendQueue {
 impl SendQueue {
     /// Moves all messages and about `budget` bytes of the flows to `out`. Moves nothing only if the
     /// queue [is empty](SendQueue::is_empty) afterwards.
-    pub(super) fn fill(&mut self, out: &mut Packets, budget: usize) {
+    pub(super) fn fill(&mut self, out: &mut PacketBuffer, budget: usize) {
         out.append(&mut self.messages);
         let mut left = budget;
         while left > 0
@@ -295,6 +307,8 @@ impl SendQueue {
             let share = if self.flow_bytes <= left { left } else { budget / self.flows.len() };
             left = left.saturating_sub(self.serve(id, share.min(left).max(MIN_TURN), out));
         }
+        debug_assert_eq!(self.turns.new.len() + self.turns.backlogged.len(), self.flows.len());
+        debug_assert!(self.droppable_bytes <= self.flow_bytes);
         self.release_pongs(out);
         if out.is_empty() {
             debug_assert!(self.is_empty() && self.flow_bytes + self.droppable_bytes == 0);
@@ -303,7 +317,7 @@ impl SendQueue {
     }
 
     /// Gives a flow its turn, and returns the number of bytes that have left the flow.
-    fn serve(&mut self, id: FlowId, share: usize, out: &mut Packets) -> usize {
+    fn serve(&mut self, id: FlowId, share: usize, out: &mut PacketBuffer) -> usize {
         if let FlowId::Sync(table) = id
             && !self.have_ops_passed(table, self.flows[&id].after_ops)
         {
@@ -350,7 +364,7 @@ impl SendQueue {
         ops.is_none_or(|ops| !is_unfinished(ops) && ops.end - ops.len() as u64 >= position)
     }
 
-    fn release_pongs(&mut self, out: &mut Packets) {
+    fn release_pongs(&mut self, out: &mut PacketBuffer) {
         while let Some(mut pong) = self.pongs.pop_front() {
             while let Some((table, end)) = pong.after_ops.last()
                 && self.have_ops_passed(*table, *end)
@@ -385,8 +399,8 @@ impl SendQueue {
         debug_assert!(self.is_empty());
         self.messages.shrink();
         self.spare_buffers.truncate(MAX_LARGE_SPARE_BUFFERS);
-        self.spare_buffers.iter_mut().for_each(Packets::shrink);
-        self.turns = Turns::default();
+        self.spare_buffers.iter_mut().for_each(PacketBuffer::shrink);
+        self.turns = FlowSchedule::default();
     }
 }
 
@@ -425,25 +439,13 @@ impl SendQueue {
         self.backlog(FlowId::Ops(table)) * self.flows.len() >= self.droppable_bytes.max(1)
     }
 
-    pub(super) fn tally(&self) -> Tally {
-        self.tally
+    pub(super) fn ops_stats(&self) -> OpsStats {
+        self.ops_stats
     }
 }
 
 // MERGED: Packets that wait for a socket. Small ones are copied into one buffer, large ones are
 // shared.
-
-/// Capacity beyond which a buffer is freed once it is empty.
-const KEPT_CAPACITY: usize = 1024 * 1024;
-
-/// Capacity that a buffer keeps however little of it is used.
-const SMALL_CAPACITY: usize = 16 * 1024;
-
-/// Number of times in a row that a larger buffer may be filled to less than an eighth.
-const UNDERUSED: u8 = 64;
-
-/// Number of bytes from which a system call of their own costs less than copying them.
-const WORTH_A_WRITE: usize = 64 * 1024;
 
 /// A packet that can be queued for several peers.
 pub(crate) enum Packet<'a> {
@@ -473,7 +475,7 @@ impl Packet<'_> {
 
 /// A queue of bytes: those of `parts`, followed by those of `tail`.
 #[derive(Default)]
-pub(super) struct Packets {
+pub(super) struct PacketBuffer {
     parts: VecDeque<Bytes>,
     /// Total length of `parts`.
     in_parts: usize,
@@ -484,7 +486,7 @@ pub(super) struct Packets {
     underused: u8,
 }
 
-impl Packets {
+impl PacketBuffer {
     pub(super) fn len(&self) -> usize {
         self.in_parts + self.tail.len() - self.consumed
     }
@@ -493,16 +495,16 @@ impl Packets {
         self.len() == 0
     }
 
-    pub(super) fn push(&mut self, packet: &Packet<'_>) {
+    fn push(&mut self, packet: &Packet<'_>) {
         match packet {
             Packet::Copied(bytes) => self.tail.extend_from_slice(bytes),
             Packet::Shared(bytes) => self.push_part(bytes.clone()),
         }
     }
 
-    /// Appends packets that [`Packets::split_front`] has returned.
-    pub(super) fn push_bytes(&mut self, bytes: Bytes) {
-        if bytes.len() < WORTH_A_WRITE {
+    /// Appends packets that [`PacketBuffer::split_front`] has returned.
+    fn push_bytes(&mut self, bytes: Bytes) {
+        if bytes.len() < MIN_SHARED_BYTES {
             self.tail.extend_from_slice(&bytes);
         } else {
             self.push_part(bytes);
@@ -512,8 +514,8 @@ impl Packets {
     /// Removes complete packets from the front, with at most `limit` bytes in all. If the first
     /// packet is longer than that, removes only that packet.
     ///
-    /// The queue must not be empty, and [`Packets::consume`] must not have been called on it.
-    pub(super) fn split_front(&mut self, limit: usize) -> Bytes {
+    /// The queue must not be empty, and [`PacketBuffer::consume`] must not have been called on it.
+    fn split_front(&mut self, limit: usize) -> Bytes {
         if self.parts.is_empty() {
             // The tail becomes a part. Otherwise it would grow for as long as it is never empty.
             self.push_part(Bytes::new());
@@ -534,12 +536,12 @@ impl Packets {
     }
 
     /// Appends a packet with the frames that `encode` writes. Returns their length.
-    pub(super) fn encode(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+    fn encode(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         tombolo_wire::packet(&mut self.tail, encode)
     }
 
     /// Moves all bytes of `other`, none of which were consumed, to the end.
-    pub(super) fn append(&mut self, other: &mut Packets) {
+    fn append(&mut self, other: &mut PacketBuffer) {
         if self.is_empty() && !other.is_empty() {
             // Writers wait for the lock of a lane's queue, so the buffers are swapped, not copied.
             return std::mem::swap(self, other);
@@ -566,7 +568,7 @@ impl Packets {
         self.parts.front().map_or(&self.tail[self.consumed..], |part| part)
     }
 
-    /// Removes `count` bytes of those that [`Packets::front`] returned.
+    /// Removes `count` bytes of those that [`PacketBuffer::front`] returned.
     pub(super) fn consume(&mut self, count: usize) {
         if let Some(part) = self.parts.front_mut() {
             self.in_parts -= count;
@@ -586,7 +588,7 @@ impl Packets {
     pub(super) fn shrink(&mut self) {
         let capacity = self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>();
         if self.is_empty() && capacity > SMALL_CAPACITY {
-            *self = Packets::default();
+            *self = PacketBuffer::default();
         }
     }
 
@@ -595,7 +597,7 @@ impl Packets {
         self.underused = if is_underused { self.underused + 1 } else { 0 };
         self.consumed = 0;
         self.tail.clear();
-        if self.tail.capacity() > KEPT_CAPACITY || self.underused == UNDERUSED {
+        if self.tail.capacity() > MAX_KEPT_CAPACITY || self.underused == MAX_UNDERUSED {
             self.tail = Vec::new();
             self.underused = 0;
         }
@@ -645,7 +647,7 @@ mod tests {
         }
 
         fn step(&mut self) {
-            let mut out = Packets::default();
+            let mut out = PacketBuffer::default();
             self.queue.fill(&mut out, MIN_TURN);
             self.bytes += out.len();
             while !out.is_empty() {
@@ -757,7 +759,7 @@ mod tests {
         wire.queue.push_pong(1);
         // The table that crosses the limit is not the one that has filled the queue.
         wire.push_ops(ROOMS, b'r', 4, 100_000);
-        assert_eq!(wire.queue.tally().overflows, 1);
+        assert_eq!(wire.queue.ops_stats().overflows, 1);
         wire.push_ops(CACHE, b'x', 1, 100);
         assert_eq!(wire.drain(), b"arrrr");
         assert_eq!(wire.queue.take_resumed(), [CACHE]);
@@ -770,29 +772,29 @@ mod tests {
     }
 
     #[test]
-    fn a_large_packet_makes_room_for_the_ops_behind_it_but_not_without_bound() {
+    fn a_large_packet_raises_the_limit_for_the_ops_behind_it_but_not_without_bound() {
         let mut wire = Wire::default();
         let large = 2 * OPS_LIMIT;
         let small = OPS_LIMIT / 16;
         wire.push_ops(CACHE, b'a', 1, small);
         wire.push_ops(CACHE, b'a', 1, large);
         wire.push_ops(CACHE, b'a', 47, small);
-        assert_eq!(wire.queue.tally().overflows, 0);
+        assert_eq!(wire.queue.ops_stats().overflows, 0);
         assert_eq!(wire.queue.len(), OPS_LIMIT + 2 * large);
         wire.push_ops(CACHE, b'a', 1, small);
-        assert_eq!((wire.queue.tally().overflows, wire.queue.len()), (1, 0));
+        assert_eq!((wire.queue.ops_stats().overflows, wire.queue.len()), (1, 0));
         assert!(wire.drain().is_empty() && wire.queue.has_resumed());
         wire.push_ops(CACHE, b'a', 18, small);
-        assert_eq!(wire.queue.tally().overflows, 1);
+        assert_eq!(wire.queue.ops_stats().overflows, 1);
         wire.push_ops(CACHE, b'a', 1, small);
-        assert_eq!(wire.queue.tally().overflows, 2, "the room is gone with the large packet");
+        assert_eq!(wire.queue.ops_stats().overflows, 2, "the room is gone with the large packet");
     }
 
     #[test]
-    fn a_buffer_keeps_its_room_only_while_that_is_used() {
-        let mut queue = Packets::default();
+    fn a_buffer_keeps_its_capacity_only_while_it_is_used() {
+        let mut queue = PacketBuffer::default();
         let mut pass = |length| {
-            for _ in 0..UNDERUSED {
+            for _ in 0..MAX_UNDERUSED {
                 queue.push(&Packet::Copied(vec![0; length].into()));
                 queue.consume(length);
             }
@@ -804,7 +806,7 @@ mod tests {
 
     #[test]
     fn only_an_empty_queue_shrinks() {
-        let mut queue = Packets::default();
+        let mut queue = PacketBuffer::default();
         queue.push(&Packet::Copied(vec![0; 100_000].into()));
         queue.shrink();
         assert_eq!(queue.len(), 100_000);
@@ -814,10 +816,11 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_stays_empty_gives_up_its_room() {
-        let roomy = || Packets { tail: Vec::with_capacity(100_000), ..Packets::default() };
+    fn a_queue_that_stays_empty_frees_its_buffer() {
+        let roomy =
+            || PacketBuffer { tail: Vec::with_capacity(100_000), ..PacketBuffer::default() };
         let [mut out, mut messages, mut ops] = std::array::from_fn(|_| roomy());
-        for _ in 0..2 * UNDERUSED {
+        for _ in 0..2 * MAX_UNDERUSED {
             messages.push(&Packet::Copied(vec![0; 100].into()));
             // As in a flush, which ends when it finds both queues empty.
             loop {
@@ -837,7 +840,7 @@ mod tests {
     #[test]
     fn bytes_leave_in_their_order_and_shared_ones_are_not_copied() {
         let shared = Bytes::from_static(b"SHARED");
-        let mut queues = [Packets::default(), Packets::default()];
+        let mut queues = [PacketBuffer::default(), PacketBuffer::default()];
         for queue in &mut queues {
             queue.push(&Packet::Copied(b"<"[..].into()));
             queue.push(&Packet::Shared(shared.clone()));

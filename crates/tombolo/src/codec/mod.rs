@@ -8,7 +8,7 @@ pub use read_back::{Compact, EncodesAs};
 pub use tombolo_node::encoding::error::{DecodeError, EncodeError};
 pub(crate) use tombolo_node::encoding::msgpack::decode as decode_value;
 
-use packed::Packed;
+use packed::PackedRecords;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
@@ -25,8 +25,8 @@ use tombolo_node::encoding::msgpack::{self, read};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
 /// allocations.
-pub(crate) const KEY_ROOM: usize = 32;
-pub(crate) const VALUE_ROOM: usize = 128;
+pub(crate) const KEY_CAPACITY: usize = 32;
+pub(crate) const VALUE_CAPACITY: usize = 128;
 
 /// A record as bytes: key and value.
 pub(crate) type Record = (Vec<u8>, Vec<u8>);
@@ -78,7 +78,7 @@ impl Codec {
         K: Serialize + DeserializeOwned + EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.add_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
+        self.add_key::<K, Q>(Vec::with_capacity(KEY_CAPACITY), key)
     }
 
     /// Encodes a key for a lookup or a removal. The key is not read back, so that a record remains
@@ -88,24 +88,25 @@ impl Codec {
         K: DeserializeOwned,
         Q: Serialize + ?Sized,
     {
-        self.encode_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
+        self.encode_key::<K, Q>(Vec::with_capacity(KEY_CAPACITY), key)
     }
 
-    /// Calls `look` with the bytes of a key, without an allocation. `None` if it cannot be encoded,
+    /// Calls `read_key` with the bytes of a key, without an allocation. `None` if it cannot be encoded,
     /// and so cannot be in the table. A lookup stores nothing, so the key is not read back.
     #[inline]
-    pub(crate) fn with_key<K, Q, R>(&self, key: &Q, look: impl FnOnce(&[u8]) -> R) -> Option<R>
+    pub(crate) fn with_key<K, Q, R>(&self, key: &Q, read_key: impl FnOnce(&[u8]) -> R) -> Option<R>
     where
         K: Serialize + DeserializeOwned,
         Q: Serialize + ?Sized,
     {
-        thread_local!(static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
-        let mut bytes =
-            self.encode_key::<K, Q>(SPARE.try_with(Cell::take).unwrap_or_default(), key).ok()?;
-        let result = look(&bytes);
-        if bytes.capacity() <= 8 * KEY_ROOM {
+        thread_local!(static KEY_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+        let mut bytes = self
+            .encode_key::<K, Q>(KEY_BUFFER.try_with(Cell::take).unwrap_or_default(), key)
+            .ok()?;
+        let result = read_key(&bytes);
+        if bytes.capacity() <= 8 * KEY_CAPACITY {
             bytes.clear();
-            let _ = SPARE.try_with(|spare| spare.set(bytes));
+            let _ = KEY_BUFFER.try_with(|buffer| buffer.set(bytes));
         }
         Some(result)
     }
@@ -135,7 +136,7 @@ impl Codec {
         V: DeserializeOwned + EncodesAs<W>,
         W: Serialize + ?Sized,
     {
-        self.add_value::<V, W>(Vec::with_capacity(VALUE_ROOM), value)
+        self.add_value::<V, W>(Vec::with_capacity(VALUE_CAPACITY), value)
     }
 
     /// Appends the bytes of a key to `out`.
@@ -222,26 +223,31 @@ impl Codec {
     }
 
     /// Encodes a single record for operations that take many.
-    pub(crate) fn packed<K, V, Q, W>(&self, key: &Q, value: &W) -> Result<Packed, EncodeError>
+    pub(crate) fn packed<K, V, Q, W>(
+        &self,
+        key: &Q,
+        value: &W,
+    ) -> Result<PackedRecords, EncodeError>
     where
         K: Serialize + DeserializeOwned + EncodesAs<Q>,
         V: DeserializeOwned + EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let push = |packed: &mut Packed, (key, value)| packed.push::<K, V, Q, W>(self, key, value);
-        Packed::of([(key, value)], push)
+        let push =
+            |packed: &mut PackedRecords, (key, value)| packed.push::<K, V, Q, W>(self, key, value);
+        PackedRecords::of([(key, value)], push)
     }
 
     pub(crate) fn records<K, V>(
         &self,
         records: impl IntoIterator<Item = (impl Borrow<K>, impl Borrow<V>)>,
-    ) -> Result<Packed, EncodeError>
+    ) -> Result<PackedRecords, EncodeError>
     where
         K: Serialize + DeserializeOwned,
         V: Serialize + DeserializeOwned,
     {
-        Packed::of(records, |packed, (key, value)| {
+        PackedRecords::of(records, |packed, (key, value)| {
             packed.push::<K, V, K, V>(self, key.borrow(), value.borrow())
         })
     }
@@ -249,8 +255,8 @@ impl Codec {
     pub(crate) fn keys<K: Serialize + DeserializeOwned>(
         &self,
         keys: impl IntoIterator<Item = impl Borrow<K>>,
-    ) -> Result<Packed, EncodeError> {
-        Packed::of(keys, |packed, key| packed.push_key::<K, K>(self, key.borrow()))
+    ) -> Result<PackedRecords, EncodeError> {
+        PackedRecords::of(keys, |packed, key| packed.push_key::<K, K>(self, key.borrow()))
     }
 
     pub(crate) fn decode_key<K: Serialize + DeserializeOwned>(

@@ -1,46 +1,46 @@
 //! Many records, encoded into one buffer.
 
-use super::{Codec, EncodeError, EncodesAs, KEY_ROOM, VALUE_ROOM};
+use super::{Codec, EncodeError, EncodesAs, KEY_CAPACITY, VALUE_CAPACITY};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::mem::take;
 
 /// Largest capacity to reserve in advance, in bytes. The length of the first record is the estimate
 /// for the others.
-const GUESSED: usize = 1024 * 1024;
+const MAX_RESERVED_BYTES: usize = 1024 * 1024;
 
 /// Encoded records, one after the other. They take two allocations in all: hundreds of small ones
 /// per call would exhaust the allocator's caches.
 #[derive(Default)]
-pub(crate) struct Packed {
+pub(crate) struct PackedRecords {
     bytes: Vec<u8>,
     /// End of each key and of its value, as offsets in `bytes`.
     ends: Vec<(usize, usize)>,
 }
 
-impl Packed {
+impl PackedRecords {
     /// Packs all `items`. `each` appends one of them.
     pub(crate) fn of<T>(
         items: impl IntoIterator<Item = T>,
-        each: impl Fn(&mut Packed, T) -> Result<(), EncodeError>,
-    ) -> Result<Packed, EncodeError> {
+        each: impl Fn(&mut PackedRecords, T) -> Result<(), EncodeError>,
+    ) -> Result<PackedRecords, EncodeError> {
         let mut items = items.into_iter();
-        let mut packed = Packed::default();
+        let mut packed = PackedRecords::default();
         let Some(first) = items.next() else { return Ok(packed) };
-        packed.bytes.reserve(KEY_ROOM + VALUE_ROOM);
+        packed.bytes.reserve(KEY_CAPACITY + VALUE_CAPACITY);
         each(&mut packed, first)?;
-        // The size hint may be wrong, so the reservation is capped at `GUESSED`.
+        // The size hint may be wrong, so the reservation is capped at `MAX_RESERVED_BYTES`.
         let more = items.size_hint().0;
         // The buffer has one record now, and the others are likely to be as long.
-        packed.bytes.reserve(packed.bytes.len().saturating_mul(more).min(GUESSED));
-        packed.ends.reserve(more.min(GUESSED / size_of::<(usize, usize)>()));
+        packed.bytes.reserve(packed.bytes.len().saturating_mul(more).min(MAX_RESERVED_BYTES));
+        packed.ends.reserve(more.min(MAX_RESERVED_BYTES / size_of::<(usize, usize)>()));
         for item in items {
             each(&mut packed, item)?;
         }
         Ok(packed)
     }
 
-    /// Packs one record. If that fails, the buffer is lost, and this `Packed` must not be used any
+    /// Packs one record. If that fails, the buffer is lost, and this `PackedRecords` must not be used any
     /// more.
     pub(crate) fn push<K, V, Q, W>(
         &mut self,
@@ -93,7 +93,7 @@ mod tests {
         for kind in [Kind::Set, Kind::OrderedSet] {
             let codec = Codec::new("t", kind);
             let records = [("a", 1u32), ("", 70_000), ("bcd", 0)];
-            let packed = Packed::of(records, |packed, (key, value)| {
+            let packed = PackedRecords::of(records, |packed, (key, value)| {
                 packed.push::<String, u32, _, _>(&codec, key, &value)
             });
             let packed = packed.unwrap();
@@ -101,9 +101,10 @@ mod tests {
                 records.map(|(key, value)| codec.record::<String, u32, _, _>(key, &value).unwrap());
             let found: Vec<_> = packed.iter().map(|(k, v)| (k.to_vec(), v.to_vec())).collect();
             assert_eq!(found, expected);
-            let keys =
-                Packed::of(records, |packed, (key, _)| packed.push_key::<String, _>(&codec, key))
-                    .unwrap();
+            let keys = PackedRecords::of(records, |packed, (key, _)| {
+                packed.push_key::<String, _>(&codec, key)
+            })
+            .unwrap();
             let expected = records.map(|(key, _)| (codec.key::<String, _>(key).unwrap(), vec![]));
             let found: Vec<_> = keys.iter().map(|(k, v)| (k.to_vec(), v.to_vec())).collect();
             assert_eq!(found, expected);
@@ -120,11 +121,11 @@ mod tests {
             }
         }
         let codec = Codec::new("t", Kind::Set);
-        let push = |packed: &mut Packed, good: bool| match good {
+        let push = |packed: &mut PackedRecords, good: bool| match good {
             true => packed.push::<String, String, _, _>(&codec, "key", "value"),
             false => packed.push::<String, String, _, _>(&codec, "key", &Unwritable),
         };
-        assert!(Packed::of([true, false], push).is_err());
-        assert_eq!(Packed::of([], push).unwrap().iter().count(), 0);
+        assert!(PackedRecords::of([true, false], push).is_err());
+        assert_eq!(PackedRecords::of([], push).unwrap().iter().count(), 0);
     }
 }

@@ -26,9 +26,9 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let fields = self.place.members(&self.source, Hash)?;
+        let fields = self.target.members(&self.source, Hash)?;
         let field = fields.get(&plain::encode_unchecked::<K, _>(name)?);
-        Ok(field.map(|field| self.place.decode(field.value())).transpose()?)
+        Ok(field.map(|field| self.target.decode(field.value())).transpose()?)
     }
 
     /// Returns true if the field `name` exists.
@@ -38,7 +38,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
         Q: Serialize + ?Sized,
     {
         Ok(self
-            .place
+            .target
             .members(&self.source, Hash)?
             .get(&plain::encode_unchecked::<K, _>(name)?)
             .is_some())
@@ -46,7 +46,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
 
     /// Returns the number of fields. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(&self.source, Hash)?.len())
+        Ok(self.target.members(&self.source, Hash)?.len())
     }
 
     /// Returns true if the map has no fields.
@@ -57,9 +57,9 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
     /// Returns all fields with their values, like `HGETALL`. A map of up to 512 fields is returned
     /// in insertion order.
     pub fn to_vec(&self) -> Result<Vec<(K, V)>, ReadError> {
-        let place = &self.place;
-        let decode = |it: Member<'_>| Ok((place.decode(it.name())?, place.decode(it.value())?));
-        place.members(&self.source, Hash)?.iter().map(decode).collect()
+        let target = &self.target;
+        let decode = |it: Member<'_>| Ok((target.decode(it.name())?, target.decode(it.value())?));
+        target.members(&self.source, Hash)?.iter().map(decode).collect()
     }
 }
 
@@ -74,7 +74,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     {
         let put =
             || Ok(Edit::PutField(plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?));
-        self.place.edit("insert", put(), flag)
+        self.target.edit("insert", put(), flag)
     }
 
     /// Removes the field `name`, like `HDEL`. Returns true if the field existed.
@@ -83,7 +83,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.place.edit(
+        self.target.edit(
             "remove",
             plain::encode_unchecked::<K, _>(name).map(Edit::RemoveField),
             flag,
@@ -100,7 +100,7 @@ impl<K: DeserializeOwned> Map<K, i64> {
         Q: Serialize + ?Sized,
     {
         let add = plain::encode::<K, _>(name).map(|name| Edit::AddToField(name, by));
-        self.place.edit("add", add, number)
+        self.target.edit("add", add, number)
     }
 }
 
@@ -123,7 +123,7 @@ impl<T: DeserializeOwned, S: Source> Set<T, S> {
         B: Serialize + ?Sized,
     {
         Ok(self
-            .place
+            .target
             .members(&self.source, CollectionType::Set)?
             .get(&plain::encode_unchecked::<T, _>(member)?)
             .is_some())
@@ -131,7 +131,7 @@ impl<T: DeserializeOwned, S: Source> Set<T, S> {
 
     /// Returns the number of members. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(&self.source, CollectionType::Set)?.len())
+        Ok(self.target.members(&self.source, CollectionType::Set)?.len())
     }
 
     /// Returns true if there are no members.
@@ -141,8 +141,8 @@ impl<T: DeserializeOwned, S: Source> Set<T, S> {
 
     /// Returns all members, in no particular order.
     pub fn to_vec(&self) -> Result<Vec<T>, ReadError> {
-        let members = self.place.members(&self.source, CollectionType::Set)?;
-        members.iter().map(|member| Ok(self.place.decode(member.name())?)).collect()
+        let members = self.target.members(&self.source, CollectionType::Set)?;
+        members.iter().map(|member| Ok(self.target.decode(member.name())?)).collect()
     }
 }
 
@@ -153,7 +153,7 @@ impl<T: DeserializeOwned> Set<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit("insert", plain::encode::<T, _>(member).map(Edit::PutMember), flag)
+        self.target.edit("insert", plain::encode::<T, _>(member).map(Edit::PutMember), flag)
     }
 
     /// Removes a member. Returns true if it was there.
@@ -162,7 +162,7 @@ impl<T: DeserializeOwned> Set<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit(
+        self.target.edit(
             "remove",
             plain::encode_unchecked::<T, _>(member).map(Edit::RemoveMember),
             flag,
@@ -191,7 +191,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         B: Serialize + ?Sized,
     {
         Ok(self
-            .place
+            .target
             .members(&self.source, Sorted)?
             .get(&plain::encode_unchecked::<T, _>(member)?)
             .as_ref()
@@ -214,7 +214,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         B: Serialize + ?Sized,
     {
         Ok(self
-            .place
+            .target
             .members(&self.source, Sorted)?
             .rank(&plain::encode_unchecked::<T, _>(member)?))
     }
@@ -225,7 +225,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        let members = self.place.members(&self.source, Sorted)?;
+        let members = self.target.members(&self.source, Sorted)?;
         Ok(members
             .rank(&plain::encode_unchecked::<T, _>(member)?)
             .map(|rank| members.len() - 1 - rank))
@@ -233,7 +233,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
 
     /// Returns the number of members. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(&self.source, Sorted)?.len())
+        Ok(self.target.members(&self.source, Sorted)?.len())
     }
 
     /// Returns true if there are no members.
@@ -244,16 +244,16 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
     /// Returns the members whose ranks are in `bounds`, with their scores, lowest score first.
     /// Ranks beyond the end are ignored.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(&self.source, Sorted)?;
-        Ok(self.place.scored(members.range(ranks(bounds, members.len())))?)
+        let members = self.target.members(&self.source, Sorted)?;
+        Ok(self.target.scored(members.range(ranks(bounds, members.len())))?)
     }
 
     /// Like [`SortedSet::range`], but highest score first. For example, `..10` returns the top ten.
     pub fn rev_range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(&self.source, Sorted)?;
+        let members = self.target.members(&self.source, Sorted)?;
         let len = members.len();
         let ranks = ranks(bounds, len);
-        Ok(self.place.scored(members.range_back(len - ranks.end..len - ranks.start))?)
+        Ok(self.target.scored(members.range_back(len - ranks.end..len - ranks.start))?)
     }
 
     /// Returns the members whose scores lie in `scores`, the lowest first.
@@ -261,13 +261,13 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         &self,
         scores: impl RangeBounds<f64>,
     ) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(&self.source, Sorted)?;
+        let members = self.target.members(&self.source, Sorted)?;
         let first = match scores.start_bound() {
             Bound::Unbounded => 0,
             Bound::Included(score) => members.count_before(*score, &[]),
             Bound::Excluded(score) => members.count_before(score.next_up(), &[]),
         };
-        Ok(self.place.scored(
+        Ok(self.target.scored(
             members.range(first..members.len()).take_while(|it| scores.contains(&it.score())),
         )?)
     }
@@ -282,7 +282,7 @@ impl<T: DeserializeOwned> SortedSet<T> {
         B: Serialize + ?Sized,
     {
         let put = plain::encode::<T, _>(member).map(|member| Edit::PutScore(member, score));
-        self.place.edit("insert", put, flag)
+        self.target.edit("insert", put, flag)
     }
 
     /// Adds `by` to the score of a member, like `ZINCRBY`. A missing member starts at 0. Returns
@@ -294,7 +294,8 @@ impl<T: DeserializeOwned> SortedSet<T> {
     {
         let add = plain::encode::<T, _>(member).map(|member| Edit::AddToScore(member, by));
         // As text, because JSON has no infinite numbers.
-        self.place.edit("add", add, |it, sum| Ok(number::<String>(it, sum)?.parse().unwrap_or(0.0)))
+        self.target
+            .edit("add", add, |it, sum| Ok(number::<String>(it, sum)?.parse().unwrap_or(0.0)))
     }
 
     /// Removes a member. Returns true if it was there.
@@ -303,7 +304,7 @@ impl<T: DeserializeOwned> SortedSet<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit(
+        self.target.edit(
             "remove",
             plain::encode_unchecked::<T, _>(member).map(Edit::RemoveScore),
             flag,

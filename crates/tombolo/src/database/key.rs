@@ -1,7 +1,7 @@
 //! A key of a database, as the handles of the types use it.
 
 use crate::codec::{DecodeError, EncodeError, plain};
-use crate::typed::{Call, Options, Source, Write};
+use crate::typed::{Source, Write, WriteCall, WriteOptions};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
@@ -17,11 +17,11 @@ use tombolo_node::{Ack, RawTable, ReadError};
 use tombolo_platform::timer::{sleep, timeout};
 
 /// Pause between two attempts of a wait that finds no majority.
-const PAUSE: Duration = Duration::from_millis(50);
+const NO_MAJORITY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A key of a database, with the options of its writes.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct KeyHandle {
     pub(super) raw: RawTable,
     pub(super) key: Vec<u8>,
     pub(super) ack: Ack,
@@ -44,24 +44,24 @@ pub(super) fn ranks(bounds: impl RangeBounds<usize>, len: usize) -> Range<usize>
 }
 
 /// The function that makes the output of a write from the result of its operation.
-pub(super) type Output<T> = fn(&Place, AtomicResult) -> Result<T, WriteError>;
+pub(super) type Output<T> = fn(&KeyHandle, AtomicResult) -> Result<T, WriteError>;
 
 /// Returns the number that a change has returned.
 pub(super) fn number<T: DeserializeOwned + Default>(
-    place: &Place,
+    target: &KeyHandle,
     result: AtomicResult,
 ) -> Result<T, WriteError> {
     let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) = result;
-    Ok(result.map(|digits| place.decode(&digits)).transpose()?.unwrap_or_default())
+    Ok(result.map(|digits| target.decode(&digits)).transpose()?.unwrap_or_default())
 }
 
 /// Returns true if a change has returned 1.
-pub(super) fn flag(place: &Place, result: AtomicResult) -> Result<bool, WriteError> {
-    Ok(number::<u8>(place, result)? == 1)
+pub(super) fn flag(target: &KeyHandle, result: AtomicResult) -> Result<bool, WriteError> {
+    Ok(number::<u8>(target, result)? == 1)
 }
 
 /// Returns true if the condition of a change has held.
-pub(super) fn is_done(_: &Place, result: AtomicResult) -> Result<bool, WriteError> {
+pub(super) fn is_done(_: &KeyHandle, result: AtomicResult) -> Result<bool, WriteError> {
     Ok(matches!(result, AtomicResult::Done(_)))
 }
 
@@ -80,7 +80,7 @@ pub(super) fn expiring(mut op: AtomicOp, expiry: Expiry) -> Vec<AtomicOp> {
     [op].into_iter().chain(key.map(|key| AtomicOp::new(key, Edit::Expire(expiry)))).collect()
 }
 
-impl Place {
+impl KeyHandle {
     /// Returns the members that `source` shows.
     pub(super) fn members(
         &self,
@@ -101,8 +101,8 @@ impl Place {
         Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
     }
 
-    pub(super) fn call(&self, name: &'static str) -> Call<'_> {
-        Call(&self.raw, name, Options::new(self.ack, self.timeout))
+    pub(super) fn call(&self, name: &'static str) -> WriteCall<'_> {
+        WriteCall(&self.raw, name, WriteOptions::new(self.ack, self.timeout))
     }
 
     /// Returns the write of a change that any node may make, unless the database is ordered.
@@ -124,8 +124,8 @@ impl Place {
         output: Output<T>,
     ) -> Write<'static, T> {
         let op = edit.map(|edit| AtomicOp { expect, ..self.op(edit) });
-        self.write(call, op, output, move |place, ops, options| async move {
-            output(&place, options.operate(&place.raw, &ops, order).await?.1.ok_or(Lost)?)
+        self.write(call, op, output, move |target, ops, options| async move {
+            output(&target, options.operate(&target.raw, &ops, order).await?.1.ok_or(Lost)?)
         })
     }
 
@@ -135,17 +135,17 @@ impl Place {
         call: &'static str,
         op: Result<AtomicOp, EncodeError>,
         output: Output<T>,
-        run: impl FnOnce(Place, Vec<AtomicOp>, Options) -> F + Send + 'static,
+        run: impl FnOnce(KeyHandle, Vec<AtomicOp>, WriteOptions) -> F + Send + 'static,
     ) -> Write<'static, T>
     where
         F: Future<Output = Result<T, WriteError>> + Send,
     {
         self.call(call).write(
             (self.clone(), op),
-            |(place, op), it| async move { run(place, expiring(op?, it.expiry), it).await },
-            move |(place, op), options, within| {
-                let result = within.apply(&place.raw, &expiring(op?, options.expiry), options)?;
-                output(&place, result.ok_or(Lost)?)
+            |(target, op), it| async move { run(target, expiring(op?, it.expiry), it).await },
+            move |(target, op), options, within| {
+                let result = within.apply(&target.raw, &expiring(op?, options.expiry), options)?;
+                output(&target, result.ok_or(Lost)?)
             },
         )
     }
@@ -178,11 +178,11 @@ impl Place {
     }
 
     /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
-    /// [line](tombolo_node::KeyWatch::in_line) `line`. `is_here` says if this node has that.
+    /// [line](tombolo_node::KeyWatch::in_line) `queue`. `is_here` says if this node has that.
     pub(super) async fn wait<T, F>(
         &self,
         limit: Duration,
-        line: Option<&[u8]>,
+        queue: Option<&[u8]>,
         is_here: impl Fn() -> bool,
         attempt: impl Fn() -> F,
     ) -> Result<Option<T>, WriteError>
@@ -191,12 +191,12 @@ impl Place {
     {
         let begun = Instant::now();
         // Watched first, so that no element is missed that comes during an attempt.
-        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(line);
+        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(queue);
         loop {
             match attempt().await {
                 Ok(None) => {}
                 Err(WriteError::NoMajority(_)) if begun.elapsed() < limit => {
-                    sleep(PAUSE).await;
+                    sleep(NO_MAJORITY_RETRY_DELAY).await;
                     continue;
                 }
                 ended => return ended,
@@ -223,18 +223,18 @@ macro_rules! handle {
         /// You can ignore the type parameter `S`, which marks handles that read [inside a
         /// transaction](crate::Transaction::read).
         pub struct $name<$($of,)* S = ()> {
-            pub(super) place: super::key::Place,
+            pub(super) target: super::key::KeyHandle,
             source: S,
             types: std::marker::PhantomData<fn() -> ($($of,)*)>,
         }
 
         tombolo_node::debug_as!(
-            $name<$($of,)* S>, it, key: it.place.key.escape_ascii().to_string()
+            $name<$($of,)* S>, it, key: it.target.key.escape_ascii().to_string()
         );
 
         impl<$($of),*> Clone for $name<$($of),*> {
             fn clone(&self) -> Self {
-                Self::new(self.place.clone())
+                Self::new(self.target.clone())
             }
         }
 
@@ -242,7 +242,7 @@ macro_rules! handle {
             type Within<'t> = $name<$($of,)* crate::Transaction<'t>>;
 
             fn within<'t>(&self, source: crate::Transaction<'t>) -> Self::Within<'t> {
-                $name { place: self.place.clone(), source, types: self.types }
+                $name { target: self.target.clone(), source, types: self.types }
             }
         }
 
@@ -251,14 +251,14 @@ macro_rules! handle {
             /// not expire.
             #[doc(alias = "ttl")]
             pub fn remaining(&self) -> Option<std::time::Duration> {
-                self.source.remaining(&self.place.raw, &self.place.key)
+                self.source.remaining(&self.target.raw, &self.target.key)
             }
         }
 
         /// The key as a whole.
         impl<$($of),*> $name<$($of),*> {
-            pub(super) fn new(place: super::key::Place) -> Self {
-                $name { place, source: (), types: std::marker::PhantomData }
+            pub(super) fn new(target: super::key::KeyHandle) -> Self {
+                $name { target, source: (), types: std::marker::PhantomData }
             }
 
             /// Sets the key's TTL, like `EXPIRE`, or removes the TTL with `None`. Returns false if
@@ -268,13 +268,13 @@ macro_rules! handle {
                 &self,
                 ttl: impl Into<Option<std::time::Duration>>,
             ) -> Write<'static, bool> {
-                self.place.touch(ttl.into())
+                self.target.touch(ttl.into())
             }
 
             /// Deletes the key, whatever its data type. Returns false if the key did not exist.
             /// Elements that other nodes add concurrently survive.
             pub fn clear(&self) -> Write<'static, bool> {
-                self.place.clear("clear")
+                self.target.clear("clear")
             }
         }
     };

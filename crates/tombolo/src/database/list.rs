@@ -1,8 +1,8 @@
 //! Lists.
 
-use super::key::{Place, expiring, flag, handle, number, ranks};
+use super::key::{KeyHandle, expiring, flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
-use crate::typed::{Options, Source, Write};
+use crate::typed::{Source, Write, WriteOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
@@ -32,7 +32,7 @@ handle! {
 impl<T: DeserializeOwned, S: Source> List<T, S> {
     /// Returns the number of elements. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(&self.source, CollectionType::List)?.len())
+        Ok(self.target.members(&self.source, CollectionType::List)?.len())
     }
 
     /// Returns true if there are no elements.
@@ -43,9 +43,9 @@ impl<T: DeserializeOwned, S: Source> List<T, S> {
     /// Returns the elements whose indexes are in `bounds`, counting from 0. Indexes beyond the end
     /// of the list are ignored.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<T>, ReadError> {
-        let elements = self.place.members(&self.source, CollectionType::List)?;
+        let elements = self.target.members(&self.source, CollectionType::List)?;
         let found = elements.range(ranks(bounds, elements.len()));
-        found.map(|element| Ok(self.place.decode(element.value())?)).collect()
+        found.map(|element| Ok(self.target.decode(element.value())?)).collect()
     }
 }
 
@@ -58,7 +58,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
         B: Serialize + ?Sized,
     {
         let push = plain::encode::<T, _>(element).map(|it| Edit::Push(End::Right, it));
-        self.place.edit("push_back", push, number)
+        self.target.edit("push_back", push, number)
     }
 
     /// Prepends an element. Returns the new length.
@@ -69,7 +69,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
         B: Serialize + ?Sized,
     {
         let push = plain::encode::<T, _>(element).map(|it| Edit::Push(End::Left, it));
-        self.place.edit("push_front", push, number)
+        self.target.edit("push_front", push, number)
     }
 
     /// Removes the first element that equals `element`, and returns true if there was one. If the
@@ -81,24 +81,25 @@ impl<T: DeserializeOwned + 'static> List<T> {
         T: EncodesAs<B> + Serialize,
         B: Serialize + ?Sized,
     {
-        let read =
-            |place: &Place, at: &mut Transaction<'_>| at.members(&place.key, CollectionType::List);
-        let ops = |place: &Place, bytes, elements: Members, options: Options| {
-            let stored = plain::stored_like::<T>(bytes, elements.iter().map(Member::into_value));
-            expiring(place.op(Edit::RemoveElement(stored)), options.expiry)
+        let read = |target: &KeyHandle, at: &mut Transaction<'_>| {
+            at.members(&target.key, CollectionType::List)
         };
-        self.place.call("remove").write(
-            (self.place.clone(), plain::encode_unchecked::<T, _>(element)),
-            move |(place, bytes), options| async move {
-                let elements = place.raw.look_latest(options.timeout, |at| read(&place, at));
-                let ops = ops(&place, bytes?, elements.await??, options);
-                let (_, result) = options.operate(&place.raw, &ops, Order::Leader).await?;
-                flag(&place, result.ok_or(WriteError::Lost)?)
+        let ops = |target: &KeyHandle, bytes, elements: Members, options: WriteOptions| {
+            let stored = plain::stored_like::<T>(bytes, elements.iter().map(Member::into_value));
+            expiring(target.op(Edit::RemoveElement(stored)), options.expiry)
+        };
+        self.target.call("remove").write(
+            (self.target.clone(), plain::encode_unchecked::<T, _>(element)),
+            move |(target, bytes), options| async move {
+                let elements = target.raw.look_latest(options.timeout, |at| read(&target, at));
+                let ops = ops(&target, bytes?, elements.await??, options);
+                let (_, result) = options.operate(&target.raw, &ops, Order::Leader).await?;
+                flag(&target, result.ok_or(WriteError::Lost)?)
             },
-            move |(place, bytes), options, within| {
-                let elements = within.look(&place.raw, |at| read(&place, at))?;
-                let ops = ops(&place, bytes?, elements, options);
-                flag(&place, within.apply(&place.raw, &ops, options)?.ok_or(WriteError::Lost)?)
+            move |(target, bytes), options, within| {
+                let elements = within.look(&target.raw, |at| read(&target, at))?;
+                let ops = ops(&target, bytes?, elements, options);
+                flag(&target, within.apply(&target.raw, &ops, options)?.ok_or(WriteError::Lost)?)
             },
         )
     }
@@ -174,11 +175,11 @@ impl<T: DeserializeOwned + 'static> List<T> {
 
     fn moving(&self, other: &List<T>) -> Edit {
         assert_eq!(
-            self.place.raw.name(),
-            other.place.raw.name(),
+            self.target.raw.name(),
+            other.target.raw.name(),
             "an element can be moved only within one database"
         );
-        Edit::MoveTo(other.place.key[..].into())
+        Edit::MoveTo(other.target.key[..].into())
     }
 
     /// Returns the write that pops or moves an element, and waits for one for `limit`.
@@ -188,24 +189,24 @@ impl<T: DeserializeOwned + 'static> List<T> {
         edit: Edit,
         limit: Option<Duration>,
     ) -> Write<'static, Option<T>> {
-        let op = Ok(self.place.op(edit));
-        self.place.write(call, op, element, move |place, ops, options| async move {
+        let op = Ok(self.target.op(edit));
+        self.target.write(call, op, element, move |target, ops, options| async move {
             options.refuse_lease()?;
-            let attempt = || take(&place, &ops, options);
-            let is_here = || place.raw.look(|at| at.exists(&place.key));
+            let attempt = || take(&target, &ops, options);
+            let is_here = || target.raw.look(|at| at.exists(&target.key));
             let taken = match limit {
                 None => attempt().await?,
-                Some(limit) => place.wait(limit, Some(b""), is_here, attempt).await?,
+                Some(limit) => target.wait(limit, Some(b""), is_here, attempt).await?,
             };
-            element(&place, AtomicResult::Done(taken))
+            element(&target, AtomicResult::Done(taken))
         })
     }
 }
 
 async fn take(
-    Place { raw, .. }: &Place,
+    KeyHandle { raw, .. }: &KeyHandle,
     ops: &[AtomicOp],
-    Options { ack, timeout, .. }: Options,
+    WriteOptions { ack, timeout, .. }: WriteOptions,
 ) -> Result<Option<Box<[u8]>>, WriteError> {
     let result = if let Edit::MoveTo(_) = ops[0].edit {
         raw.first_result(ops, ack, timeout).await?
@@ -217,7 +218,10 @@ async fn take(
     Ok(if let AtomicResult::Done(taken) = result { taken } else { None })
 }
 
-fn element<T: DeserializeOwned>(place: &Place, of: AtomicResult) -> Result<Option<T>, WriteError> {
+fn element<T: DeserializeOwned>(
+    target: &KeyHandle,
+    of: AtomicResult,
+) -> Result<Option<T>, WriteError> {
     let AtomicResult::Done(Some(bytes)) = of else { return Ok(None) };
-    place.decode(&bytes).map(Some).map_err(WriteError::Popped)
+    target.decode(&bytes).map(Some).map_err(WriteError::Popped)
 }

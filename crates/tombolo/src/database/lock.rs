@@ -1,7 +1,7 @@
 //! Locks with a lease.
 
-use super::key::Place;
-use crate::lease::Term;
+use super::key::KeyHandle;
+use crate::lease::LeaseTerm;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -11,7 +11,7 @@ use tombolo_platform::timer::sleep;
 use tracing::Instrument;
 
 /// Shortest and longest pause between two attempts to get a lock.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+const ACQUIRE_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
 /// A distributed lock that expires if its holder stops renewing it, from
 /// [`Database::lock`](crate::Database::lock).
@@ -46,10 +46,10 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_m
 /// ```
 #[derive(Clone)]
 pub struct Lock {
-    pub(super) place: Place,
+    pub(super) target: KeyHandle,
 }
 
-debug_as!(Lock, lock, key: lock.place.key.escape_ascii().to_string());
+debug_as!(Lock, lock, key: lock.target.key.escape_ascii().to_string());
 
 impl Lock {
     /// Acquires the lock if it is free, and otherwise returns `None`.
@@ -67,15 +67,15 @@ impl Lock {
     /// If the future is dropped after it has acquired the lock, the lock is released.
     pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
-        let lease = Term::allowed(lease);
-        let node = self.place.raw.node_id();
+        let lease = LeaseTerm::clamp(lease);
+        let node = self.target.raw.node_id();
         let token = format!("{node} {}", GUARDS.fetch_add(1, Ordering::Relaxed));
-        let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
-        let asked = Instant::now();
+        let holder = LockHolder { target: self.target.clone(), token: token.into_bytes().into() };
+        let requested_at = Instant::now();
         let mut guard = LockGuard { holder: Some(holder.clone()), term: None, fencing_token: None };
         let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::In(lease) };
-        let Place { raw, ack, timeout, .. } = &self.place;
-        let take = [AtomicOp { expect: Expect::NewKey, ..self.place.op(put) }];
+        let KeyHandle { raw, ack, timeout, .. } = &self.target;
+        let take = [AtomicOp { expect: Expect::NewKey, ..self.target.op(put) }];
         let (acked, results) =
             raw.operate(&take, Order::Leader, *ack, *timeout).await?.acknowledged()?;
         if !matches!(results[..], [AtomicResult::Done(_)]) {
@@ -84,9 +84,10 @@ impl Lock {
         }
         guard.fencing_token = acked.receipt.filter(|_| raw.is_strict()).map(|it| it.sequence());
         // A slow node that neither leads nor holds the lock must not delay a renewal.
-        let renewer = Holder { place: Place { ack: Ack::Local, ..holder.place }, ..holder };
+        let renewer =
+            LockHolder { target: KeyHandle { ack: Ack::Local, ..holder.target }, ..holder };
         let renew = move || renewer.clone().edit(Edit::Expire(Expiry::In(lease)));
-        guard.term = Some(Term::keep(raw, asked, lease, renew));
+        guard.term = Some(LeaseTerm::keep_renewing(raw, requested_at, lease, renew));
         Ok(Some(guard).filter(LockGuard::is_held))
     }
 
@@ -103,13 +104,13 @@ impl Lock {
     ///
     /// If the future is dropped after it has acquired the lock, the lock is released.
     pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
-        let span = tracing::debug_span!("acquire", table = self.place.raw.name());
+        let span = tracing::debug_span!("acquire", table = self.target.raw.name());
         self.wait_for(lease).instrument(span).await
     }
 
     async fn wait_for(&self, lease: Duration) -> Result<LockGuard, WriteError> {
-        let Place { raw, key, .. } = &self.place;
-        let mut pause = PAUSES.0;
+        let KeyHandle { raw, key, .. } = &self.target;
+        let mut pause = ACQUIRE_BACKOFF.0;
         loop {
             raw.check(0)?;
             if raw.look(|at| at.string(key, |token| token.is_none()))? {
@@ -121,23 +122,23 @@ impl Lock {
                 }
             }
             sleep(pause).await;
-            pause = PAUSES.1.min(2 * pause);
+            pause = ACQUIRE_BACKOFF.1.min(2 * pause);
         }
     }
 }
 
 /// The key of a lock, and the value by which it knows one guard.
 #[derive(Clone)]
-struct Holder {
-    place: Place,
+struct LockHolder {
+    target: KeyHandle,
     token: Box<[u8]>,
 }
 
-impl Holder {
+impl LockHolder {
     /// Makes a change if the guard holds the lock. Returns false if it does not.
     async fn edit(self, edit: Edit) -> Result<bool, WriteError> {
-        let Place { raw, ack, timeout, .. } = &self.place;
-        let ops = [AtomicOp { expect: Expect::Value(self.token), ..self.place.op(edit) }];
+        let KeyHandle { raw, ack, timeout, .. } = &self.target;
+        let ops = [AtomicOp { expect: Expect::Value(self.token), ..self.target.op(edit) }];
         let (_, results) =
             raw.operate(&ops, Order::Leader, *ack, *timeout).await?.acknowledged()?;
         Ok(matches!(results[..], [AtomicResult::Done(_)]))
@@ -149,9 +150,9 @@ impl Holder {
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     /// `None` once there is nothing to release.
-    holder: Option<Holder>,
+    holder: Option<LockHolder>,
     /// `None` while the lock is asked for, or released.
-    term: Option<Term>,
+    term: Option<LeaseTerm>,
     fencing_token: Option<u64>,
 }
 
@@ -161,7 +162,7 @@ impl LockGuard {
     /// Returns true if the guard still holds the lock: the lease has not run out by this machine's
     /// clock, and no renewal has found that the lock was lost.
     pub fn is_held(&self) -> bool {
-        self.term.as_ref().is_some_and(Term::lasts)
+        self.term.as_ref().is_some_and(LeaseTerm::is_valid)
     }
 
     /// Returns the fencing token: a number that is greater than that of every earlier holder of
@@ -208,7 +209,7 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         self.term = None;
         if let Some(holder) = self.holder.take() {
-            let runtime = holder.place.raw.runtime().clone();
+            let runtime = holder.target.raw.runtime().clone();
             // If the release fails, the lease ends by itself.
             runtime.spawn(holder.edit(Edit::Delete));
         }

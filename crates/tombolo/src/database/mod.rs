@@ -14,8 +14,8 @@ pub use lock::{Lock, LockGuard};
 pub use stream::Stream;
 pub use value::{Counter, Value};
 
-use crate::typed::{Call, Options, Transaction, Write};
-use key::Place;
+use crate::typed::{Transaction, Write, WriteCall, WriteOptions};
+use key::KeyHandle;
 use std::time::Duration;
 use tombolo_node::{Ack, RawTable, WriteError, debug_as};
 
@@ -115,45 +115,45 @@ impl Database {
 
     /// Returns a handle for the single value at `key`. Redis clients see it as a string.
     pub fn value<T>(&self, key: impl AsRef<[u8]>) -> Value<T> {
-        Value::new(self.place(key))
+        Value::new(self.target(key))
     }
 
     /// Returns a handle for the counter at `key`. A missing key counts as 0.
     pub fn counter(&self, key: impl AsRef<[u8]>) -> Counter {
-        Counter::new(self.place(key))
+        Counter::new(self.target(key))
     }
 
     /// Returns a handle for the map at `key`. Redis clients see it as a hash. A missing key counts
     /// as an empty map.
     pub fn map<K, V>(&self, key: impl AsRef<[u8]>) -> Map<K, V> {
-        Map::new(self.place(key))
+        Map::new(self.target(key))
     }
 
     /// Returns a handle for the set at `key`. A missing key counts as an empty set.
     pub fn set<T>(&self, key: impl AsRef<[u8]>) -> Set<T> {
-        Set::new(self.place(key))
+        Set::new(self.target(key))
     }
 
     /// Returns a handle for the sorted set at `key`. A missing key counts as an empty sorted set.
     pub fn sorted_set<T>(&self, key: impl AsRef<[u8]>) -> SortedSet<T> {
-        SortedSet::new(self.place(key))
+        SortedSet::new(self.target(key))
     }
 
     /// Returns a handle for the list at `key`. A missing key counts as an empty list.
     pub fn list<T>(&self, key: impl AsRef<[u8]>) -> List<T> {
-        List::new(self.place(key))
+        List::new(self.target(key))
     }
 
     /// Returns a handle for the stream at `key`. A missing key counts as an empty stream.
     pub fn stream<K, V>(&self, key: impl AsRef<[u8]>) -> Stream<K, V> {
-        Stream::new(self.place(key))
+        Stream::new(self.target(key))
     }
 
     /// Returns a handle for the lock at `key`. This does not acquire the lock.
     pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
         // A holder changes only its own token, which a guard may take for the other node's.
         let raw = if self.raw.is_guarded() { self.raw.lend() } else { self.raw.clone() };
-        Lock { place: Place { raw, ..self.place(key) } }
+        Lock { target: KeyHandle { raw, ..self.target(key) } }
     }
 
     /// Returns true if `key` exists, whatever its data type.
@@ -165,7 +165,7 @@ impl Database {
     /// that other nodes add concurrently survive.
     #[doc(alias = "delete")]
     pub fn remove(&self, key: impl AsRef<[u8]>) -> Write<'static, bool> {
-        self.place(key).clear("remove")
+        self.target(key).clear("remove")
     }
 
     /// Reads and writes several keys atomically, like
@@ -207,11 +207,12 @@ impl Database {
         &self,
         run: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,
     ) -> Write<'a, R, E> {
-        Call(&self.raw, "transaction", Options::new(self.ack, self.timeout)).transaction(run)
+        WriteCall(&self.raw, "transaction", WriteOptions::new(self.ack, self.timeout))
+            .transaction(run)
     }
 
-    fn place(&self, key: impl AsRef<[u8]>) -> Place {
-        Place {
+    fn target(&self, key: impl AsRef<[u8]>) -> KeyHandle {
+        KeyHandle {
             raw: self.raw.clone(),
             key: key.as_ref().into(),
             ack: self.ack,

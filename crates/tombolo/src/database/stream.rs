@@ -1,8 +1,8 @@
 //! Streams.
 
-use super::key::{Place, handle};
+use super::key::{KeyHandle, handle};
 use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
-use crate::typed::{Options, Source, Write};
+use crate::typed::{Source, Write, WriteOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -43,7 +43,7 @@ handle! {
 impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
     /// Returns the number of entries. This takes constant time.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(stored(&self.place, &self.source)?.len())
+        Ok(stored(&self.target, &self.source)?.len())
     }
 
     /// Returns true if there are no entries.
@@ -54,7 +54,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
     /// Returns the highest id that the stream has ever had, even if that entry was removed. Pass it
     /// to [`Stream::after`] to read only new entries.
     pub fn last_id(&self) -> Result<StreamId, ReadError> {
-        Ok(stored(&self.place, &self.source)?.last_id())
+        Ok(stored(&self.target, &self.source)?.last_id())
     }
 
     /// Returns up to `count` entries whose ids are greater than `id`, like `XREAD`. Pass
@@ -64,9 +64,9 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
     /// position, so you would miss them. Use a consumer group if no entry may be missed.
     #[doc(alias = "xread", alias = "xrange")]
     pub fn after(&self, id: StreamId, count: usize) -> Result<Entries<K, V>, ReadError> {
-        let stream = stored(&self.place, &self.source)?;
+        let stream = stored(&self.target, &self.source)?;
         let entries = stream.after(id).take(count);
-        Ok(entries.map(|entry| (entry.id, decode(&self.place, entry.fields()))).collect())
+        Ok(entries.map(|entry| (entry.id, decode(&self.target, entry.fields()))).collect())
     }
 }
 
@@ -83,12 +83,12 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         limit: Duration,
     ) -> Result<Entries<K, V>, ReadError> {
         let is_here = || {
-            stored(&self.place, &self.source)
+            stored(&self.target, &self.source)
                 .is_ok_and(|it| it.last().is_some_and(|last| last.id > id))
         };
         // An error ends the wait, and the read below returns it.
         let attempt = || async { Ok(self.after(id, 1).map_or(Some(()), |it| some(it).map(drop))) };
-        _ = self.place.wait(limit, None, is_here, attempt).await;
+        _ = self.target.wait(limit, None, is_here, attempt).await;
         self.after(id, count)
     }
 
@@ -107,8 +107,11 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
     {
         let encode =
             |(name, value)| Ok([plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?]);
-        let words: Result<Vec<_>, _> = fields.into_iter().map(encode).collect();
-        self.change("push", words.map(|words| Edit::AddEntry(words.into_flattened())))
+        let fields_flat: Result<Vec<_>, _> = fields.into_iter().map(encode).collect();
+        self.change(
+            "push",
+            fields_flat.map(|fields_flat| Edit::AddEntry(fields_flat.into_flattened())),
+        )
     }
 
     /// Removes an entry. Returns true if it was there.
@@ -206,7 +209,7 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         call: &'static str,
         edit: Result<Edit, EncodeError>,
     ) -> Write<'static, T> {
-        self.place.edit_if(call, (Order::Leader, Expect::Anything), edit, |_, it| result_of(it))
+        self.target.edit_if(call, (Order::Leader, Expect::Anything), edit, |_, it| result_of(it))
     }
 
     /// Returns the write that gives entries to a consumer, and waits for some for `limit`.
@@ -220,34 +223,41 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
     ) -> Write<'static, Entries<K, V>> {
         let group = group.as_bytes().to_vec();
         let consumer = consumer.as_bytes().to_vec();
-        let output = |place: &Place, result| Ok(decoded(place, &result_of(result)?));
-        self.place.write(call, Ok(self.place.op(edit)), output, move |place, ops, it| async move {
-            it.refuse_lease()?;
-            let attempt = || async { give(&place, &group, &consumer, &ops, it).await.map(some) };
-            let next = |stream: tombolo_data::Stream| stream.group(&group)?.next_id();
-            let is_here = || stored(&place, &()).ok().and_then(next).is_some();
-            let given = match limit {
-                None => attempt().await?,
-                Some(limit) => place.wait(limit, Some(&group), is_here, attempt).await?,
-            };
-            Ok(decoded(&place, &given.unwrap_or_default()))
-        })
+        let output = |target: &KeyHandle, result| Ok(decoded(target, &result_of(result)?));
+        self.target.write(
+            call,
+            Ok(self.target.op(edit)),
+            output,
+            move |target, ops, it| async move {
+                it.refuse_lease()?;
+                let attempt = || async {
+                    deliver_entries(&target, &group, &consumer, &ops, it).await.map(some)
+                };
+                let next = |stream: tombolo_data::Stream| stream.group(&group)?.next_id();
+                let is_here = || stored(&target, &()).ok().and_then(next).is_some();
+                let delivered = match limit {
+                    None => attempt().await?,
+                    Some(limit) => target.wait(limit, Some(&group), is_here, attempt).await?,
+                };
+                Ok(decoded(&target, &delivered.unwrap_or_default()))
+            },
+        )
     }
 }
 
 /// Entries with the names and values of their fields, alternating.
-type Given = Vec<(StreamId, Vec<Vec<u8>>)>;
+type DeliveredEntries = Vec<(StreamId, Vec<Vec<u8>>)>;
 
 /// Makes a change that gives entries to a consumer.
-async fn give(
-    Place { raw, key, .. }: &Place,
+async fn deliver_entries(
+    KeyHandle { raw, key, .. }: &KeyHandle,
     group: &[u8],
     consumer: &[u8],
     ops: &[AtomicOp],
-    options: Options,
-) -> Result<Given, WriteError> {
+    options: WriteOptions,
+) -> Result<DeliveredEntries, WriteError> {
     while let Some(inherited) = raw.inherit(&ops[0]).await {
-        let mut entries: Given = result_of(AtomicResult::Done(Some(inherited)))?;
+        let mut entries: DeliveredEntries = result_of(AtomicResult::Done(Some(inherited)))?;
         // Another consumer may have claimed some meanwhile.
         let stream = raw.look(|at| at.stream(key))?;
         let holder = |id| Some(stream.group(group)?.pending_at(id)?.consumer);
@@ -259,20 +269,25 @@ async fn give(
     result_of(raw.take(ops.into(), options.ack, options.timeout).await?)
 }
 
-fn stored(place: &Place, source: &impl Source) -> Result<tombolo_data::Stream, ReadError> {
-    source.look(&place.raw, |at| at.stream(&place.key)).or(Err(ReadError::OtherType))
+fn stored(target: &KeyHandle, source: &impl Source) -> Result<tombolo_data::Stream, ReadError> {
+    source.look(&target.raw, |at| at.stream(&target.key)).or(Err(ReadError::OtherType))
 }
 
 fn decode<'w, K: DeserializeOwned, V: DeserializeOwned>(
-    place: &Place,
-    mut words: impl Iterator<Item = &'w [u8]>,
+    target: &KeyHandle,
+    mut fields_flat: impl Iterator<Item = &'w [u8]>,
 ) -> Result<Vec<(K, V)>, DecodeError> {
-    let pairs = std::iter::from_fn(|| words.next().zip(words.next()));
-    pairs.map(|(name, value)| Ok((place.decode(name)?, place.decode(value)?))).collect()
+    let pairs = std::iter::from_fn(|| fields_flat.next().zip(fields_flat.next()));
+    pairs.map(|(name, value)| Ok((target.decode(name)?, target.decode(value)?))).collect()
 }
 
-fn decoded<K: DeserializeOwned, V: DeserializeOwned>(place: &Place, all: &Given) -> Entries<K, V> {
-    all.iter().map(|(id, words)| (*id, decode(place, words.iter().map(|it| &it[..])))).collect()
+fn decoded<K: DeserializeOwned, V: DeserializeOwned>(
+    target: &KeyHandle,
+    all: &DeliveredEntries,
+) -> Entries<K, V> {
+    all.iter()
+        .map(|(id, fields_flat)| (*id, decode(target, fields_flat.iter().map(|it| &it[..]))))
+        .collect()
 }
 
 fn some<T>(entries: Vec<T>) -> Option<Vec<T>> {

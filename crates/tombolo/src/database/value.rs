@@ -17,7 +17,7 @@ handle! {
 impl<T: DeserializeOwned, S: Source> Value<T, S> {
     /// Returns the value on this node, or `None` if the key does not exist.
     pub fn get(&self) -> Result<Option<T>, ReadError> {
-        self.place.string(&self.source)
+        self.target.string(&self.source)
     }
 }
 
@@ -30,7 +30,7 @@ impl<T: DeserializeOwned> Value<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit("insert", plain::encode::<T, _>(value).map(put), |_, _| Ok(()))
+        self.target.edit("insert", plain::encode::<T, _>(value).map(put), |_, _| Ok(()))
     }
 
     /// Sets the value only if the key does not exist, like `SET … NX`. The leader executes the
@@ -42,7 +42,7 @@ impl<T: DeserializeOwned> Value<T> {
         B: Serialize + ?Sized,
     {
         let put = plain::encode::<T, _>(value).map(put);
-        self.place.edit_if("insert_new", (Order::Leader, Expect::NewKey), put, is_done)
+        self.target.edit_if("insert_new", (Order::Leader, Expect::NewKey), put, is_done)
     }
 }
 
@@ -58,7 +58,7 @@ handle! {
 impl<S: Source> Counter<S> {
     /// Returns the counter's value on this node, or 0 if the key does not exist.
     pub fn get(&self) -> Result<i64, ReadError> {
-        Ok(self.place.string(&self.source)?.unwrap_or(0))
+        Ok(self.target.string(&self.source)?.unwrap_or(0))
     }
 }
 
@@ -68,13 +68,13 @@ impl Counter {
     /// same result.
     #[doc(alias = "incr")]
     pub fn add(&self, by: i64) -> Write<'static, i64> {
-        self.place.edit("add", Ok(Edit::Add(by)), number)
+        self.target.edit("add", Ok(Edit::Add(by)), number)
     }
 
     /// Sets the counter to `number`, and replaces its expiry. Concurrent increments, for example
     /// from the other side of a network partition, are added to the new value.
     #[doc(alias = "set")]
     pub fn insert(&self, number: i64) -> Write<'static, ()> {
-        self.place.edit("insert", Ok(put(number.to_string().into_bytes().into())), |_, _| Ok(()))
+        self.target.edit("insert", Ok(put(number.to_string().into_bytes().into())), |_, _| Ok(()))
     }
 }

@@ -1,6 +1,6 @@
 //! Atomic operations on typed tables (rule 12).
 
-use super::{Options, Source, Table, Transaction, Write};
+use super::{Source, Table, Transaction, Write, WriteOptions};
 use crate::codec::{DecodeError, EncodeError, EncodesAs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -63,7 +63,7 @@ where
             },
             |(table, record, mut condition), options, within| {
                 let (key, value) = record?;
-                let old = table.decoded(&key, table.held(&within, &key).as_deref())?;
+                let old = table.decoded(&key, table.stored(&within, &key).as_deref())?;
                 if !old.is_some_and(|old| condition(&old)) {
                     return Ok(false);
                 }
@@ -78,13 +78,13 @@ where
         key: &[u8],
         value: &[u8],
         mut condition: impl FnMut(&V) -> bool,
-        mut options: Options,
+        mut options: WriteOptions,
     ) -> Result<bool, WriteError> {
         let begun = Instant::now();
         let limit = options.timeout;
         // A refusal rests on this node's copy alone, which must be current in a strict table.
         self.raw.barrier(limit).await?;
-        let mut current = self.held(&(), key);
+        let mut current = self.stored(&(), key);
         loop {
             let Some(old) = current else { return Ok(false) };
             if !self.decoded(key, Some(&old))?.is_some_and(|old| condition(&old)) {
@@ -149,7 +149,7 @@ where
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        let op = |(key, value): (Vec<u8>, Vec<u8>), options: Options| {
+        let op = |(key, value): (Vec<u8>, Vec<u8>), options: WriteOptions| {
             let put = Edit::Put { value: value.into(), expiry: options.expiry };
             [AtomicOp { expect: Expect::NewKey, ..AtomicOp::new(key, put) }]
         };
@@ -190,19 +190,19 @@ where
             |(table, key, make), options| async move {
                 let key = key?;
                 table.raw.barrier(options.timeout).await?;
-                if let Some(value) = table.decoded(&key, table.held(&(), &key).as_deref())? {
+                if let Some(value) = table.decoded(&key, table.stored(&(), &key).as_deref())? {
                     return Ok(value);
                 }
                 let value = make();
                 let op = table.replacing(&key, None, Some(&value), options)?;
-                let AtomicResult::Unmet(held) = table.execute(op, options).await? else {
+                let AtomicResult::Unmet(stored) = table.execute(op, options).await? else {
                     return Ok(value);
                 };
-                table.decoded(&key, held.as_deref())?.ok_or(WriteError::Lost)
+                table.decoded(&key, stored.as_deref())?.ok_or(WriteError::Lost)
             },
             |(table, key, make), options, within| {
                 let key = key?;
-                if let Some(value) = table.decoded(&key, table.held(&within, &key).as_deref())? {
+                if let Some(value) = table.decoded(&key, table.stored(&within, &key).as_deref())? {
                     return Ok(value);
                 }
                 let value = make();
@@ -250,9 +250,9 @@ where
             |(table, key, change), it| async move { table.change(&key?, change, it).await },
             |(table, key, mut change), options, within| {
                 let key = key?;
-                let holds = table.held(&within, &key);
-                let new = change(table.decoded(&key, holds.as_deref())?);
-                let op = table.replacing(&key, holds, new.as_ref(), options)?;
+                let current = table.stored(&within, &key);
+                let new = change(table.decoded(&key, current.as_deref())?);
+                let op = table.replacing(&key, current, new.as_ref(), options)?;
                 table.execute_in(within, op, options).map(|()| new)
             },
         )
@@ -284,15 +284,15 @@ where
             |(table, key), options, within| {
                 options.refuse_lease()?;
                 let key = key?;
-                let holds = table.held(&within, &key);
-                let value = table.decoded(&key, holds.as_deref())?;
-                let op = table.replacing(&key, holds, None, options)?;
+                let current = table.stored(&within, &key);
+                let value = table.decoded(&key, current.as_deref())?;
+                let op = table.replacing(&key, current, None, options)?;
                 table.execute_in(within, op, options).map(|()| value)
             },
         )
     }
 
-    async fn take_value(&self, key: &[u8], options: Options) -> Result<Option<V>, WriteError> {
+    async fn take_value(&self, key: &[u8], options: WriteOptions) -> Result<Option<V>, WriteError> {
         options.refuse_lease()?;
         let delete = AtomicOp::new(key, Edit::Delete);
         // A value that was written meanwhile has replaced the inherited one.
@@ -302,15 +302,15 @@ where
             return Ok(self.decoded(key, Some(&value))?);
         }
         let begun = Instant::now();
-        let mut holds = self.presumed(key, options).await?;
+        let mut current = self.initial_value(key, options).await?;
         loop {
-            let value = self.decoded(key, holds.as_deref())?;
-            let expect = holds.map_or(Expect::Absent, Expect::Value);
+            let value = self.decoded(key, current.as_deref())?;
+            let expect = current.map_or(Expect::Absent, Expect::Value);
             let op = AtomicOp { expect, ..delete.clone() };
             let left = options.timeout.saturating_sub(begun.elapsed());
             match self.raw.take([op].into(), options.ack, left).await? {
                 AtomicResult::Done(taken) => return Ok(taken.and(value)),
-                AtomicResult::Unmet(now) => holds = now,
+                AtomicResult::Unmet(now) => current = now,
             }
             if begun.elapsed() >= options.timeout {
                 return Err(Refused::Contended.into());
@@ -322,19 +322,19 @@ where
         &self,
         key: &[u8],
         mut change: impl FnMut(Option<V>) -> Option<V>,
-        mut options: Options,
+        mut options: WriteOptions,
     ) -> Result<Option<V>, WriteError> {
         let begun = Instant::now();
         let limit = options.timeout;
-        let mut holds = self.presumed(key, options).await?;
+        let mut current = self.initial_value(key, options).await?;
         loop {
-            let new = change(self.decoded(key, holds.as_deref())?);
+            let new = change(self.decoded(key, current.as_deref())?);
             // The leader also confirms a value that stays, because this copy may be outdated.
-            let op = self.replacing(key, holds, new.as_ref(), options)?;
+            let op = self.replacing(key, current, new.as_ref(), options)?;
             options.timeout = limit.saturating_sub(begun.elapsed());
             match self.execute(op, options).await? {
                 AtomicResult::Done(_) => return Ok(new),
-                AtomicResult::Unmet(now) => holds = now,
+                AtomicResult::Unmet(now) => current = now,
             }
             if begun.elapsed() >= limit {
                 return Err(Refused::Contended.into());
@@ -342,27 +342,31 @@ where
         }
     }
 
-    /// Returns the operation that writes `new`, if the key still `holds` these bytes.
+    /// Returns the operation that writes `new`, if the key still `current` these bytes.
     fn replacing(
         &self,
         key: &[u8],
-        holds: Option<Box<[u8]>>,
+        current: Option<Box<[u8]>>,
         new: Option<&V>,
-        options: Options,
+        options: WriteOptions,
     ) -> Result<AtomicOp, EncodeError> {
         let expiry = if options.has_expiry() { options.expiry } else { Expiry::Keep };
         let new = new.map(|value| self.codec.value::<V, _>(value).map(Box::from)).transpose()?;
         // Writing the same value would make this node the owner of the record.
-        let edit = if new == holds && options.lease.is_none() {
+        let edit = if new == current && options.lease.is_none() {
             Edit::Expire(expiry)
         } else {
             new.map_or(Edit::Delete, |value| Edit::Put { value, expiry })
         };
-        let expect = holds.map_or(Expect::Absent, Expect::Value);
+        let expect = current.map_or(Expect::Absent, Expect::Value);
         Ok(AtomicOp { expect, ..AtomicOp::new(key, edit) })
     }
 
-    async fn execute(&self, op: AtomicOp, options: Options) -> Result<AtomicResult, WriteError> {
+    async fn execute(
+        &self,
+        op: AtomicOp,
+        options: WriteOptions,
+    ) -> Result<AtomicResult, WriteError> {
         let wants_none = op.expect == Expect::Absent;
         match options.operate(&self.raw, &[op], Order::Leader).await?.1 {
             Some(AtomicResult::Unmet(None)) if wants_none => Err(ReadError::OtherType.into()),
@@ -372,24 +376,33 @@ where
 
     /// Executes an operation on a value that the transaction has just read. Only a collection that
     /// a Redis client has written can fail its condition.
-    fn execute_in(&self, at: Transaction<'_>, op: AtomicOp, it: Options) -> Result<(), WriteError> {
+    fn execute_in(
+        &self,
+        at: Transaction<'_>,
+        op: AtomicOp,
+        it: WriteOptions,
+    ) -> Result<(), WriteError> {
         match at.apply(&self.raw, &[op], it)? {
             Some(AtomicResult::Unmet(_)) => Err(ReadError::OtherType.into()),
             _ => Ok(()),
         }
     }
 
-    fn held(&self, source: &impl Source, key: &[u8]) -> Option<Box<[u8]>> {
+    fn stored(&self, source: &impl Source, key: &[u8]) -> Option<Box<[u8]>> {
         source.value(&self.raw, key, |value| value.into())
     }
 
     /// Returns the value to start from. If that is outdated, the leader returns the current one.
-    async fn presumed(&self, key: &[u8], it: Options) -> Result<Option<Box<[u8]>>, WriteError> {
-        if self.raw.is_strict() && self.decoded(key, self.held(&(), key).as_deref()).is_err() {
+    async fn initial_value(
+        &self,
+        key: &[u8],
+        it: WriteOptions,
+    ) -> Result<Option<Box<[u8]>>, WriteError> {
+        if self.raw.is_strict() && self.decoded(key, self.stored(&(), key).as_deref()).is_err() {
             // Only the leader can tell if the key still holds that value.
             self.raw.barrier(it.timeout).await?;
         }
-        Ok(self.held(&(), key))
+        Ok(self.stored(&(), key))
     }
 
     fn decoded(&self, key: &[u8], value: Option<&[u8]>) -> Result<Option<V>, DecodeError> {

@@ -1,9 +1,9 @@
 //! Typed bags.
 
-use super::iter::{Iter, Walked};
-use super::write::One;
+use super::iter::{Iter, PageSource};
+use super::write::KeyWrite;
 use super::{Table, Write};
-use crate::codec::packed::Packed;
+use crate::codec::packed::PackedRecords;
 use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, is_value};
 use crate::lease::Lease;
 use serde::Serialize;
@@ -117,9 +117,9 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.table.raw, self.table.codec.lookup_key::<K, _>(key));
+        let one = KeyWrite::of_key(&self.table.raw, self.table.codec.lookup_key::<K, _>(key));
         let remove = self.table.call("remove");
-        remove.plain(one, |target, one| match target.withdraws {
+        remove.plain(one, |target, one| match target.removes_only_leased {
             true => target.delete(&one.key),
             false => target.bag(|raw| raw.remove(&one.key)),
         })
@@ -164,7 +164,11 @@ where
         self.table.acknowledged(receipt)
     }
 
-    fn add(&self, call: &'static str, encoded: Result<Packed, EncodeError>) -> Write<'static> {
+    fn add(
+        &self,
+        call: &'static str,
+        encoded: Result<PackedRecords, EncodeError>,
+    ) -> Write<'static> {
         self.table.call(call).plain(encoded, |target, objects| {
             if let Some(expires) = target.direct() {
                 return target.bag(|raw| raw.add_many(objects.iter(), expires));
@@ -177,11 +181,11 @@ where
     fn remove_encoded(
         &self,
         call: &'static str,
-        encoded: Result<Packed, EncodeError>,
+        encoded: Result<PackedRecords, EncodeError>,
     ) -> Write<'static> {
         self.table.call(call).each(encoded, RawTable::object_size, |target, key, object| {
             // A lease lives in one process, so it has written no object in another form.
-            if target.withdraws {
+            if target.removes_only_leased {
                 return target.execute(AtomicOp::new(key, Edit::RemoveMember(object.into())));
             }
             target.bag(|raw| {
@@ -335,16 +339,16 @@ where
     }
 }
 
-type Parts<'c> = (std::borrow::Cow<'c, [u8]>, &'c [u8]);
+type KeyAndObject<'c> = (std::borrow::Cow<'c, [u8]>, &'c [u8]);
 
-fn split<'c>(codec: &Codec, composite: &'c [u8]) -> Result<Parts<'c>, DecodeError> {
+fn split<'c>(codec: &Codec, composite: &'c [u8]) -> Result<KeyAndObject<'c>, DecodeError> {
     composite::decode(composite)
         .ok_or_else(|| codec.error(composite, &[], "it is not a value of a bag"))
 }
 
 /// Iterates over the keys of a bag, each once.
 struct BagKeys<K> {
-    source: Walked<K>,
+    source: PageSource<K>,
     from: Bound<Vec<u8>>,
 }
 
@@ -352,14 +356,14 @@ impl<K> Iterator for BagKeys<K> {
     type Item = Result<K, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Walked { raw, codec, decode } = &self.source;
+        let PageSource { raw, codec, decode } = &self.source;
         let mut found = None;
-        let see = |composite: &[u8], _: RawRecord<'_>| {
+        let visit = |composite: &[u8], _: RawRecord<'_>| {
             found = Some(composite.to_vec());
             ControlFlow::Break(())
         };
         let from = self.from.as_ref();
-        raw.in_order(from.map(Vec::as_slice), Bound::Unbounded, false, see);
+        raw.in_order(from.map(Vec::as_slice), Bound::Unbounded, false, visit);
         let composite = found?;
         let key = match split(codec, &composite) {
             Ok((key, _)) => key,

@@ -1,6 +1,6 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
 
-use super::{Call, Options, Table, Write};
+use super::{Table, Write, WriteCall, WriteOptions};
 use crate::codec::{Codec, EncodesAs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -123,7 +123,7 @@ where
     /// [`WriteError`]. Its variants say whether the batch was applied.
     pub fn write(self) -> Write<'static> {
         let table = self.raw.table().clone();
-        Call(&table, "batch", Options::new(self.ack, self.timeout)).write(
+        WriteCall(&table, "batch", WriteOptions::new(self.ack, self.timeout)).write(
             self.raw,
             |batch, mut options| async move {
                 let table = batch.table();
@@ -165,7 +165,7 @@ where
 }
 
 /// Returns the operations of a batch. Values without an expiry of their own get that of the write.
-fn operations(batch: &RawBatch, options: Options) -> Result<Vec<AtomicOp>, WriteError> {
+fn operations(batch: &RawBatch, options: WriteOptions) -> Result<Vec<AtomicOp>, WriteError> {
     let mut ops = batch.operations()?;
     for op in &mut ops {
         if let Edit::Put { expiry: expiry @ Expiry::Default, .. } = &mut op.edit {

@@ -7,31 +7,31 @@ use tombolo_core::Kind;
 use tombolo_node::RawTable;
 
 /// Number of records in the first page. Each page has twice as many as the one before it.
-const FIRST: usize = 64;
+const FIRST_PAGE_SIZE: usize = 64;
 
 /// Maximum number of records in a page.
-const MOST: usize = 1024;
+const MAX_PAGE_SIZE: usize = 1024;
 
 /// Function that makes an item from a record's key and value.
 pub(super) type Decode<T> = fn(&Codec, &[u8], &[u8]) -> Result<T, DecodeError>;
 
 /// Table to iterate over, and the function that decodes its records.
-pub(super) struct Walked<T> {
+pub(super) struct PageSource<T> {
     pub(super) raw: RawTable,
     pub(super) codec: Codec,
     pub(super) decode: Decode<T>,
 }
 
 /// Iterates over a table, with the guarantees of [`Table::iter`](crate::typed::Table::iter).
-pub(super) struct Iter<T>(Walk<T>);
+pub(super) struct Iter<T>(IterKind<T>);
 
-enum Walk<T> {
+enum IterKind<T> {
     Scan(Scan<T>),
     Range(Range<T>),
 }
 
 struct Scan<T> {
-    source: Walked<T>,
+    source: PageSource<T>,
     page: VecDeque<Result<T, DecodeError>>,
     /// Cursor of the next page; `None` at the end.
     cursor: Option<u64>,
@@ -39,14 +39,17 @@ struct Scan<T> {
 }
 
 impl<T> Iter<T> {
-    pub(super) fn new(source: Walked<T>) -> Iter<T> {
+    pub(super) fn new(source: PageSource<T>) -> Iter<T> {
         Iter(match source.raw.kind() {
-            Kind::Set => {
-                Walk::Scan(Scan { source, page: VecDeque::new(), cursor: Some(0), size: FIRST })
-            }
+            Kind::Set => IterKind::Scan(Scan {
+                source,
+                page: VecDeque::new(),
+                cursor: Some(0),
+                size: FIRST_PAGE_SIZE,
+            }),
             // In key order, the objects of one key of a bag are adjacent.
             Kind::OrderedSet | Kind::Bag => {
-                Walk::Range(Range::new(source, Bound::Unbounded, Bound::Unbounded))
+                IterKind::Range(Range::new(source, Bound::Unbounded, Bound::Unbounded))
             }
         })
     }
@@ -57,8 +60,8 @@ impl<T> Iterator for Iter<T> {
 
     fn next(&mut self) -> Option<Self::Item> {
         match &mut self.0 {
-            Walk::Scan(scan) => scan.next(),
-            Walk::Range(range) => range.next(),
+            IterKind::Scan(scan) => scan.next(),
+            IterKind::Range(range) => range.next(),
         }
     }
 }
@@ -69,13 +72,13 @@ impl<T> Scan<T> {
             if let Some(item) = self.page.pop_front() {
                 return Some(item);
             }
-            let Walked { raw, codec, decode } = &self.source;
+            let PageSource { raw, codec, decode } = &self.source;
             let next = raw.scan(self.cursor?, self.size, |key, record| {
                 self.page.push_back(decode(codec, key, record.value));
             });
             self.cursor = (next != 0).then_some(next);
             // The first pages are small, because the caller may stop after a few records.
-            self.size = (self.size * 2).min(MOST);
+            self.size = (self.size * 2).min(MAX_PAGE_SIZE);
         }
     }
 }
@@ -85,7 +88,7 @@ impl<T> Scan<T> {
 ///
 /// While others write, it gives the same guarantees as `Iter`.
 pub(super) struct Range<T> {
-    source: Walked<T>,
+    source: PageSource<T>,
     /// Bounds of the keys that were not read yet: `from` and `to`.
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
@@ -99,24 +102,24 @@ pub(super) struct Range<T> {
 }
 
 impl<T> Range<T> {
-    pub(super) fn new(source: Walked<T>, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Range<T> {
+    pub(super) fn new(source: PageSource<T>, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Range<T> {
         Range {
             source,
             from,
             to,
             front: VecDeque::new(),
             back: VecDeque::new(),
-            size: FIRST,
+            size: FIRST_PAGE_SIZE,
             done: false,
         }
     }
 
     fn read(&mut self, backwards: bool) {
-        let Walked { raw, codec, decode } = &self.source;
+        let PageSource { raw, codec, decode } = &self.source;
         let page = if backwards { &mut self.back } else { &mut self.front };
         let mut left = self.size;
         let mut last = None;
-        let see = |key: &[u8], record: tombolo_node::RawRecord<'_>| {
+        let visit = |key: &[u8], record: tombolo_node::RawRecord<'_>| {
             page.push_back(decode(codec, key, record.value));
             left -= 1;
             if left > 0 {
@@ -127,14 +130,14 @@ impl<T> Range<T> {
         };
         let from = self.from.as_ref().map(Vec::as_slice);
         let to = self.to.as_ref().map(Vec::as_slice);
-        raw.in_order(from, to, backwards, see);
+        raw.in_order(from, to, backwards, visit);
         // A page that is not full has reached the other end.
         match last {
             None => self.done = true,
             Some(last) if backwards => self.to = last,
             Some(last) => self.from = last,
         }
-        self.size = (self.size * 2).min(MOST);
+        self.size = (self.size * 2).min(MAX_PAGE_SIZE);
     }
 }
 

@@ -12,7 +12,7 @@ mod write;
 pub use bag::Bag;
 pub use batch::Batch;
 pub use pending::Write;
-pub(crate) use pending::{Call, Options};
+pub(crate) use pending::{WriteCall, WriteOptions};
 pub use read::{BeginsWith, Ref};
 pub use transaction::Transaction;
 pub(crate) use transaction::{Readable, Source};
@@ -187,7 +187,7 @@ impl<K, V> Table<K, V> {
     /// [`WriteError::Invalid`] if the table does not have
     /// [`OwnerDown::Hide`](crate::OwnerDown::Hide), or any other error of a write.
     pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
-        self.call("lease").write_alone(move |raw, mut options| async move {
+        self.call("lease").write_standalone(move |raw, mut options| async move {
             options.refuse_lease()?;
             options.in_turn(&raw, || Ok(())).await?;
             Lease::take(raw, term, options.ack, options.timeout).await
@@ -203,15 +203,15 @@ impl<K, V> Table<K, V> {
     /// [`WriteError::Timeout`] if the acknowledgements do not arrive in time. The write continues
     /// to replicate.
     pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
-        self.call("acknowledged").write_alone(move |raw, it| async move {
+        self.call("acknowledged").write_standalone(move |raw, it| async move {
             it.refuse_lease()?;
             Ok(raw.acknowledged(receipt, it.ack, it.timeout).await?)
         })
     }
 
     #[inline]
-    fn call(&self, name: &'static str) -> Call<'_> {
-        Call(&self.raw, name, Options::new(self.ack, self.timeout))
+    fn call(&self, name: &'static str) -> WriteCall<'_> {
+        WriteCall(&self.raw, name, WriteOptions::new(self.ack, self.timeout))
     }
 }
 
@@ -311,7 +311,7 @@ where
     {
         let key = self.codec.lookup_key::<K, _>(key);
         let codec = self.codec.clone();
-        self.call("resolve").write_alone(move |raw, options| async move {
+        self.call("resolve").write_standalone(move |raw, options| async move {
             check(options)?;
             let key = key.map_err(WriteError::from)?;
             let siblings = raw.siblings(&key);
@@ -337,14 +337,14 @@ where
     /// [`ResolveError`], for example if the key has been written since the merge.
     pub fn undo(&self, conflict: &Conflict) -> Write<'static, Acked, ResolveError> {
         let id = conflict.id.clone();
-        self.call("undo").write_alone(|raw, options| async move {
+        self.call("undo").write_standalone(|raw, options| async move {
             check(options)?;
             raw.undo(&id, options.ack, options.timeout).await
         })
     }
 }
 
-fn check(options: Options) -> Result<(), ResolveError> {
+fn check(options: WriteOptions) -> Result<(), ResolveError> {
     let is_plain =
         options.lease.is_none() && matches!(options.expiry, Expiry::Default | Expiry::Keep);
     is_plain.then_some(()).ok_or(ResolveError::Options)

@@ -17,12 +17,12 @@ use tracing::Span;
 
 /// Options of a write: acknowledgements, timeout, expiry and owner.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Options {
+pub(crate) struct WriteOptions {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
     /// True if the caller set a timeout for this write. That timeout also covers the wait for a
     /// paused or unfilled table.
-    in_time: bool,
+    has_own_timeout: bool,
     pub(crate) expiry: Expiry,
     /// True if the caller has chosen an expiry, which may be none.
     has_own_expiry: bool,
@@ -32,12 +32,12 @@ pub(crate) struct Options {
     pub(super) has_own_lease: bool,
 }
 
-impl Options {
-    pub(crate) fn new(ack: Ack, timeout: Duration) -> Options {
-        Options {
+impl WriteOptions {
+    pub(crate) fn new(ack: Ack, timeout: Duration) -> WriteOptions {
+        WriteOptions {
             ack,
             timeout,
-            in_time: false,
+            has_own_timeout: false,
             expiry: Expiry::Default,
             has_own_expiry: false,
             lease: None,
@@ -57,7 +57,7 @@ impl Options {
         raw: &RawTable,
         write: impl FnMut() -> Result<R, WriteError>,
     ) -> Result<R, WriteError> {
-        if !self.in_time {
+        if !self.has_own_timeout {
             return raw.in_turn(write).await;
         }
         let begun = Instant::now();
@@ -101,7 +101,7 @@ impl Options {
         ops: &[AtomicOp],
         order: Order,
     ) -> Result<(Acked, Option<AtomicResult>), WriteError> {
-        let Options { ack, timeout, lease, .. } = self;
+        let WriteOptions { ack, timeout, lease, .. } = self;
         let run = |at: &mut data::Transaction<'_>| {
             let results = ops.iter().map(|op| self.apply(at, op));
             Ok::<Vec<_>, WriteError>(results.collect::<Result<_, _>>()?)
@@ -122,36 +122,40 @@ pin_project_lite::pin_project! {
     /// State of a write: its data and closures before the first poll, a future after it. Both share
     /// one allocation.
     #[project = Stage]
-    enum Making<D, R, J, F> {
+    enum WriteState<D, R, J, F> {
         Planned { plan: Option<(D, R, J)> },
         Running { #[pin] running: F },
     }
 }
 
-trait Make<T, E>: Send {
+trait DynWrite<T, E>: Send {
     /// Begins the write with these options, unless it has begun, and polls it.
-    fn make(self: Pin<&mut Self>, options: Options, cx: &mut Context<'_>) -> Poll<Result<T, E>>;
+    fn poll_write(
+        self: Pin<&mut Self>,
+        options: WriteOptions,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<T, E>>;
 
     /// Makes the write as a part of a transaction.
-    fn join(self: Pin<&mut Self>, options: Options, within: Transaction<'_>) -> Result<T, E>;
+    fn join(self: Pin<&mut Self>, options: WriteOptions, within: Transaction<'_>) -> Result<T, E>;
 }
 
-impl<T, E, D, R, J, F> Make<T, E> for Making<D, R, J, F>
+impl<T, E, D, R, J, F> DynWrite<T, E> for WriteState<D, R, J, F>
 where
     D: Send,
-    R: FnOnce(D, Options) -> F + Send,
-    J: FnOnce(D, Options, Transaction<'_>) -> Result<T, E> + Send,
+    R: FnOnce(D, WriteOptions) -> F + Send,
+    J: FnOnce(D, WriteOptions, Transaction<'_>) -> Result<T, E> + Send,
     F: Future<Output = Result<T, E>> + Send,
 {
-    fn make(
+    fn poll_write(
         mut self: Pin<&mut Self>,
-        options: Options,
+        options: WriteOptions,
         context: &mut Context<'_>,
     ) -> Poll<Result<T, E>> {
         if let Stage::Planned { plan } = self.as_mut().project()
             && let Some((data, run, _)) = plan.take()
         {
-            self.set(Making::Running { running: run(data, options) });
+            self.set(WriteState::Running { running: run(data, options) });
         }
         match self.project() {
             Stage::Running { running } => running.poll(context),
@@ -160,7 +164,7 @@ where
         }
     }
 
-    fn join(self: Pin<&mut Self>, options: Options, within: Transaction<'_>) -> Result<T, E> {
+    fn join(self: Pin<&mut Self>, options: WriteOptions, within: Transaction<'_>) -> Result<T, E> {
         let plan = if let Stage::Planned { plan } = self.project() { plan.take() } else { None };
         let (data, _, join) = plan.expect("a write that was polled cannot join a transaction");
         join(data, options, within)
@@ -221,9 +225,9 @@ where
 /// ```
 #[must_use = "nothing is written until this is awaited"]
 pub struct Write<'a, T = Acked, E = WriteError> {
-    options: Options,
+    options: WriteOptions,
     span: Span,
-    making: Pin<Box<dyn Make<T, E> + 'a>>,
+    state: Pin<Box<dyn DynWrite<T, E> + 'a>>,
 }
 
 impl<T, E> fmt::Debug for Write<'_, T, E> {
@@ -233,34 +237,42 @@ impl<T, E> fmt::Debug for Write<'_, T, E> {
 }
 
 /// The call that has made a write: its table, its name, and the defaults of its handle.
-pub(crate) struct Call<'t>(pub(crate) &'t RawTable, pub(crate) &'static str, pub(crate) Options);
+pub(crate) struct WriteCall<'t>(
+    pub(crate) &'t RawTable,
+    pub(crate) &'static str,
+    pub(crate) WriteOptions,
+);
 
-impl Call<'_> {
+impl WriteCall<'_> {
     /// Returns a write of `data`. Either `run` makes it by itself, or `join` in a transaction.
     #[inline]
     pub(crate) fn write<'a, T, E, D: Send + 'a, F>(
         self,
         data: D,
-        run: impl FnOnce(D, Options) -> F + Send + 'a,
-        join: impl FnOnce(D, Options, Transaction<'_>) -> Result<T, E> + Send + 'a,
+        run: impl FnOnce(D, WriteOptions) -> F + Send + 'a,
+        join: impl FnOnce(D, WriteOptions, Transaction<'_>) -> Result<T, E> + Send + 'a,
     ) -> Write<'a, T, E>
     where
         F: Future<Output = Result<T, E>> + Send + 'a,
     {
-        let Call(raw, call, options) = self;
+        let WriteCall(raw, call, options) = self;
         let span = tracing::debug_span!("write", call, table = raw.name());
-        Write { options, span, making: Box::pin(Making::Planned { plan: Some((data, run, join)) }) }
+        Write {
+            options,
+            span,
+            state: Box::pin(WriteState::Planned { plan: Some((data, run, join)) }),
+        }
     }
 
     /// Returns a write that cannot be a part of a transaction.
-    pub(crate) fn write_alone<'a, T, E, F>(
+    pub(crate) fn write_standalone<'a, T, E, F>(
         self,
-        run: impl FnOnce(RawTable, Options) -> F + Send + 'a,
+        run: impl FnOnce(RawTable, WriteOptions) -> F + Send + 'a,
     ) -> Write<'a, T, E>
     where
         F: Future<Output = Result<T, E>> + Send + 'a,
     {
-        let Call(raw, call, _) = self;
+        let WriteCall(raw, call, _) = self;
         self.write(raw.clone(), run, move |_, _, _| {
             panic!("`{call}` cannot be part of a transaction")
         })
@@ -281,7 +293,7 @@ impl<T, E> Write<'_, T, E> {
     /// which nodes have it. A timeout of 200 ms or more may be exceeded by up to 100 ms.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
-        self.options.in_time = true;
+        self.options.has_own_timeout = true;
         self
     }
 
@@ -371,12 +383,12 @@ impl<T, E> Write<'_, T, E> {
     }
 
     /// Makes the write in a transaction, whose options `outer` apply where the write has none.
-    pub(super) fn join(mut self, outer: Options, within: Transaction<'_>) -> Result<T, E> {
+    pub(super) fn join(mut self, outer: WriteOptions, within: Transaction<'_>) -> Result<T, E> {
         self.options.lease = self.options.lease.or(outer.lease);
         if !self.options.has_own_expiry {
             self = self.expiring(outer.expiry);
         }
-        self.making.as_mut().join(self.options, within)
+        self.state.as_mut().join(self.options, within)
     }
 }
 
@@ -384,7 +396,7 @@ impl<T, E> Future for Write<'_, T, E> {
     type Output = Result<T, E>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Write { options, span, making } = self.get_mut();
-        span.in_scope(|| making.as_mut().make(*options, context))
+        let Write { options, span, state } = self.get_mut();
+        span.in_scope(|| state.as_mut().poll_write(*options, context))
     }
 }

@@ -1,6 +1,6 @@
 //! Reading a typed table.
 
-use super::iter::{Decode, Iter, Range, Walked};
+use super::iter::{Decode, Iter, PageSource, Range};
 use super::{Source, Table};
 use crate::codec::{Codec, DecodeError, EncodesAs};
 use serde::de::DeserializeOwned;
@@ -219,8 +219,8 @@ where
         Iter::new(self.source(decode))
     }
 
-    pub(super) fn source<T>(&self, decode: Decode<T>) -> Walked<T> {
-        Walked { raw: self.raw.clone(), codec: self.codec.clone(), decode }
+    pub(super) fn source<T>(&self, decode: Decode<T>) -> PageSource<T> {
+        PageSource { raw: self.raw.clone(), codec: self.codec.clone(), decode }
     }
 }
 

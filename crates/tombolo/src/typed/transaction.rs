@@ -1,7 +1,7 @@
 //! Transactions, on tables and on databases.
 
 use super::Table;
-use super::pending::{Call, Options, Write};
+use super::pending::{Write, WriteCall, WriteOptions};
 use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use tombolo_node::{RawTable, WriteError, WriteRequest};
 #[derive(Clone, Copy)]
 pub struct Transaction<'t> {
     table: &'t RawTable,
-    options: Options,
-    run: &'t dyn Access,
+    options: WriteOptions,
+    run: &'t dyn DynAttempt,
 }
 
 impl fmt::Debug for Transaction<'_> {
@@ -27,16 +27,16 @@ impl fmt::Debug for Transaction<'_> {
 }
 
 /// One run of a transaction's closure.
-struct Run<'r, 'a> {
+struct Attempt<'r, 'a> {
     at: RefCell<&'r mut data::Transaction<'a>>,
 }
 
-/// A [`Run`] without its lifetimes.
-trait Access {
+/// A [`Attempt`] without its lifetimes.
+trait DynAttempt {
     fn with(&self, work: &mut dyn FnMut(&mut data::Transaction<'_>));
 }
 
-impl Access for Run<'_, '_> {
+impl DynAttempt for Attempt<'_, '_> {
     fn with(&self, work: &mut dyn FnMut(&mut data::Transaction<'_>)) {
         work(&mut self.at.borrow_mut());
     }
@@ -47,9 +47,9 @@ pub trait Source {
     /// Calls `look` with a transaction over this state.
     fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R;
 
-    /// Calls `see` with the value of a key of a table.
-    fn value<R>(&self, table: &RawTable, key: &[u8], see: impl Fn(&[u8]) -> R) -> Option<R> {
-        self.look(table, |at| at.string(key, |it| it.map(|text| see(text.bytes()))).ok()?)
+    /// Calls `visit` with the value of a key of a table.
+    fn value<R>(&self, table: &RawTable, key: &[u8], visit: impl Fn(&[u8]) -> R) -> Option<R> {
+        self.look(table, |at| at.string(key, |it| it.map(|text| visit(text.bytes()))).ok()?)
     }
 
     /// Returns the time until a key expires.
@@ -67,8 +67,8 @@ impl Source for () {
     }
 
     #[inline]
-    fn value<R>(&self, table: &RawTable, key: &[u8], see: impl Fn(&[u8]) -> R) -> Option<R> {
-        table.read(key, |record| record.map(|it| see(it.value)))
+    fn value<R>(&self, table: &RawTable, key: &[u8], visit: impl Fn(&[u8]) -> R) -> Option<R> {
+        table.read(key, |record| record.map(|it| visit(it.value)))
     }
 
     fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
@@ -142,7 +142,7 @@ impl<'t> Transaction<'t> {
         self,
         table: &RawTable,
         ops: &[AtomicOp],
-        options: Options,
+        options: WriteOptions,
     ) -> Result<Option<AtomicResult>, WriteError> {
         let mut first = None;
         for op in ops {
@@ -153,23 +153,23 @@ impl<'t> Transaction<'t> {
     }
 }
 
-impl Call<'_> {
+impl WriteCall<'_> {
     /// Returns the write that runs `work` as a transaction.
     pub(crate) fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
         self,
         work: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,
     ) -> Write<'a, R, E> {
-        self.write_alone(move |table, options| transact(table, work, options))
+        self.write_standalone(move |table, options| transact(table, work, options))
     }
 }
 
 async fn transact<R, E: From<WriteError>>(
     table: RawTable,
     mut work: impl FnMut(Transaction<'_>) -> Result<R, E>,
-    options: Options,
+    options: WriteOptions,
 ) -> Result<R, E> {
     let run = |at: &mut data::Transaction<'_>| {
-        let run = Run { at: RefCell::new(at) };
+        let run = Attempt { at: RefCell::new(at) };
         work(Transaction { table: &table, options, run: &run })
     };
     let committed =

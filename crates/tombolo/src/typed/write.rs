@@ -1,8 +1,8 @@
 //! Writing to a typed table.
 
-use super::pending::{Call, Options};
+use super::pending::{WriteCall, WriteOptions};
 use super::{Table, Write};
-use crate::codec::packed::Packed;
+use crate::codec::packed::PackedRecords;
 use crate::codec::{EncodeError, EncodesAs};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -46,7 +46,7 @@ where
         W: Serialize + ?Sized,
     {
         let value = || self.codec.value::<V, _>(value);
-        let one = One::new(&self.raw, self.codec.key::<K, _>(key), value);
+        let one = KeyWrite::new(&self.raw, self.codec.key::<K, _>(key), value);
         self.call("insert").plain(one, |target, one| target.put(&one.key, &one.rest))
     }
 
@@ -108,7 +108,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
+        let one = KeyWrite::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
         self.call("remove").plain(one, |target, one| target.delete(&one.key))
     }
 
@@ -153,7 +153,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
+        let one = KeyWrite::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
         let touch = self.call("touch").plain(one, |target, one| {
             target.execute(AtomicOp::new(&one.key[..], Edit::Expire(target.expiry)))
         });
@@ -165,11 +165,11 @@ where
 
 /// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
 /// to the leader as operations, which no other writer can make fail.
-pub(super) struct Target<'t> {
+pub(super) struct WriteTarget<'t> {
     pub(super) raw: &'t RawTable,
     pub(super) expiry: Expiry,
     /// True if removals concern only what the lease of the call has written.
-    pub(super) withdraws: bool,
+    pub(super) removes_only_leased: bool,
     /// The operations that are executed together at the end. `None` if each is made at once.
     ops: Option<Vec<AtomicOp>>,
     /// The last write so far. A node that has it has all earlier ones.
@@ -177,14 +177,21 @@ pub(super) struct Target<'t> {
     claim: Option<FlushClaim<'t>>,
 }
 
-type Done = Result<(), WriteError>;
+type WriteResult = Result<(), WriteError>;
 
-impl Target<'_> {
+impl WriteTarget<'_> {
     #[inline]
-    fn new(raw: &RawTable, options: Options, collects: bool) -> Target<'_> {
-        let Options { expiry, has_own_lease: withdraws, .. } = options;
+    fn new(raw: &RawTable, options: WriteOptions, collects: bool) -> WriteTarget<'_> {
+        let WriteOptions { expiry, has_own_lease: removes_only_leased, .. } = options;
         let claim = if collects { None } else { raw.claim_flush(options.ack) };
-        Target { raw, expiry, withdraws, ops: collects.then(Vec::new), last: None, claim }
+        WriteTarget {
+            raw,
+            expiry,
+            removes_only_leased,
+            ops: collects.then(Vec::new),
+            last: None,
+            claim,
+        }
     }
 
     /// Returns the expiry of a value that this node can write without an operation, or `None` if it
@@ -201,7 +208,7 @@ impl Target<'_> {
     }
 
     #[inline]
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> Done {
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> WriteResult {
         let Some(expires) = self.direct() else {
             let put = Edit::Put { value: value.into(), expiry: self.expiry };
             return self.execute(AtomicOp::new(key, put));
@@ -209,7 +216,7 @@ impl Target<'_> {
         self.raw.put_record(key, value, expires).map(|receipt| self.last = Some(receipt))
     }
 
-    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])]) -> Done {
+    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])]) -> WriteResult {
         let Some(expires) = self.direct() else {
             self.raw.check(all.iter().map(|it| it.0.len() + it.1.len()).max().unwrap_or(0))?;
             return all.iter().try_for_each(|(key, value)| self.put(key, value));
@@ -218,7 +225,7 @@ impl Target<'_> {
         self.raw.put_records(all, expires).map(|receipt| self.last = receipt.or(self.last))
     }
 
-    pub(super) fn delete(&mut self, key: &[u8]) -> Done {
+    pub(super) fn delete(&mut self, key: &[u8]) -> WriteResult {
         if self.ops.is_some() {
             return self.execute(AtomicOp::new(key, Edit::Delete));
         }
@@ -226,7 +233,7 @@ impl Target<'_> {
     }
 
     /// Reads and changes a key in one step.
-    pub(super) fn execute(&mut self, op: AtomicOp) -> Done {
+    pub(super) fn execute(&mut self, op: AtomicOp) -> WriteResult {
         if let Some(ops) = &mut self.ops {
             ops.push(op);
             return Ok(());
@@ -241,14 +248,14 @@ impl Target<'_> {
     pub(super) fn bag(
         &mut self,
         write: impl FnOnce(&RawTable) -> Result<Option<Receipt>, WriteError>,
-    ) -> Done {
+    ) -> WriteResult {
         write(self.raw).map(|receipt| self.last = receipt.or(self.last))
     }
 
     /// Executes the operations, if there are any, and waits for acknowledgements.
-    async fn finish(self, options: Options) -> Result<Acked, WriteError> {
+    async fn finish(self, options: WriteOptions) -> Result<Acked, WriteError> {
         let Some(ops) = self.ops.filter(|ops| !ops.is_empty()) else {
-            let Options { ack, timeout, .. } = options;
+            let WriteOptions { ack, timeout, .. } = options;
             return Ok(self.raw.all_acknowledged(self.last, self.claim, ack, timeout).await?);
         };
         // Boxed, because this future is large and most tables never need it.
@@ -257,67 +264,67 @@ impl Target<'_> {
 }
 
 /// Encoded data of a write.
-pub(super) trait Writes {
+pub(super) trait Prefetch {
     /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
-    fn arrive(&self, _raw: &RawTable) {}
+    fn prefetch(&self, _raw: &RawTable) {}
 }
 
 /// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
 /// The cache miss would otherwise take a quarter of the time to prepare a write.
-pub(super) struct One<R> {
+pub(super) struct KeyWrite<R> {
     pub(super) key: Vec<u8>,
     pub(super) rest: R,
-    spot: KeyHash,
+    hash: KeyHash,
 }
 
-impl<R> One<R> {
+impl<R> KeyWrite<R> {
     pub(super) fn new(
         raw: &RawTable,
         key: Result<Vec<u8>, EncodeError>,
         rest: impl FnOnce() -> Result<R, EncodeError>,
-    ) -> Result<One<R>, EncodeError> {
+    ) -> Result<KeyWrite<R>, EncodeError> {
         let key = key?;
-        let spot = raw.records().prefetch_slots(&key);
-        Ok(One { rest: rest()?, key, spot })
+        let hash = raw.records().prefetch_slots(&key);
+        Ok(KeyWrite { rest: rest()?, key, hash })
     }
 }
 
-impl One<()> {
+impl KeyWrite<()> {
     pub(super) fn of_key(
         raw: &RawTable,
         key: Result<Vec<u8>, EncodeError>,
-    ) -> Result<One<()>, EncodeError> {
-        One::new(raw, key, || Ok(()))
+    ) -> Result<KeyWrite<()>, EncodeError> {
+        KeyWrite::new(raw, key, || Ok(()))
     }
 }
 
-impl<R> Writes for One<R> {
-    fn arrive(&self, raw: &RawTable) {
-        raw.records().prefetch_record(self.spot);
+impl<R> Prefetch for KeyWrite<R> {
+    fn prefetch(&self, raw: &RawTable) {
+        raw.records().prefetch_record(self.hash);
     }
 }
 
-impl Writes for Packed {}
+impl Prefetch for PackedRecords {}
 
-impl Call<'_> {
+impl WriteCall<'_> {
     /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the
     /// data in one go.
     #[inline]
-    pub(super) fn plain<D: Writes + Send + Sync + 'static>(
+    pub(super) fn plain<D: Prefetch + Send + Sync + 'static>(
         self,
         encoded: Result<D, EncodeError>,
-        apply: impl Fn(&mut Target<'_>, &D) -> Done + Copy + Send + Sync + 'static,
+        apply: impl Fn(&mut WriteTarget<'_>, &D) -> WriteResult + Copy + Send + Sync + 'static,
     ) -> Write<'static> {
         let data = (self.0.clone(), encoded);
-        let run = move |(raw, encoded): (RawTable, Result<D, _>), mut options: Options| async move {
+        let run = move |(raw, encoded): (RawTable, Result<D, _>), mut options: WriteOptions| async move {
             // An encoding error is only returned here, so that callers handle all errors in one
             // place.
             let encoded = encoded?;
-            encoded.arrive(&raw);
+            encoded.prefetch(&raw);
             let collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
             let given = options;
             let apply = || {
-                let mut target = Target::new(&raw, given, collects);
+                let mut target = WriteTarget::new(&raw, given, collects);
                 apply(&mut target, &encoded).map(|()| target)
             };
             let target = options.in_turn(&raw, apply).await?;
@@ -325,7 +332,7 @@ impl Call<'_> {
         };
         self.write(data, run, move |(raw, encoded), options, within| {
             within.must_be_of(&raw);
-            let mut target = Target::new(&raw, options, true);
+            let mut target = WriteTarget::new(&raw, options, true);
             apply(&mut target, &encoded?)?;
             within.apply(&raw, &target.ops.unwrap_or_default(), options)?;
             Ok(Acked::default())
@@ -336,9 +343,9 @@ impl Call<'_> {
     /// `size` returns the size of a key with its value, and `apply` writes one record.
     pub(super) fn each(
         self,
-        encoded: Result<Packed, EncodeError>,
+        encoded: Result<PackedRecords, EncodeError>,
         size: fn(&RawTable, &[u8], &[u8]) -> usize,
-        apply: fn(&mut Target<'_>, &[u8], &[u8]) -> Done,
+        apply: fn(&mut WriteTarget<'_>, &[u8], &[u8]) -> WriteResult,
     ) -> Write<'static> {
         self.plain(encoded, move |target, all| {
             let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));

@@ -11,7 +11,7 @@ use tombolo_data::encoding::composite;
 
 /// Returns a key as JSON. `None` if the bytes are no key.
 pub(crate) fn show(key: &[u8]) -> Option<String> {
-    let mut showing = Showing { key: Reader { rest: key }, out: String::new() };
+    let mut showing = JsonPrinter { key: Reader { rest: key }, out: String::new() };
     let token = showing.token()?;
     showing.value(token, 0)?;
     showing.key.rest.is_empty().then_some(showing.out)
@@ -21,7 +21,7 @@ pub(crate) fn show(key: &[u8]) -> Option<String> {
 /// Only a string needs no example.
 pub(crate) fn write(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     let example = example.unwrap_or(&[String::TOKEN]);
-    let mut writing = Writing { example, out: Vec::new() };
+    let mut writing = JsonEncoder { example, out: Vec::new() };
     let token = writing.token()?;
     writing.value(token, json.get(), 0)?;
     writing.out.extend_from_slice(&example[writing.example.len()..]);
@@ -68,12 +68,12 @@ fn bytes_of(scalar: &impl Serialize) -> Option<Vec<u8>> {
     Some(Writer::write(Vec::new(), scalar).ok()?.out)
 }
 
-struct Showing<'k> {
+struct JsonPrinter<'k> {
     key: Reader<'k>,
     out: String,
 }
 
-impl Showing<'_> {
+impl JsonPrinter<'_> {
     /// Takes the next token. The key must have the marks that precede it.
     fn token(&mut self) -> Option<u8> {
         let key = &mut self.key.rest;
@@ -137,7 +137,7 @@ impl Showing<'_> {
     }
 }
 
-struct Writing<'k> {
+struct JsonEncoder<'k> {
     /// The example, without the tokens that were taken.
     example: &'k [u8],
     out: Vec<u8>,
@@ -145,7 +145,7 @@ struct Writing<'k> {
 
 type Fields<'j> = BTreeMap<String, &'j RawValue>;
 
-impl Writing<'_> {
+impl JsonEncoder<'_> {
     /// Takes the next token, and writes the marks that precede it.
     fn token(&mut self) -> Option<u8> {
         loop {

@@ -18,7 +18,7 @@ pub(super) struct Writer {
     pub(super) shape: Vec<u8>,
 }
 
-type Written = Result<(), Error>;
+type WriteResult = Result<(), Error>;
 
 impl Writer {
     pub(super) fn write<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Writer, Error> {
@@ -45,7 +45,7 @@ impl Writer {
         self
     }
 
-    fn close(&mut self) -> Written {
+    fn close(&mut self) -> WriteResult {
         self.note(CLOSE);
         Ok(())
     }
@@ -62,7 +62,7 @@ impl Writer {
 
 macro_rules! numbers {
     ($($name:ident: $number:ty, $flip:expr;)*) => {
-        $(fn $name(self, number: $number) -> Written {
+        $(fn $name(self, number: $number) -> WriteResult {
             let flip: fn($number) -> _ = $flip;
             self.note(<$number>::TOKEN);
             self.out.extend_from_slice(&flip(number).to_be_bytes());
@@ -100,41 +100,46 @@ impl Serializer for &mut Writer {
         serialize_char: char, u32::from;
     }
 
-    fn serialize_str(self, text: &str) -> Written {
+    fn serialize_str(self, text: &str) -> WriteResult {
         composite::prefix(&mut self.note(String::TOKEN).out, text.as_bytes());
         Ok(())
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Written {
+    fn serialize_bytes(self, bytes: &[u8]) -> WriteResult {
         composite::prefix(&mut self.note(BYTES).out, bytes);
         Ok(())
     }
 
-    fn serialize_none(self) -> Written {
+    fn serialize_none(self) -> WriteResult {
         self.mark(END);
         self.serialize_unit()
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> WriteResult {
         self.mark(MORE);
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Written {
+    fn serialize_unit(self) -> WriteResult {
         self.note(NULL);
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Written {
+    fn serialize_unit_struct(self, _: &'static str) -> WriteResult {
         self.serialize_unit()
     }
 
-    fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Written {
+    fn serialize_unit_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+    ) -> WriteResult {
         self.variant(index, name);
         Ok(())
     }
 
-    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> Written
+    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> WriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -147,7 +152,7 @@ impl Serializer for &mut Writer {
         index: u32,
         name: &'static str,
         value: &T,
-    ) -> Written
+    ) -> WriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -244,12 +249,12 @@ impl ser::SerializeSeq for &mut Writer {
     type Ok = ();
     type Error = Error;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         self.mark(MORE);
         value.serialize(&mut **self)
     }
 
-    fn end(self) -> Written {
+    fn end(self) -> WriteResult {
         self.mark(END);
         self.close()
     }
@@ -259,17 +264,17 @@ impl ser::SerializeMap for &mut Writer {
     type Ok = ();
     type Error = Error;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> WriteResult {
         self.mark(MORE);
         key.serialize(self.note(LIST))
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         value.serialize(&mut **self)?;
         self.close()
     }
 
-    fn end(self) -> Written {
+    fn end(self) -> WriteResult {
         self.mark(END);
         self.close()
     }
@@ -285,18 +290,18 @@ macro_rules! fields {
                 &mut self,
                 $($name: &'static str,)?
                 value: &T,
-            ) -> Written {
+            ) -> WriteResult {
                 $(self.name($name);)?
                 value.serialize(&mut **self)
             }
 
-            $(fn $skip(&mut self, name: &'static str) -> Written {
+            $(fn $skip(&mut self, name: &'static str) -> WriteResult {
                 Err(Error::custom(format_args!(
                     "the keys of a sorted table cannot skip fields, and {name:?} is skipped"
                 )))
             })?
 
-            fn end(self) -> Written {
+            fn end(self) -> WriteResult {
                 self.close()
             }
         })*

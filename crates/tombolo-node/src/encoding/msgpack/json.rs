@@ -9,26 +9,26 @@ use serde_json::{from_str, to_string};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 
-/// Returns a value as JSON, or a little more than the first `most` bytes of that. `None` if the
+/// Returns a value as JSON, or a little more than the first `limit` bytes of that. `None` if the
 /// bytes are not one value.
-pub fn show(value: &[u8], most: usize) -> Option<String> {
+pub fn show(value: &[u8], limit: usize) -> Option<String> {
     let reader = Reader { rest: value };
-    let mut showing = Showing { reader, out: String::new(), most, is_name: false };
+    let mut showing = JsonPrinter { reader, out: String::new(), limit, is_name: false };
     let is_whole = showing.value(0).and_then(|()| showing.reader.at_end()).is_some();
-    (is_whole || showing.out.len() >= most).then_some(showing.out)
+    (is_whole || showing.out.len() >= limit).then_some(showing.out)
 }
 
-struct Showing<'v> {
+struct JsonPrinter<'v> {
     reader: Reader<'v>,
     out: String,
-    most: usize,
+    limit: usize,
     /// True within the key of a map.
     is_name: bool,
 }
 
-impl Showing<'_> {
+impl JsonPrinter<'_> {
     fn value(&mut self, depth: usize) -> Option<()> {
-        let room = self.most.checked_sub(self.out.len()).filter(|_| depth <= 2 * MAX_DEPTH)?;
+        let room = self.limit.checked_sub(self.out.len()).filter(|_| depth <= 2 * MAX_DEPTH)?;
         let is_f32 = is_f32(self.reader.rest);
         let text = match self.reader.item()? {
             Item::Nil | Item::Extension(SOME, [_]) => to_string(&()),
@@ -97,25 +97,25 @@ impl Showing<'_> {
 /// Returns the key that `json` means, in the form of the key `example`. `None` if it does not fit,
 /// or if it could mean several keys without an example.
 pub(crate) fn write_key(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    Writing { is_key: true, depth: 0 }.value(json.get(), example)
+    JsonEncoder { is_key: true, depth: 0 }.value(json.get(), example)
 }
 
 /// Returns the value that `json` means. The value `example` decides what JSON leaves open: the size
 /// of floats, lists of bytes, and the keys of maps. `None` if it is nested too deeply.
 pub(crate) fn write_value(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    Writing { is_key: false, depth: 0 }.value(json.get(), example)
+    JsonEncoder { is_key: false, depth: 0 }.value(json.get(), example)
 }
 
 #[derive(Clone, Copy)]
-struct Writing {
+struct JsonEncoder {
     /// True if the bytes must be exactly those that the program writes.
     is_key: bool,
     depth: usize,
 }
 
-impl Writing {
+impl JsonEncoder {
     fn value(self, json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
-        let inner = Writing { depth: self.depth + 1, ..self };
+        let inner = JsonEncoder { depth: self.depth + 1, ..self };
         let bytes = match json.bytes().next()? {
             _ if self.depth > MAX_DEPTH => None,
             b'[' => inner.list(json, example),
@@ -223,9 +223,9 @@ fn is_f32(value: &[u8]) -> bool {
     value.first() == Some(&Marker::F32.to_u8())
 }
 
-/// Returns the first `most` items of an array, or keys and values of a map.
-fn children(value: &[u8], most: usize) -> Vec<&[u8]> {
+/// Returns the first `limit` items of an array, or keys and values of a map.
+fn children(value: &[u8], limit: usize) -> Vec<&[u8]> {
     let mut reader = Reader { rest: value };
     reader.item();
-    std::iter::from_fn(|| reader.value()).take(most).collect()
+    std::iter::from_fn(|| reader.value()).take(limit).collect()
 }

@@ -13,14 +13,14 @@ pub(super) struct Writer {
     depth: usize,
 }
 
-type Written = Result<(), Error>;
+type WriteResult = Result<(), Error>;
 
 impl Writer {
     pub(super) fn new(out: Vec<u8>) -> Writer {
         Writer { out, depth: 0 }
     }
 
-    fn header(&mut self, shape: Shape, count: usize) -> Written {
+    fn header(&mut self, shape: Shape, count: usize) -> WriteResult {
         let count = u32::try_from(count).map_err(Error::custom)?;
         written(match shape {
             Shape::Array => encode::write_array_len(&mut self.out, count),
@@ -29,12 +29,12 @@ impl Writer {
         })
     }
 
-    fn descend(&mut self) -> Written {
+    fn descend(&mut self) -> WriteResult {
         self.depth += 1;
         if self.depth > MAX_DEPTH { Err(too_deep()) } else { Ok(()) }
     }
 
-    fn nested<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn nested<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         self.descend()?;
         value.serialize(&mut *self)?;
         self.depth -= 1;
@@ -42,7 +42,7 @@ impl Writer {
     }
 
     /// Begins a variant: a map from its name to its content.
-    fn variant(&mut self, name: &str) -> Written {
+    fn variant(&mut self, name: &str) -> WriteResult {
         self.header(Shape::Map, 1)?;
         self.serialize_str(name)
     }
@@ -65,8 +65,8 @@ impl Writer {
         &mut self,
         shape: Shape,
         items: impl IntoIterator<Item = T>,
-        write: impl Fn(&mut Writer, T) -> Written,
-    ) -> Written {
+        write: impl Fn(&mut Writer, T) -> WriteResult,
+    ) -> WriteResult {
         let start = self.out.len();
         let mut spans = Vec::new();
         for item in items {
@@ -82,7 +82,7 @@ impl Writer {
     }
 }
 
-fn written<T>(result: Result<T, impl Display>) -> Written {
+fn written<T>(result: Result<T, impl Display>) -> WriteResult {
     result.map(drop).map_err(Error::custom)
 }
 
@@ -97,29 +97,29 @@ impl<'w> Serializer for &'w mut Writer {
     type SerializeStruct = Items<'w>;
     type SerializeStructVariant = Items<'w>;
 
-    fn serialize_bool(self, truth: bool) -> Written {
+    fn serialize_bool(self, truth: bool) -> WriteResult {
         written(encode::write_bool(&mut self.out, truth))
     }
 
-    fn serialize_i8(self, number: i8) -> Written {
+    fn serialize_i8(self, number: i8) -> WriteResult {
         self.serialize_i64(number.into())
     }
 
-    fn serialize_i16(self, number: i16) -> Written {
+    fn serialize_i16(self, number: i16) -> WriteResult {
         self.serialize_i64(number.into())
     }
 
-    fn serialize_i32(self, number: i32) -> Written {
+    fn serialize_i32(self, number: i32) -> WriteResult {
         self.serialize_i64(number.into())
     }
 
-    fn serialize_i64(self, number: i64) -> Written {
+    fn serialize_i64(self, number: i64) -> WriteResult {
         // Equal numbers get equal bytes, whatever their type. So a field may become unsigned or
         // wider.
         written(encode::write_sint(&mut self.out, number))
     }
 
-    fn serialize_i128(self, number: i128) -> Written {
+    fn serialize_i128(self, number: i128) -> WriteResult {
         match (i64::try_from(number), u64::try_from(number)) {
             (Ok(number), _) => self.serialize_i64(number),
             (_, Ok(number)) => self.serialize_u64(number),
@@ -127,59 +127,59 @@ impl<'w> Serializer for &'w mut Writer {
         }
     }
 
-    fn serialize_u8(self, number: u8) -> Written {
+    fn serialize_u8(self, number: u8) -> WriteResult {
         self.serialize_u64(number.into())
     }
 
-    fn serialize_u16(self, number: u16) -> Written {
+    fn serialize_u16(self, number: u16) -> WriteResult {
         self.serialize_u64(number.into())
     }
 
-    fn serialize_u32(self, number: u32) -> Written {
+    fn serialize_u32(self, number: u32) -> WriteResult {
         self.serialize_u64(number.into())
     }
 
-    fn serialize_u64(self, number: u64) -> Written {
+    fn serialize_u64(self, number: u64) -> WriteResult {
         written(encode::write_uint(&mut self.out, number))
     }
 
-    fn serialize_u128(self, number: u128) -> Written {
+    fn serialize_u128(self, number: u128) -> WriteResult {
         match u64::try_from(number) {
             Ok(number) => self.serialize_u64(number),
             Err(_) => self.collect_str(&number),
         }
     }
 
-    fn serialize_f32(self, number: f32) -> Written {
+    fn serialize_f32(self, number: f32) -> WriteResult {
         written(encode::write_f32(&mut self.out, number))
     }
 
-    fn serialize_f64(self, number: f64) -> Written {
+    fn serialize_f64(self, number: f64) -> WriteResult {
         written(encode::write_f64(&mut self.out, number))
     }
 
-    fn serialize_char(self, letter: char) -> Written {
+    fn serialize_char(self, letter: char) -> WriteResult {
         self.serialize_str(letter.encode_utf8(&mut [0; 4]))
     }
 
-    fn serialize_str(self, text: &str) -> Written {
+    fn serialize_str(self, text: &str) -> WriteResult {
         let length = u32::try_from(text.len()).map_err(Error::custom)?;
         written(encode::write_str_len(&mut self.out, length))?;
         self.out.extend_from_slice(text.as_bytes());
         Ok(())
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Written {
+    fn serialize_bytes(self, bytes: &[u8]) -> WriteResult {
         self.header(Shape::Bytes, bytes.len())?;
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn serialize_none(self) -> Written {
+    fn serialize_none(self) -> WriteResult {
         self.serialize_unit()
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Written {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> WriteResult {
         let start = self.out.len();
         self.nested(value)?;
         // Check afterwards if the value was written as nil, because plain nil would be read as
@@ -196,19 +196,19 @@ impl<'w> Serializer for &'w mut Writer {
         Ok(())
     }
 
-    fn serialize_unit(self) -> Written {
+    fn serialize_unit(self) -> WriteResult {
         written(encode::write_nil(&mut self.out))
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Written {
+    fn serialize_unit_struct(self, _: &'static str) -> WriteResult {
         self.serialize_unit()
     }
 
-    fn serialize_unit_variant(self, _: &'static str, _: u32, name: &'static str) -> Written {
+    fn serialize_unit_variant(self, _: &'static str, _: u32, name: &'static str) -> WriteResult {
         self.serialize_str(name)
     }
 
-    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> Written
+    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> WriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -221,7 +221,7 @@ impl<'w> Serializer for &'w mut Writer {
         _: u32,
         name: &'static str,
         value: &T,
-    ) -> Written
+    ) -> WriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -233,7 +233,7 @@ impl<'w> Serializer for &'w mut Writer {
         self.items(Shape::Bytes, length)
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Written {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> WriteResult {
         if is_unordered::<I>() {
             return self.sorted(Shape::Array, items, |writer, item| writer.nested(&item));
         }
@@ -243,7 +243,7 @@ impl<'w> Serializer for &'w mut Writer {
         list.finish()
     }
 
-    fn collect_map<K, V, I>(self, entries: I) -> Written
+    fn collect_map<K, V, I>(self, entries: I) -> WriteResult
     where
         K: Serialize,
         V: Serialize,
@@ -323,7 +323,7 @@ pub(super) struct Items<'w> {
 impl Items<'_> {
     // Byte lists are often long, or are keys encoded for every lookup, so this path is kept short.
     #[inline]
-    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         // `ByteOnly` writes nothing, so a value that it refuses can still be written in full.
         if self.shape == Shape::Bytes
             && let Ok(byte) = value.serialize(ByteOnly)
@@ -336,7 +336,7 @@ impl Items<'_> {
     }
 
     #[inline(never)]
-    fn item_of_array<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn item_of_array<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         if self.shape == Shape::Bytes {
             self.become_array()?;
         }
@@ -346,7 +346,7 @@ impl Items<'_> {
 
     /// Rewrites the bytes so far as an array of numbers, because the next item is not a byte.
     #[cold]
-    fn become_array(&mut self) -> Written {
+    fn become_array(&mut self) -> WriteResult {
         let bytes = self.writer.out.split_off(self.header.end);
         self.writer.out.truncate(self.header.start);
         self.shape = Shape::Array;
@@ -355,12 +355,12 @@ impl Items<'_> {
         bytes.iter().try_for_each(|byte| byte.serialize(&mut *self.writer))
     }
 
-    fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
+    fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> WriteResult {
         self.count += 1;
         key.serialize(&mut *self.writer)
     }
 
-    fn finish(self) -> Written {
+    fn finish(self) -> WriteResult {
         self.writer.depth -= 1;
         // Implementations of `Serialize` may announce no length or a wrong one.
         if self.count == self.announced { Ok(()) } else { self.correct() }
@@ -368,7 +368,7 @@ impl Items<'_> {
 
     /// Writes the header again, with the right number of items.
     #[cold]
-    fn correct(self) -> Written {
+    fn correct(self) -> WriteResult {
         let mut right = Writer::new(Vec::new());
         right.header(self.shape, self.count)?;
         self.writer.out.splice(self.header, right.out);
@@ -383,11 +383,11 @@ macro_rules! arrays {
             type Error = Error;
 
             #[inline]
-            fn $add<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+            fn $add<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
                 self.item(value)
             }
 
-            fn end(self) -> Written {
+            fn end(self) -> WriteResult {
                 self.finish()
             }
         })*
@@ -407,7 +407,7 @@ macro_rules! structs {
             type Ok = ();
             type Error = Error;
 
-            fn serialize_field<T>(&mut self, name: &'static str, value: &T) -> Written
+            fn serialize_field<T>(&mut self, name: &'static str, value: &T) -> WriteResult
             where
                 T: Serialize + ?Sized,
             {
@@ -415,7 +415,7 @@ macro_rules! structs {
                 value.serialize(&mut *self.writer)
             }
 
-            fn end(self) -> Written {
+            fn end(self) -> WriteResult {
                 self.finish()
             }
         })*
@@ -431,15 +431,15 @@ impl ser::SerializeMap for Items<'_> {
     type Ok = ();
     type Error = Error;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> WriteResult {
         self.key(key)
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Written {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         value.serialize(&mut *self.writer)
     }
 
-    fn end(self) -> Written {
+    fn end(self) -> WriteResult {
         self.finish()
     }
 }

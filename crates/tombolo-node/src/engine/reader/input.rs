@@ -1,6 +1,6 @@
 //! Input buffer of a link's connection.
 
-use crate::clock::steady;
+use crate::clock::monotonic;
 use crate::memory::{Account, Memory};
 use crate::transport::link::{Link, ReadingEnd};
 use crate::transport::noise::{Forged, MAX_CLEAR};
@@ -8,7 +8,6 @@ use crate::transport::security::Opener;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use tokio::io::AsyncReadExt;
 use tombolo_platform::net::Stream;
 use tombolo_wire::{
@@ -16,18 +15,30 @@ use tombolo_wire::{
 };
 
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
-const READ: usize = 64 * 1024;
+const READ_BYTES: usize = 64 * 1024;
 
 /// Minimum number of bytes in a read that counts as progress on a large encrypted record.
-const SEGMENT: usize = 512;
+const MIN_PROGRESS_BYTES: usize = 512;
 
 /// Size of the packets that a node takes however low its memory limit is: they may hold a record of
 /// the largest size.
-pub(super) const ALWAYS_TAKEN: usize = MAX_FRAME + (1 << 20);
+pub(super) const MIN_PACKET_LIMIT: usize = MAX_FRAME + (1 << 20);
+
+/// Bytes that are counted for each packet besides its buffer, so that tiny packets are limited too.
+const PACKET_OVERHEAD: usize = 128;
+
+// MERGED: Puts the packets together that the peer has sent in [`Fragment`]s.
+//
+// Suppose that node A sends a large value of the table `cache`, and a small write to `rooms` in
+// between its fragments. Node B applies the small write at once, and collects the fragments here.
+// The frames of the large packet then take the place of its last fragment.
+//
+// Invariant: each packet obeys the same size limit as one that arrives in one go, and memory is
+// allocated only as its bytes arrive. All incomplete packets together have a limit as well.
 
 /// Reasons for the end of a lane.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LaneError {
+pub(crate) enum ConnectionError {
     #[error("the peer closed the connection")]
     Closed,
     #[error("{0}")]
@@ -46,20 +57,23 @@ pub(crate) enum LaneError {
     TooLarge(usize),
 }
 
-impl From<DecodeError> for LaneError {
-    fn from(error: DecodeError) -> LaneError {
+impl From<DecodeError> for ConnectionError {
+    fn from(error: DecodeError) -> ConnectionError {
         match error.problem {
-            DecodeProblem::Expands { size } => LaneError::TooLarge(size),
-            _ => LaneError::Unreadable(error.to_string()),
+            DecodeProblem::Expands { size } => ConnectionError::TooLarge(size),
+            _ => ConnectionError::Unreadable(error.to_string()),
         }
     }
 }
 
-impl LaneError {
+impl ConnectionError {
     /// Returns true if the peer itself is at fault. The checksum was valid, so neither the network
     /// nor a timeout can have caused the error.
     pub(crate) fn is_fault(&self) -> bool {
-        matches!(self, LaneError::Unreadable(_) | LaneError::Packet(PacketError::Frames))
+        matches!(
+            self,
+            ConnectionError::Unreadable(_) | ConnectionError::Packet(PacketError::Frames)
+        )
     }
 }
 
@@ -67,116 +81,118 @@ impl LaneError {
 /// the decoded records of a frame of ops.
 pub(super) fn max_packet_size(memory: &Memory) -> usize {
     let limit = memory.limit().and_then(|limit| usize::try_from(limit).ok());
-    limit.unwrap_or(usize::MAX).max(ALWAYS_TAKEN)
+    limit.unwrap_or(usize::MAX).max(MIN_PACKET_LIMIT)
 }
 
 /// Fails if a packet of `size` bytes is too large for the memory limit of this node.
-pub(super) fn check_packet_size(size: usize, memory: &Memory) -> Result<(), LaneError> {
+pub(super) fn check_packet_size(size: usize, memory: &Memory) -> Result<(), ConnectionError> {
     if size > max_packet_size(memory) {
-        return Err(LaneError::TooLarge(size));
+        return Err(ConnectionError::TooLarge(size));
     }
     Ok(())
 }
 
 /// Buffer for the bytes of a connection that were received but not processed yet.
-pub(crate) struct Input {
+pub(crate) struct InputBuffer {
     stream: Stream,
     /// Decryption, if the link is encrypted.
-    opening: Option<Opening>,
+    decryption: Option<Decryption>,
     /// The memory limit of the node, which is also the limit of a packet.
     memory: Arc<Memory>,
     /// The memory of a large packet, and of the copy that is decoded from it.
     account: Account,
     bytes: Vec<u8>,
     /// Normal size of the buffer, to which it shrinks after a large packet.
-    usual: usize,
+    normal_size: usize,
     /// The unread bytes are those from `start` to `end`.
     start: usize,
     end: usize,
 }
 
 /// Decryption state, with the bytes of an incomplete encrypted record.
-struct Opening {
+struct Decryption {
     opener: Opener,
-    sealed: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
-impl Input {
-    pub(crate) fn new((stream, opener): ReadingEnd, memory: Arc<Memory>) -> Input {
+impl InputBuffer {
+    pub(crate) fn new((stream, opener): ReadingEnd, memory: Arc<Memory>) -> InputBuffer {
         // Leave extra room: one read may complete a buffered record and bring further ones.
-        let usual = if opener.is_some() { READ + 2 * MAX_CLEAR } else { READ };
-        let mut bytes = vec![0; usual];
+        let normal_size = if opener.is_some() { READ_BYTES + 2 * MAX_CLEAR } else { READ_BYTES };
+        let mut bytes = vec![0; normal_size];
         let mut end = 0;
-        let opening = opener.map(|mut opener| {
+        let decryption = opener.map(|mut opener| {
             // TLS may have buffered data beyond the handshake. Any error shows up again at the next
             // read.
             _ = opener.open(&[], &mut bytes, &mut end);
-            Opening { opener, sealed: Vec::new() }
+            Decryption { opener, ciphertext: Vec::new() }
         });
         let account = Account::of_peers(&memory);
-        Input { stream, opening, memory, account, bytes, usual, start: 0, end }
+        InputBuffer { stream, decryption, memory, account, bytes, normal_size, start: 0, end }
     }
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
     /// packet's length. Returns false if only a few bytes arrived that cannot be decrypted yet. A
     /// record whose length was corrupted in transit can cause that for minutes.
-    pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, LaneError> {
+    pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, ConnectionError> {
         let before = self.unread().len();
         let read = self.read_some(link).await;
         match &read {
-            Err(LaneError::Closed) => link.data.note_error(&io::ErrorKind::UnexpectedEof.into()),
-            Err(LaneError::Io(error)) => link.data.note_error(error),
+            Err(ConnectionError::Closed) => {
+                link.data().note_error(&io::ErrorKind::UnexpectedEof.into())
+            }
+            Err(ConnectionError::Io(error)) => link.data().note_error(error),
             _ => {}
         }
-        Ok(read? >= SEGMENT || self.unread().len() > before)
+        Ok(read? >= MIN_PROGRESS_BYTES || self.unread().len() > before)
     }
 
-    async fn read_some(&mut self, link: &Link) -> Result<usize, LaneError> {
+    async fn read_some(&mut self, link: &Link) -> Result<usize, ConnectionError> {
         // A packet must be contiguous, so move the unread bytes to the front to make room for the
         // rest.
         if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
             self.end -= self.start;
             self.start = 0;
-            if self.bytes.len() > self.usual && self.end < self.usual {
-                self.bytes.truncate(self.usual);
+            if self.bytes.len() > self.normal_size && self.end < self.normal_size {
+                self.bytes.truncate(self.normal_size);
                 self.bytes.shrink_to_fit();
-                let _ = self.account.hold(0);
+                let _ = self.account.set_usage(0);
             }
         }
         // Decryption grows the buffer by itself, so it must never find the buffer nearly full.
-        if self.bytes.len() - self.end <= self.usual - READ {
+        if self.bytes.len() - self.end <= self.normal_size - READ_BYTES {
             self.grow()?;
         }
-        let count = match &mut self.opening {
+        let count = match &mut self.decryption {
             None => {
                 let count = self.stream.read(&mut self.bytes[self.end..]).await?;
                 self.end += count;
                 count
             }
-            Some(opening) => {
-                let count = opening.read(&mut self.stream).await?;
-                opening.open(&mut self.bytes, &mut self.end)?;
+            Some(decryption) => {
+                let count = decryption.read(&mut self.stream).await?;
+                decryption.open(&mut self.bytes, &mut self.end)?;
                 count
             }
         };
         if count == 0 {
-            return Err(LaneError::Closed);
+            return Err(ConnectionError::Closed);
         }
-        link.counters.bytes_in.fetch_add(count as u64, Relaxed);
-        link.activity.note_received(steady());
+        link.note_bytes_in(count as u64);
+        link.activity().note_received(monotonic());
         Ok(count)
     }
 
     /// Makes room for more of an incomplete packet. The buffer at most doubles, so that a peer
     /// cannot reserve memory by announcing a size.
-    fn grow(&mut self) -> Result<(), LaneError> {
+    fn grow(&mut self) -> Result<(), ConnectionError> {
         let size = packet_size(self.unread())?.unwrap_or_default();
         check_packet_size(size, &self.memory)?;
-        let grown = size.saturating_add(self.usual).min(2 * self.bytes.len());
+        let grown = size.saturating_add(self.normal_size).min(2 * self.bytes.len());
         let more = grown.saturating_sub(self.bytes.len());
-        let _ = self.account.hold_and_promise(grown, grown);
-        self.bytes.try_reserve_exact(more).map_err(|_| LaneError::TooLarge(size))?;
+        let _ = self.account.set_usage_and_promise(grown, grown);
+        self.bytes.try_reserve_exact(more).map_err(|_| ConnectionError::TooLarge(size))?;
         self.bytes.resize(self.bytes.len() + more, 0);
         Ok(())
     }
@@ -192,31 +208,19 @@ impl Input {
     }
 }
 
-impl Opening {
+impl Decryption {
     async fn read(&mut self, stream: &mut Stream) -> io::Result<usize> {
-        self.sealed.reserve(READ);
-        stream.take(READ as u64).read_buf(&mut self.sealed).await
+        self.ciphertext.reserve(READ_BYTES);
+        stream.take(READ_BYTES as u64).read_buf(&mut self.ciphertext).await
     }
 
     /// Decrypts all complete records, and appends them to the first `end` bytes of `clear`.
-    fn open(&mut self, clear: &mut Vec<u8>, end: &mut usize) -> Result<(), LaneError> {
-        let opened = self.opener.open(&self.sealed, clear, end)?;
-        self.sealed.drain(..opened);
+    fn open(&mut self, clear: &mut Vec<u8>, end: &mut usize) -> Result<(), ConnectionError> {
+        let opened = self.opener.open(&self.ciphertext, clear, end)?;
+        self.ciphertext.drain(..opened);
         Ok(())
     }
 }
-
-// MERGED: Puts the packets together that the peer has sent in [`Fragment`]s.
-//
-// Suppose that node A sends a large value of the table `cache`, and a small write to `rooms` in
-// between its fragments. Node B applies the small write at once, and collects the fragments here.
-// The frames of the large packet then take the place of its last fragment.
-//
-// Invariant: each packet obeys the same size limit as one that arrives in one go, and memory is
-// allocated only as its bytes arrive. All incomplete packets together have a limit as well.
-
-/// Bytes that are counted for each packet besides its buffer, so that tiny packets are limited too.
-const PACKET_OVERHEAD: usize = 128;
 
 /// A packet whose last fragment has arrived.
 pub(super) struct CompletePacket {
@@ -254,7 +258,7 @@ impl Reassembly {
     pub(super) fn collect(
         &mut self,
         frames: &mut Vec<&[u8]>,
-    ) -> Result<Vec<CompletePacket>, LaneError> {
+    ) -> Result<Vec<CompletePacket>, ConnectionError> {
         let mut complete = Vec::new();
         let mut kept = 0;
         for index in 0..frames.len() {
@@ -280,11 +284,11 @@ impl Reassembly {
     fn set_accounted(&mut self, bytes: usize) {
         self.accounted_bytes = bytes;
         // The promise is for the copy that will be decoded. An account of peers is never closed.
-        let _ = self.account.hold_and_promise(bytes, bytes);
+        let _ = self.account.set_usage_and_promise(bytes, bytes);
     }
 
     /// Adds a fragment, and returns its packet if that is complete now.
-    fn add(&mut self, fragment: Fragment<'_>) -> Result<Option<Vec<u8>>, LaneError> {
+    fn add(&mut self, fragment: Fragment<'_>) -> Result<Option<Vec<u8>>, ConnectionError> {
         let mut bytes = self.incomplete.remove(&fragment.packet).unwrap_or_default();
         let header = if bytes.is_empty() { fragment.bytes } else { &bytes };
         // The outer checksum was right, so whatever is wrong here is the sender's fault.
@@ -306,15 +310,22 @@ impl Reassembly {
     }
 
     /// Raises the `capacity` of the buffer for a packet of `size` bytes.
-    fn grow(&mut self, bytes: &mut Vec<u8>, capacity: usize, size: usize) -> Result<(), LaneError> {
+    fn grow(
+        &mut self,
+        bytes: &mut Vec<u8>,
+        capacity: usize,
+        size: usize,
+    ) -> Result<(), ConnectionError> {
         check_packet_size(size, &self.memory)?;
         let before = memory_of(bytes);
-        bytes.try_reserve_exact(capacity - bytes.len()).map_err(|_| LaneError::TooLarge(size))?;
+        bytes
+            .try_reserve_exact(capacity - bytes.len())
+            .map_err(|_| ConnectionError::TooLarge(size))?;
         let growth = memory_of(bytes) - before;
         self.incomplete_bytes += growth;
         self.set_accounted(self.accounted_bytes + growth);
         // One packet may take the memory limit, and those of other tables need room beside it.
-        check_packet_size(self.incomplete_bytes.saturating_sub(ALWAYS_TAKEN), &self.memory)
+        check_packet_size(self.incomplete_bytes.saturating_sub(MIN_PACKET_LIMIT), &self.memory)
     }
 }
 
@@ -326,7 +337,7 @@ fn memory_of(packet: &Vec<u8>) -> usize {
 pub(super) fn splice<'a>(
     frames: Vec<&'a [u8]>,
     complete: &'a [CompletePacket],
-) -> Result<Vec<&'a [u8]>, LaneError> {
+) -> Result<Vec<&'a [u8]>, ConnectionError> {
     if complete.is_empty() {
         return Ok(frames);
     }
@@ -367,7 +378,10 @@ mod tests {
         frame.split_off(LENGTH_BYTES)
     }
 
-    fn read(reassembly: &mut Reassembly, frames: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, LaneError> {
+    fn read(
+        reassembly: &mut Reassembly,
+        frames: &[Vec<u8>],
+    ) -> Result<Vec<Vec<u8>>, ConnectionError> {
         let mut frames = frames.iter().map(Vec::as_slice).collect();
         let complete = reassembly.collect(&mut frames)?;
         reassembly.release();

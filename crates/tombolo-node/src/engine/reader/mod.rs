@@ -3,15 +3,14 @@
 pub(crate) mod input;
 
 use super::Engine;
-use crate::blocking::give_way;
+use crate::blocking::yield_cpu;
 use crate::clock::millis;
 use crate::memory::Account;
 use crate::table::RawTable;
 use crate::transport::link::{Link, ReadingEnd};
-use input::{Input, LaneError, Reassembly, max_packet_size};
+use input::{ConnectionError, InputBuffer, Reassembly, max_packet_size};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,21 +24,27 @@ use tombolo_wire::{
 /// Number of frames for which the list of one read has room from the start.
 const USUAL_FRAMES: usize = 64;
 
-/// Returns the frames of all complete packets at the front of `bytes`, and the length of these
-/// packets.
-fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), LaneError> {
-    let mut frames = Vec::with_capacity(USUAL_FRAMES);
-    let mut consumed = 0;
-    while let Some((packet, length)) = tombolo_wire::split_packet(&bytes[consumed..])? {
-        tombolo_wire::frames(packet, |frame| frames.push(frame))?;
-        consumed += length;
-    }
-    Ok((frames, consumed))
-}
+/// Size in bytes from which a frame with several records may take long to apply.
+const LARGE_BYTES: usize = 32 << 10;
+
+/// Number of records from which a frame may take long to apply, however small they are.
+const LARGE_RECORDS: usize = 512;
+
+/// Number of bytes from which no further frame is set aside. The whole lane waits then.
+const MAX_BACKLOG_BYTES: usize = 16 << 20;
+
+// MERGED: Frames of the data lane that wait for a large transaction, while those of other tables go
+// on.
+//
+// Tables promise no order among each other, and the frames of one table keep theirs.
 
 /// Reads the data lane until it ends. Returns the reason.
-pub(crate) async fn run_data(engine: &Arc<Engine>, link: &Arc<Link>, end: ReadingEnd) -> LaneError {
-    let mut backlog = Backlog::new(engine, link, take_in);
+pub(crate) async fn run_data(
+    engine: &Arc<Engine>,
+    link: &Arc<Link>,
+    end: ReadingEnd,
+) -> ConnectionError {
+    let mut backlog = Backlog::new(engine, link, process_frames);
     let ended = read_data(engine, link, end, &mut backlog).await;
     backlog.drain().await.err().unwrap_or(ended)
 }
@@ -49,29 +54,29 @@ async fn read_data(
     link: &Arc<Link>,
     end: ReadingEnd,
     backlog: &mut Backlog<'_>,
-) -> LaneError {
-    let mut input = Input::new(end, Arc::clone(engine.tables.memory()));
+) -> ConnectionError {
+    let mut input = InputBuffer::new(end, Arc::clone(engine.tables.memory()));
     let mut reassembly = Reassembly::new(Arc::clone(engine.tables.memory()));
     // Time at which the oldest incomplete packet began to arrive, or was last reported.
     let mut arriving = None;
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
-        if link.closed.is_cancelled() {
+        if link.is_closing() {
             // Another link has replaced this one. The unread ops must not be applied as the new
             // link's.
-            return LaneError::Closed;
+            return ConnectionError::Closed;
         }
-        let pieces = link.counters.pieces_in.load(Relaxed);
-        link.counters.applying.store(true, Relaxed);
+        let pieces = link.pieces_in();
+        link.set_applying(true);
         let oldest = reassembly.oldest_incomplete();
         let consumed = async {
             let (mut frames, consumed) = frames(input.unread())?;
             let complete = reassembly.collect(&mut frames)?;
-            backlog.take_in(input::splice(frames, &complete)?).await.map(|()| consumed)
+            backlog.process(input::splice(frames, &complete)?).await.map(|()| consumed)
         };
         let consumed = consumed.await;
         reassembly.release();
-        link.counters.applying.store(false, Relaxed);
+        link.set_applying(false);
         match consumed {
             Ok(0) => {}
             Ok(consumed) => {
@@ -84,40 +89,44 @@ async fn read_data(
         }
         // The runtime makes this task yield now and then by itself. Pieces of syncs take so long to
         // apply that the task also yields after each read that had some.
-        if link.counters.pieces_in.load(Relaxed) != pieces {
-            give_way().await;
+        if link.pieces_in() != pieces {
+            yield_cpu().await;
         }
         match input.read(link).await {
             Ok(true) => {}
             Ok(false) => continue,
             Err(error) => return error,
         }
-        let now = link.activity.received();
+        let now = link.activity().received();
         link.note_data_received(now);
         if now.since(*arriving.get_or_insert(now))
             >= millis(engine.links.timeouts().heartbeat_interval())
         {
             arriving = Some(now);
-            link.say_busy();
-            excuse(engine, link);
+            link.send_busy();
+            note_busy(engine, link);
         }
     }
 }
 
 /// Notes that the messages of a link are late, because one of its nodes is busy.
-fn excuse(engine: &Arc<Engine>, link: &Link) {
-    engine.links.excuse(link);
-    let event = Event::Arriving { from: link.incarnation };
+fn note_busy(engine: &Arc<Engine>, link: &Link) {
+    engine.links.extend_grace(link);
+    let event = Event::Arriving { from: link.incarnation() };
     // On a task of its own, because the node machine may wait for a large transaction.
     let node = Arc::clone(engine);
     engine.life.runtime().spawn(async move { node.handle(event) });
 }
 
 /// Processes frames of the data lane.
-fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(), LaneError> {
+fn process_frames(
+    engine: &Arc<Engine>,
+    link: &Arc<Link>,
+    frames: &[&[u8]],
+) -> Result<(), ConnectionError> {
     let began = Instant::now();
     let mut touched: Vec<RawTable> = Vec::new();
-    let mut answers = false;
+    let mut has_pongs = false;
     let mut buffer = OpsBuffer::default();
     let mut rest = frames;
     while let Some((first, later)) = rest.split_first() {
@@ -125,19 +134,19 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
         let taken = match decode_frame(first)? {
             Frame::Ops(ops) => {
                 let similar = gather_ops(ops, &mut rest);
-                take_in_ops(engine, link, &similar, &mut buffer)?
+                apply_ops(engine, link, &similar, &mut buffer)?
             }
             Frame::Ping { sent } => {
                 // A peer that has paused serves clients once it has the answer. So writers must
                 // wait for it again by then.
-                if engine.may_answer_ping(link) {
-                    link.data.push_pong(sent);
-                    answers = true;
+                if engine.may_reply_to_ping(link) {
+                    link.data().push_pong(sent);
+                    has_pongs = true;
                 }
                 continue;
             }
             Frame::Pong { sent } => {
-                link.on_fresh(sent);
+                link.on_data_pong(sent);
                 continue;
             }
             other => {
@@ -152,14 +161,14 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
     }
     // Acknowledgements are cumulative, so one for each table covers all of its ops.
     for table in &touched {
-        if let Some(seq) = table.with(|machine| machine.ack_for(link.incarnation)) {
+        if let Some(seq) = table.with_core(|machine| machine.ack_for(link.incarnation())) {
             link.send(&Message::Ack { table: table.id(), seq });
         }
     }
     if !touched.is_empty() {
         engine.links.applied().add(began.elapsed());
     }
-    if answers || !touched.is_empty() {
+    if has_pongs || !touched.is_empty() {
         engine.mesh().flush_data(link);
     }
     Ok(())
@@ -168,13 +177,13 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
 /// Returns `first`, and the frames at the front of `rest` that can share a hold of the lock with
 /// it. Removes those from `rest`. Clients that do not pipeline cause a frame for each command.
 fn gather_ops<'f>(first: OpsFrame<'f>, rest: &mut &[&'f [u8]]) -> Vec<OpsFrame<'f>> {
-    let mut gathered = Vec::with_capacity(RawTable::RECORDS_PER_HOLD.min(1 + rest.len()));
+    let mut gathered = Vec::with_capacity(RawTable::RECORDS_PER_LOCK.min(1 + rest.len()));
     gathered.push(first);
     let mut records = first.records();
     while let Some((frame, later)) = rest.split_first()
         && let Ok(Some(next)) = OpsFrame::parse(frame)
         && (next.table(), next.relayed_for()) == (first.table(), first.relayed_for())
-        && records + next.records() <= RawTable::RECORDS_PER_HOLD
+        && records + next.records() <= RawTable::RECORDS_PER_LOCK
     {
         records += next.records();
         gathered.push(next);
@@ -184,13 +193,13 @@ fn gather_ops<'f>(first: OpsFrame<'f>, rest: &mut &[&'f [u8]]) -> Vec<OpsFrame<'
 }
 
 /// Validates and applies `frames`, which have the same table and origin. Returns that table.
-fn take_in_ops(
+fn apply_ops(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     frames: &[OpsFrame<'_>],
     buffer: &mut OpsBuffer,
-) -> Result<Option<RawTable>, LaneError> {
-    let origin = frames[0].relayed_for().unwrap_or(link.incarnation);
+) -> Result<Option<RawTable>, ConnectionError> {
+    let origin = frames[0].relayed_for().unwrap_or(link.incarnation());
     // This node has all of its own writes, so a peer cannot teach it any.
     if origin == engine.me().incarnation() {
         return Ok(None);
@@ -198,15 +207,20 @@ fn take_in_ops(
     // The table was dropped here while the ops were on their way.
     let Some(table) = engine.table(frames[0].table()) else { return Ok(None) };
     let limit = max_packet_size(engine.tables.memory());
-    let decoded = decode_ops(frames, link.incarnation, limit, buffer)?;
-    link.counters.ops_in.fetch_add(decoded.records().len() as u64, Relaxed);
+    let decoded = decode_ops(frames, link.incarnation(), limit, buffer)?;
+    link.note_ops_in(decoded.records().len() as u64);
     let apply = |transactions: &[&[OpRef<'_>]]| {
-        arrived(engine, link, &table, table.take_in((origin, link.incarnation), transactions));
+        sync_if_gap(
+            engine,
+            link,
+            &table,
+            table.apply_transactions((origin, link.incarnation()), transactions),
+        );
     };
-    let mut pending = Vec::with_capacity(RawTable::RECORDS_PER_HOLD.min(decoded.records().len()));
+    let mut pending = Vec::with_capacity(RawTable::RECORDS_PER_LOCK.min(decoded.records().len()));
     let mut pending_records = 0;
     for records in decoded.transactions() {
-        if pending_records > 0 && pending_records + records.len() > RawTable::RECORDS_PER_HOLD {
+        if pending_records > 0 && pending_records + records.len() > RawTable::RECORDS_PER_LOCK {
             apply(&pending);
             pending.clear();
             pending_records = 0;
@@ -219,10 +233,10 @@ fn take_in_ops(
 }
 
 /// Requests a sync if ops of this link are missing.
-fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: OpArrival) {
+fn sync_if_gap(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: OpArrival) {
     match arrival {
         OpArrival::InOrder => {}
-        OpArrival::Gap => engine.handle(Event::Gap { from: link.incarnation, table: table.id() }),
+        OpArrival::Gap => engine.handle(Event::Gap { from: link.incarnation(), table: table.id() }),
         // The ops that a paused table did not take are fetched by a sync after the pause.
         OpArrival::Paused => {}
     }
@@ -234,10 +248,10 @@ fn on_frame(
     link: &Arc<Link>,
     decoded: Frame<'_>,
     length: usize,
-) -> Result<(), LaneError> {
+) -> Result<(), ConnectionError> {
     if let Frame::Message(message) = &decoded {
         let table = message.table().map(|id| id.0);
-        tracing::trace!(peer = link.peer.name, table, "receive: {message}");
+        tracing::trace!(peer = link.peer().name, table, "receive: {message}");
     }
     match decoded {
         // The data lane handles ops earlier, and no node sends them on the control lane.
@@ -248,41 +262,43 @@ fn on_frame(
         Frame::Pong { sent } => link.on_pong(sent),
         Frame::Strict(message) => {
             if !engine.links.receive_strict(link, message) {
-                return Err(LaneError::Unreadable("a message about strict tables".to_owned()));
+                return Err(ConnectionError::Unreadable(
+                    "a message about strict tables".to_owned(),
+                ));
             }
         }
-        Frame::Releases(told) => {
-            engine.upgrade.on_releases(&engine.driver, &engine.links, link, told)
+        Frame::Releases(releases) => {
+            engine.upgrade.on_releases(&engine.driver, &engine.links, link, releases)
         }
-        Frame::Busy => excuse(engine, link),
-        Frame::Memory { used, limit } => *link.counters.memory.lock() = Some((used, limit)),
-        Frame::Functions(tables) => link.functions.receive(tables),
-        Frame::DumpRequest(ask) => link.dumps.on_ask(ask),
-        Frame::DumpPart(part) => link.dumps.on_part(part),
+        Frame::Busy => note_busy(engine, link),
+        Frame::Memory { used, limit } => link.set_peer_memory(used, limit),
+        Frame::Functions(tables) => link.functions().receive(tables),
+        Frame::DumpRequest(request) => link.dumps().on_request(request),
+        Frame::DumpPart(part) => link.dumps().on_part(part),
         Frame::Message(Message::Ack { table, seq }) => {
             if let Some(table) = engine.table(table) {
-                table.on_ack(link.incarnation, seq);
+                table.on_ack(link.incarnation(), seq);
             }
         }
         // A leader serves requests without the node machine, so that they do not wait for its lock.
         Frame::Message(Message::Atomic { table, body: AtomicMessage::Request(request) })
             if engine.table(table).is_some_and(|table| table.access().leads()) =>
         {
-            engine.serve(table, link.incarnation, request);
+            engine.serve(table, link.incarnation(), request);
         }
         Frame::SyncProcessed { bytes } => {
-            if link.on_taken(bytes) {
-                engine.mesh().note_room();
+            if link.on_sync_processed(bytes) {
+                engine.mesh().note_sync_capacity();
             }
         }
         Frame::Message(message) => {
             let is_piece = is_piece(&message);
             ConcurrentStore::check_pages(&message)
-                .map_err(|_| LaneError::Unreadable("a page of a collection".to_owned()))?;
-            touch(engine, &message);
-            engine.handle(Event::Received { from: link.incarnation, message });
+                .map_err(|_| ConnectionError::Unreadable("a page of a collection".to_owned()))?;
+            prefetch_keys(engine, &message);
+            engine.handle(Event::Received { from: link.incarnation(), message });
             if is_piece {
-                link.took_piece(LENGTH_BYTES + length);
+                link.note_piece_processed(LENGTH_BYTES + length);
             }
         }
     }
@@ -296,7 +312,7 @@ fn is_piece(message: &Message) -> bool {
 }
 
 /// Loads the records of a sync piece's keys into the CPU cache, as a table does for ops.
-fn touch(engine: &Arc<Engine>, message: &Message) {
+fn prefetch_keys(engine: &Arc<Engine>, message: &Message) {
     if let Message::Sync { table, body: SyncBody::Chunk(chunk), .. } = message
         && let Some(table) = engine.table(*table)
     {
@@ -309,8 +325,8 @@ pub(crate) async fn run_control(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     end: ReadingEnd,
-) -> LaneError {
-    let take_in = |frame: &[u8]| match decode_frame(frame)? {
+) -> ConnectionError {
+    let process = |frame: &[u8]| match decode_frame(frame)? {
         // The envelope has an early copy of an item. The item itself comes on the topics lane.
         envelope @ Frame::Published { .. } => {
             engine.links.topics().on_frame(link, &envelope);
@@ -318,7 +334,7 @@ pub(crate) async fn run_control(
         }
         other => on_frame(engine, link, other, frame.len()),
     };
-    run_frames(engine, link, end, take_in).await
+    run_frames(engine, link, end, process).await
 }
 
 /// Reads the topics lane until it ends. Returns the reason.
@@ -326,14 +342,14 @@ pub(crate) async fn run_topics(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     end: ReadingEnd,
-) -> LaneError {
+) -> ConnectionError {
     let on_frame = |frame: &[u8]| match decode_frame(frame)? {
         Frame::KeyUsage { table, uses } => {
             engine.table(table).iter().for_each(|table| table.records().add_uses(&uses));
             Ok(())
         }
         other => engine.links.topics().on_frame(link, &other).ok_or_else(|| {
-            LaneError::Unreadable(
+            ConnectionError::Unreadable(
                 "a frame that belongs on another connection, or a damaged frame header".to_owned(),
             )
         }),
@@ -341,20 +357,20 @@ pub(crate) async fn run_topics(
     run_frames(engine, link, end, on_frame).await
 }
 
-/// Passes every frame of a lane to `take_in`, until the lane ends or a frame is refused.
+/// Passes every frame of a lane to `process`, until the lane ends or a frame is refused.
 async fn run_frames(
     engine: &Engine,
     link: &Arc<Link>,
     end: ReadingEnd,
-    mut take_in: impl FnMut(&[u8]) -> Result<(), LaneError>,
-) -> LaneError {
-    let mut input = Input::new(end, Arc::clone(engine.tables.memory()));
+    mut process: impl FnMut(&[u8]) -> Result<(), ConnectionError>,
+) -> ConnectionError {
+    let mut input = InputBuffer::new(end, Arc::clone(engine.tables.memory()));
     loop {
         // A read may end within a frame. The partial frame stays buffered for the next read.
         let consumed = match frames(input.unread()) {
             Ok((frames, consumed)) => {
                 for frame in frames {
-                    if let Err(error) = take_in(frame) {
+                    if let Err(error) = process(frame) {
                         return error;
                     }
                 }
@@ -371,24 +387,22 @@ async fn run_frames(
     }
 }
 
-// MERGED: Frames of the data lane that wait for a large transaction, while those of other tables go
-// on.
-//
-// Tables promise no order among each other, and the frames of one table keep theirs.
+/// Returns the frames of all complete packets at the front of `bytes`, and the length of these
+/// packets.
+fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), ConnectionError> {
+    let mut frames = Vec::with_capacity(USUAL_FRAMES);
+    let mut consumed = 0;
+    while let Some((packet, length)) = tombolo_wire::split_packet(&bytes[consumed..])? {
+        tombolo_wire::frames(packet, |frame| frames.push(frame))?;
+        consumed += length;
+    }
+    Ok((frames, consumed))
+}
 
-/// Size in bytes from which a frame with several records may take long to apply.
-const LARGE_BYTES: usize = 32 << 10;
-
-/// Number of records from which a frame may take long to apply, however small they are.
-const LARGE_RECORDS: usize = 512;
-
-/// Number of bytes from which no further frame is set aside. The whole lane waits then.
-const MOST: usize = 16 << 20;
-
-type Done = Result<(), LaneError>;
+type ProcessResult = Result<(), ConnectionError>;
 
 /// Processes frames of a link.
-type TakeIn = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> Done;
+type ProcessFrames = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> ProcessResult;
 
 /// Frames that are set aside, by their table. Those under `None` follow the ops of all tables.
 type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
@@ -397,9 +411,9 @@ type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
 struct Backlog<'a> {
     engine: &'a Arc<Engine>,
     link: &'a Arc<Link>,
-    take_in: TakeIn,
+    process: ProcessFrames,
     /// Each task returns the size of its frames.
-    tasks: TaskSet<Result<usize, LaneError>>,
+    tasks: TaskSet<Result<usize, ConnectionError>>,
     /// The end of the latest task for each key of [`Diverted`].
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// Size of the frames that are not known to be processed.
@@ -409,47 +423,47 @@ struct Backlog<'a> {
 }
 
 impl<'a> Backlog<'a> {
-    fn new(engine: &'a Arc<Engine>, link: &'a Arc<Link>, take_in: TakeIn) -> Self {
+    fn new(engine: &'a Arc<Engine>, link: &'a Arc<Link>, process: ProcessFrames) -> Self {
         let tasks = TaskSet::default();
-        Backlog { engine, link, take_in, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
+        Backlog { engine, link, process, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
     }
 
     /// Processes frames at once, except those that would have to wait.
-    async fn take_in(&mut self, mut frames: Vec<&[u8]>) -> Done {
+    async fn process(&mut self, mut frames: Vec<&[u8]>) -> ProcessResult {
         let diverted = self.divert(&mut frames).await?;
-        (self.take_in)(self.engine, self.link, &frames)?;
+        (self.process)(self.engine, self.link, &frames)?;
         // Only now, because the frames above may precede them. `None` comes last this way.
         diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
         Ok(())
     }
 
-    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, LaneError> {
+    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, ConnectionError> {
         self.ends.retain(|_, end| !end.is_cancelled());
         if self.ends.is_empty() {
             self.drain().await?;
         }
         // Wait only for room: an empty backlog may be seconds away, and other tables wait too.
-        while self.bytes > MOST + self.largest
+        while self.bytes > MAX_BACKLOG_BYTES + self.largest
             && let Some(task) = self.tasks.join_next().await
         {
-            let size = ended(task)?;
+            let size = task_result(task)?;
             assert!(size <= self.bytes, "the frames of every task were counted");
             self.bytes -= size;
         }
         let mut diverted = Diverted::default();
-        let is_calm = self.ends.is_empty() && !self.engine.tables.are_held();
-        if is_calm && !frames.iter().any(|frame| is_large(frame)) {
+        let is_unblocked = self.ends.is_empty() && !self.engine.tables.has_long_lock();
+        if is_unblocked && !frames.iter().any(|frame| is_large(frame)) {
             return Ok(diverted);
         }
         if frames.iter().any(|frame| FrameOrdering::of(frame) == FrameOrdering::Everything) {
             return self.drain().await.map(|()| diverted);
         }
-        let is_held = |id| self.engine.table(id).is_some_and(|it| it.congestion().is_there());
+        let is_locked = |id| self.engine.table(id).is_some_and(|it| it.congestion().is_contended());
         frames.retain(|frame| {
-            let has_line = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
-            let line = match FrameOrdering::of(frame) {
+            let has_queue = |id| self.ends.contains_key(&id) || diverted.contains_key(&id);
+            let queue = match FrameOrdering::of(frame) {
                 FrameOrdering::Table(id)
-                    if has_line(Some(id)) || is_large(frame) || is_held(id) =>
+                    if has_queue(Some(id)) || is_large(frame) || is_locked(id) =>
                 {
                     Some(id)
                 }
@@ -458,7 +472,7 @@ impl<'a> Backlog<'a> {
                     return true;
                 }
             };
-            diverted.entry(line).or_default().push(frame.to_vec());
+            diverted.entry(queue).or_default().push(frame.to_vec());
             false
         });
         Ok(diverted)
@@ -469,20 +483,20 @@ impl<'a> Backlog<'a> {
         let size = frames.iter().map(|frame| size_of_val(frame) + frame.len()).sum();
         self.bytes += size;
         self.largest = self.largest.max(size);
-        let Backlog { engine, link, take_in, .. } = *self;
+        let Backlog { engine, link, process, .. } = *self;
         let account = Account::of_peers(engine.tables.memory());
-        let _ = account.hold(size);
+        let _ = account.set_usage(size);
         let engine = Arc::clone(engine);
         let link = Arc::clone(link);
-        let process = move || {
+        let work = move || {
             let _account = account;
             // The ops of a link that was replaced must not be applied as the new link's.
-            if link.closed.is_cancelled() {
-                return Err(LaneError::Closed);
+            if link.is_closing() {
+                return Err(ConnectionError::Closed);
             }
-            take_in(&engine, &link, &frames.iter().map(Vec::as_slice).collect::<Vec<_>>())
+            process(&engine, &link, &frames.iter().map(Vec::as_slice).collect::<Vec<_>>())
         };
-        let earlier = self.ends.iter().filter(|(line, _)| table.is_none() || **line == table);
+        let earlier = self.ends.iter().filter(|(queue, _)| table.is_none() || **queue == table);
         let earlier: Vec<CancellationToken> = earlier.map(|(_, end)| end.clone()).collect();
         let end = CancellationToken::new();
         self.ends.insert(table, end.clone());
@@ -491,17 +505,17 @@ impl<'a> Backlog<'a> {
             for end in earlier {
                 end.cancelled().await;
             }
-            ended(task::spawn_blocking(process).await).map(|()| size)
+            task_result(task::spawn_blocking(work).await).map(|()| size)
         });
     }
 
     /// Waits until all frames are processed.
-    async fn drain(&mut self) -> Done {
+    async fn drain(&mut self) -> ProcessResult {
         self.ends.clear();
         self.bytes = 0;
         self.largest = 0;
         while let Some(task) = self.tasks.join_next().await {
-            ended(task)?;
+            task_result(task)?;
         }
         Ok(())
     }
@@ -513,9 +527,11 @@ fn is_large(frame: &[u8]) -> bool {
     records >= LARGE_RECORDS || records > 1 && frame.len() >= LARGE_BYTES
 }
 
-fn ended<T>(task: Result<Result<T, LaneError>, JoinError>) -> Result<T, LaneError> {
+fn task_result<T>(
+    task: Result<Result<T, ConnectionError>, JoinError>,
+) -> Result<T, ConnectionError> {
     task.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_) => Err(LaneError::Closed),
+        Err(_) => Err(ConnectionError::Closed),
     })
 }

@@ -19,43 +19,44 @@ pub enum Filter {
 
 /// Half-open range of keys, from `from` up to but excluding `to`. Every filter maps to one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Span {
+pub(crate) struct KeyRange {
     pub(crate) from: Vec<u8>,
     /// Exclusive upper bound; `None` if the range is unbounded.
     pub(crate) to: Option<Vec<u8>>,
 }
 
-impl Span {
-    pub(crate) fn new(filter: Filter, bag: bool) -> Span {
+impl KeyRange {
+    pub(crate) fn new(filter: Filter, bag: bool) -> KeyRange {
         match filter {
-            Filter::All => Span { from: Vec::new(), to: None },
+            Filter::All => KeyRange { from: Vec::new(), to: None },
             Filter::Key(key) if bag => {
                 let mut prefix = Vec::new();
                 composite::prefix(&mut prefix, &key);
-                Span::of_prefix(prefix)
+                KeyRange::of_prefix(prefix)
             }
-            Filter::Key(key) => Span { to: Some(after(key.clone())), from: key },
+            Filter::Key(key) => KeyRange { to: Some(after(key.clone())), from: key },
             Filter::Prefix(prefix) if bag => {
                 let mut begin = Vec::new();
                 composite::begin(&mut begin, &prefix);
-                Span::of_prefix(begin)
+                KeyRange::of_prefix(begin)
             }
-            Filter::Prefix(prefix) => Span::of_prefix(prefix),
+            Filter::Prefix(prefix) => KeyRange::of_prefix(prefix),
             Filter::Range(from, to) => {
-                let edge =
-                    |bound, below| if bag { edge_of_bag(bound, below) } else { edge(bound, below) };
+                let edge = |bound, is_lower| {
+                    if bag { edge_of_bag(bound, is_lower) } else { edge(bound, is_lower) }
+                };
                 // Without a lower bound the span begins at the empty key, the lowest of all.
-                Span { from: edge(from, true).unwrap_or_default(), to: edge(to, false) }
+                KeyRange { from: edge(from, true).unwrap_or_default(), to: edge(to, false) }
             }
         }
     }
 
-    fn of_prefix(prefix: Vec<u8>) -> Span {
+    fn of_prefix(prefix: Vec<u8>) -> KeyRange {
         let to = match composite::upper(&prefix) {
             Bound::Included(end) | Bound::Excluded(end) => Some(end),
             Bound::Unbounded => None,
         };
-        Span { from: prefix, to }
+        KeyRange { from: prefix, to }
     }
 
     /// Returns true if a watch of this range covers the record `key`.
@@ -83,28 +84,28 @@ fn after(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// Translates a bound of a range. Returns the first key of the range for its lower bound (`below`),
+/// Translates a bound of a range. Returns the first key of the range for its lower bound (`is_lower`),
 /// and the first key after the range for its upper one.
-fn edge(bound: Bound<Vec<u8>>, below: bool) -> Option<Vec<u8>> {
+fn edge(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     match bound {
         Bound::Unbounded => None,
-        Bound::Included(key) => Some(if below { key } else { after(key) }),
-        Bound::Excluded(key) => Some(if below { after(key) } else { key }),
+        Bound::Included(key) => Some(if is_lower { key } else { after(key) }),
+        Bound::Excluded(key) => Some(if is_lower { after(key) } else { key }),
     }
 }
 
 /// Translates a bound like [`edge`], for the composite keys of a bag. These compare like pairs of a
 /// key and an object.
-fn edge_of_bag(bound: Bound<Vec<u8>>, below: bool) -> Option<Vec<u8>> {
+fn edge_of_bag(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     let (key, with) = match bound {
         Bound::Unbounded => return None,
-        Bound::Included(key) => (key, below),
-        Bound::Excluded(key) => (key, !below),
+        Bound::Included(key) => (key, is_lower),
+        Bound::Excluded(key) => (key, !is_lower),
     };
     let mut prefix = Vec::new();
     composite::prefix(&mut prefix, &key);
     // The prefix ends in zeros, so its range always has an upper bound.
-    if with { Some(prefix) } else { Span::of_prefix(prefix).to }
+    if with { Some(prefix) } else { KeyRange::of_prefix(prefix).to }
 }
 
 fn ends_after(to: Option<&[u8]>, key: &[u8]) -> bool {
@@ -113,52 +114,52 @@ fn ends_after(to: Option<&[u8]>, key: &[u8]) -> bool {
 
 /// Interval tree, which finds all spans that contain a key. The steps of a search grow with the
 /// logarithm of the number of spans, and with the number of results.
-pub(crate) struct Index<T> {
+pub(crate) struct IntervalTree<T> {
     /// The spans, sorted by their first key. They are read as a binary tree: the middle one is the
     /// root of those to its left and right.
-    spans: Vec<(Span, T)>,
+    spans: Vec<(KeyRange, T)>,
     /// For each root, the position of the span in its tree that ends last.
     last: Vec<usize>,
     /// True if `last` must be built again.
     stale: bool,
 }
 
-impl<T> Default for Index<T> {
-    fn default() -> Index<T> {
-        Index { spans: Vec::new(), last: Vec::new(), stale: false }
+impl<T> Default for IntervalTree<T> {
+    fn default() -> IntervalTree<T> {
+        IntervalTree { spans: Vec::new(), last: Vec::new(), stale: false }
     }
 }
 
-impl<T> Index<T> {
-    pub(crate) fn insert(&mut self, span: Span, thing: T) {
+impl<T> IntervalTree<T> {
+    pub(crate) fn insert(&mut self, span: KeyRange, value: T) {
         let at = self.spans.partition_point(|(other, _)| other.from <= span.from);
-        self.spans.insert(at, (span, thing));
+        self.spans.insert(at, (span, value));
         // Defer the rebuild to the next search, so that many new watchers cost only one.
         self.stale = true;
     }
 
-    /// Removes the entry of `span` for which `is_meant` returns true.
-    pub(crate) fn remove(&mut self, span: &Span, is_meant: impl Fn(&T) -> bool) {
+    /// Removes the entry of `span` for which `matches` returns true.
+    pub(crate) fn remove(&mut self, span: &KeyRange, matches: impl Fn(&T) -> bool) {
         let first = self.spans.partition_point(|(other, _)| other.from < span.from);
         let mut alike = self.spans[first..].iter().take_while(|(other, _)| other.from == span.from);
-        if let Some(at) = alike.position(|(_, thing)| is_meant(thing)) {
+        if let Some(at) = alike.position(|(_, value)| matches(value)) {
             self.spans.remove(first + at);
             self.stale = true;
         }
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
-        self.spans.iter().map(|(_, thing)| thing)
+        self.spans.iter().map(|(_, value)| value)
     }
 
-    /// Calls `see` for every entry whose span has the record `key`.
-    pub(crate) fn find(&mut self, key: &[u8], see: &mut impl FnMut(&T)) {
+    /// Calls `visit` for every entry whose span has the record `key`.
+    pub(crate) fn find(&mut self, key: &[u8], visit: &mut impl FnMut(&T)) {
         if self.stale {
             self.last = vec![0; self.spans.len()];
             self.build(0, self.spans.len());
             self.stale = false;
         }
-        self.find_in(0, self.spans.len(), watched_key(key), see);
+        self.find_in(0, self.spans.len(), watched_key(key), visit);
     }
 
     /// Builds `last` for the tree of the spans `from..to`. Returns the position of the one that
@@ -180,7 +181,7 @@ impl<T> Index<T> {
         Some(last)
     }
 
-    fn find_in(&self, from: usize, to: usize, key: &[u8], see: &mut impl FnMut(&T)) {
+    fn find_in(&self, from: usize, to: usize, key: &[u8], visit: &mut impl FnMut(&T)) {
         if from == to {
             return;
         }
@@ -189,14 +190,14 @@ impl<T> Index<T> {
         if !ends_after(self.spans[self.last[middle]].0.to.as_deref(), key) {
             return;
         }
-        self.find_in(from, middle, key, see);
-        let (span, thing) = &self.spans[middle];
+        self.find_in(from, middle, key, visit);
+        let (span, value) = &self.spans[middle];
         // The spans to the right begin no earlier than this one.
         if *span.from <= *key {
             if ends_after(span.to.as_deref(), key) {
-                see(thing);
+                visit(value);
             }
-            self.find_in(middle + 1, to, key, see);
+            self.find_in(middle + 1, to, key, visit);
         }
     }
 }

@@ -9,76 +9,51 @@
 //! would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is behind still needs the
 //! feed, so the task waits until every watcher has taken all of its changes.
 
-use super::filter::{Index, Span};
+use super::filter::{IntervalTree, KeyRange};
 use crate::table::RawTable;
+use crate::timeouts::FEED_TRIM_DELAY;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::Duration;
 use tombolo_core::KeyChange;
 use tombolo_platform::task::Runtime;
 use tombolo_platform::timer;
 
 /// Largest number of changes in an inbox, and of bytes of their keys and values.
-const BOX_CHANGES: usize = 1_024;
-const BOX_BYTES: usize = 1 << 20;
+const MAX_INBOX_CHANGES: usize = 1_024;
+const MAX_INBOX_BYTES: usize = 1 << 20;
 
 /// Largest number of changes that are read from the feed under one hold of the table's lock.
-pub(crate) const BATCH: usize = 256;
-
-/// Time without a change after which the feed is trimmed.
-const TRIM_AFTER: Duration = Duration::from_secs(3);
+pub(crate) const FEED_BATCH: usize = 256;
 
 /// Watchers of a table, with their inboxes.
 ///
 /// Lock order: the hub, then an inbox. The table's lock is taken while neither is held.
 #[derive(Default)]
-pub(crate) struct Hub {
-    state: Mutex<State>,
+pub(crate) struct WatchHub {
+    state: Mutex<HubState>,
 }
 
 #[derive(Default)]
-struct State {
-    index: Index<Arc<Inbox>>,
+struct HubState {
+    index: IntervalTree<Arc<WatchInbox>>,
     /// Number of the last change that was handed out.
     dispatched: u64,
     running: bool,
 }
 
-/// Changes that wait for one watcher.
-#[derive(Default)]
-pub(crate) struct Inbox {
-    state: Mutex<Waiting>,
-}
-
-#[derive(Default)]
-struct Waiting {
-    changes: VecDeque<Arc<KeyChange>>,
-    bytes: usize,
-    /// Number of the last change that the watcher has read from the feed. Changes up to it are not
-    /// put into the inbox.
-    after: u64,
-    /// True while the watcher reads the feed itself.
-    behind: bool,
-    waker: Option<Waker>,
-}
-
-/// Result of checking an inbox.
-pub(crate) enum Found {
-    Changes(VecDeque<Arc<KeyChange>>),
-    /// The inbox is empty, and the watcher must read the feed.
-    Behind,
-    /// The inbox is empty, and the watcher will be woken.
-    Nothing,
-}
-
-impl Hub {
+impl WatchHub {
     /// Creates an inbox for the changes in `span`. The watcher must read the feed first, and then
-    /// call [`Hub::join`].
-    pub(crate) fn register(&self, table: &RawTable, span: &Span, runtime: &Runtime) -> Arc<Inbox> {
+    /// call [`WatchHub::join`].
+    pub(crate) fn register(
+        &self,
+        table: &RawTable,
+        span: &KeyRange,
+        runtime: &Runtime,
+    ) -> Arc<WatchInbox> {
         let head = table.start_feed();
-        let inbox = Arc::new(Inbox::default());
+        let inbox = Arc::new(WatchInbox::default());
         // Start as behind. Otherwise the inbox would deliver new changes before older ones in the
         // feed.
         inbox.fall_behind();
@@ -94,13 +69,13 @@ impl Hub {
         inbox
     }
 
-    pub(crate) fn remove(&self, span: &Span, inbox: &Arc<Inbox>) {
+    pub(crate) fn remove(&self, span: &KeyRange, inbox: &Arc<WatchInbox>) {
         self.state.lock().index.remove(span, |other| Arc::ptr_eq(other, inbox));
     }
 
     /// Notes that a watcher has read the feed up to the change `read`. Its inbox is filled from
     /// there on, unless later changes have been handed out already.
-    pub(crate) fn join(&self, inbox: &Inbox, read: u64) {
+    pub(crate) fn join(&self, inbox: &WatchInbox, read: u64) {
         let state = self.state.lock();
         // If later changes were already dispatched, this inbox has missed them. The watcher then
         // stays behind, and reads the feed once more.
@@ -114,7 +89,7 @@ impl Hub {
     /// Returns the number of the change up to which a watcher has everything. `read` is the last
     /// change that it took from its inbox. If the inbox is empty, all later ones that were handed
     /// out are not in its span.
-    pub(crate) fn reach(&self, inbox: &Inbox, read: u64) -> u64 {
+    pub(crate) fn delivered_up_to(&self, inbox: &WatchInbox, read: u64) -> u64 {
         let state = self.state.lock();
         if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
     }
@@ -139,7 +114,7 @@ impl Hub {
     fn dispatch_some(&self, table: &RawTable) -> bool {
         let from = self.state.lock().dispatched;
         // Reading the feed takes the table's lock, so the hub's lock must not be held here.
-        let changes = table.changes_since(from, BATCH);
+        let changes = table.changes_since(from, FEED_BATCH);
         let mut wakers: Vec<Waker> = Vec::new();
         let more = match changes {
             Ok(changes) => {
@@ -173,7 +148,7 @@ async fn dispatch(table: RawTable) {
     loop {
         tokio::select! {
             () = table.changed() => is_trimmed = false,
-            () = timer::sleep(TRIM_AFTER), if !is_trimmed => {
+            () = timer::sleep(FEED_TRIM_DELAY), if !is_trimmed => {
                 if let Some(delivered) = table.hub().delivered() {
                     table.trim_changes(delivered);
                     is_trimmed = true;
@@ -188,7 +163,34 @@ async fn dispatch(table: RawTable) {
     table.hub().free_unused_feed(&table);
 }
 
-impl Inbox {
+/// Changes that wait for one watcher.
+#[derive(Default)]
+pub(crate) struct WatchInbox {
+    state: Mutex<InboxContent>,
+}
+
+#[derive(Default)]
+struct InboxContent {
+    changes: VecDeque<Arc<KeyChange>>,
+    bytes: usize,
+    /// Number of the last change that the watcher has read from the feed. Changes up to it are not
+    /// put into the inbox.
+    after: u64,
+    /// True while the watcher reads the feed itself.
+    behind: bool,
+    waker: Option<Waker>,
+}
+
+/// Result of checking an inbox.
+pub(crate) enum InboxState {
+    Changes(VecDeque<Arc<KeyChange>>),
+    /// The inbox is empty, and the watcher must read the feed.
+    Behind,
+    /// The inbox is empty, and the watcher will be woken.
+    Empty,
+}
+
+impl WatchInbox {
     /// Puts a change into the inbox, unless the watcher has it already or reads the feed itself. If
     /// there is no room, the watcher falls behind. Returns its waker, which must be woken while no
     /// lock is held.
@@ -198,7 +200,8 @@ impl Inbox {
             return None;
         }
         let size = change.key.len() + change.value.len();
-        let full = waiting.changes.len() >= BOX_CHANGES || waiting.bytes + size > BOX_BYTES;
+        let full =
+            waiting.changes.len() >= MAX_INBOX_CHANGES || waiting.bytes + size > MAX_INBOX_BYTES;
         // An empty inbox takes a change of any size: its watcher has caught up and needs that
         // change next.
         if full && !waiting.changes.is_empty() {
@@ -217,7 +220,7 @@ impl Inbox {
     }
 
     /// Returns the bytes of the keys and values that wait.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.state.lock().bytes
     }
 
@@ -229,24 +232,24 @@ impl Inbox {
     }
 
     /// Discards the contents of the inbox, and makes the watcher read the feed itself.
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn discard(&self) {
         let mut waiting = self.state.lock();
         waiting.changes.clear();
         waiting.bytes = 0;
         waiting.behind = true;
     }
 
-    pub(crate) fn take(&self, context: &Context<'_>) -> Found {
+    pub(crate) fn take(&self, context: &Context<'_>) -> InboxState {
         let mut waiting = self.state.lock();
         if !waiting.changes.is_empty() {
             waiting.bytes = 0;
-            return Found::Changes(std::mem::take(&mut waiting.changes));
+            return InboxState::Changes(std::mem::take(&mut waiting.changes));
         }
         if waiting.behind {
-            return Found::Behind;
+            return InboxState::Behind;
         }
         // The inbox is still locked, so no change can come between the check and storing the waker.
         waiting.waker = Some(context.waker().clone());
-        Found::Nothing
+        InboxState::Empty
     }
 }

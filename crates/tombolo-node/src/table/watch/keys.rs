@@ -3,16 +3,13 @@
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::table::RawTable;
+use crate::timeouts::{MAX_KEY_WATCH_BACKOFF, MIN_KEY_WATCH_BACKOFF};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_data::{ReadSet, Records, WatchedKeys};
 use tombolo_platform::timer;
-
-/// The first and the longest pause before another attempt to get an element that this node has.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// Some keys of a table, watched for changes as with WATCH in Redis; from [`RawTable::watch_keys`].
 ///
@@ -22,14 +19,14 @@ pub struct KeyWatch {
     table: RawTable,
     watched: WatchedKeys,
     /// The client's place in the lines of the keys, once it has waited.
-    place: Option<Arc<Notify>>,
+    waiter: Option<Arc<Notify>>,
     /// The number of the client's line at each key.
-    line: u64,
+    queue: u64,
     rank: Option<u64>,
-    pause: Duration,
+    retry_delay: Duration,
 }
 
-debug_as!(KeyWatch, watch, is_in_line: watch.place.is_some());
+debug_as!(KeyWatch, watch, is_in_line: watch.waiter.is_some());
 
 impl RawTable {
     /// Begins to watch keys. Pass the watch to [`RawTable::call`], to have the call refused if one
@@ -41,19 +38,20 @@ impl RawTable {
         // Collected first, so that the iterator of the caller does not run under the lock.
         let keys = keys.into_iter().collect::<Vec<_>>().into_iter();
         let records = self.records();
-        let watched = self.watching(|table, _| WatchedKeys::new(table, records, keys, self.now()));
+        let watched =
+            self.with_wait_queues(|table, _| WatchedKeys::new(table, records, keys, self.now()));
         KeyWatch {
             table: self.without_node(),
             watched,
-            place: None,
-            line: line_of(&[]),
+            waiter: None,
+            queue: queue_id(&[]),
             rank: None,
-            pause: FIRST_PAUSE,
+            retry_delay: MIN_KEY_WATCH_BACKOFF,
         }
     }
 }
 
-fn line_of(name: &[u8]) -> u64 {
+fn queue_id(name: &[u8]) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(name)
 }
 
@@ -62,9 +60,9 @@ impl KeyWatch {
     /// the same elements share a name, such as that of their consumer group. The default is the
     /// empty name. Without a name, the watch is woken by every arrival.
     #[must_use]
-    pub fn in_line(mut self, name: Option<&[u8]>) -> KeyWatch {
-        assert!(self.place.is_none(), "the watch is in a line already");
-        self.line = name.map_or_else(tombolo_platform::random, line_of);
+    pub fn in_queue(mut self, name: Option<&[u8]>) -> KeyWatch {
+        assert!(self.waiter.is_none(), "the watch is in a line already");
+        self.queue = name.map_or_else(tombolo_platform::random, queue_id);
         self
     }
 
@@ -75,12 +73,12 @@ impl KeyWatch {
     }
 
     /// Chooses a second line of this `name`, for clients that wait until an element has been idle
-    /// for `min_idle` milliseconds. Call this instead of [`KeyWatch::in_line`]. The watch with the
+    /// for `min_idle` milliseconds. Call this instead of [`KeyWatch::in_queue`]. The watch with the
     /// lowest `min_idle` is the first, and is also woken when others take an element.
     #[must_use]
-    pub fn in_idle_line(mut self, name: &[u8], min_idle: u64) -> KeyWatch {
-        assert!(self.place.is_none(), "the watch is in a line already");
-        self.line = !line_of(name);
+    pub fn in_idle_queue(mut self, name: &[u8], min_idle: u64) -> KeyWatch {
+        assert!(self.waiter.is_none(), "the watch is in a line already");
+        self.queue = !queue_id(name);
         self.rank = Some(min_idle);
         self
     }
@@ -88,10 +86,10 @@ impl KeyWatch {
     /// Joins the lines, unless the watch has waited already. Returns true if it is the first in the
     /// line of at least one key.
     pub fn is_first(&mut self) -> bool {
-        let place = self.place.take().unwrap_or_else(|| self.join());
-        let place = &*self.place.insert(place);
-        self.table.watching(|_, lines| {
-            self.watched.keys().any(|key| lines.is_first(key, self.line, place))
+        let waiter = self.waiter.take().unwrap_or_else(|| self.join());
+        let waiter = &*self.waiter.insert(waiter);
+        self.table.with_wait_queues(|_, queues| {
+            self.watched.keys().any(|key| queues.is_first(key, self.queue, waiter))
         })
     }
 
@@ -120,38 +118,39 @@ impl KeyWatch {
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.
     pub(crate) fn condition(&self) -> Option<ReadSet> {
         let records = self.table.records();
-        self.table.watching(|table, _| self.watched.condition(table, records, self.table.now()))
+        self.table
+            .with_wait_queues(|table, _| self.watched.condition(table, records, self.table.now()))
     }
 
     /// Waits until a value or a member may have arrived under one of the keys, a stream may have
     /// lost a group, or the table is dropped. What has arrived since the watch began, or since the
     /// last call, counts.
     ///
-    /// Of several watches that wait in one [line](KeyWatch::in_line) for a key, only the one that
+    /// Of several watches that wait in one [line](KeyWatch::in_queue) for a key, only the one that
     /// has waited longest is woken. The next is woken when that one is dropped.
     ///
     /// # Cancel safety
     ///
     /// A dropped call misses no arrival, and the watch keeps its place in the line.
     pub async fn arrival(&mut self) {
-        let place = self.place.take().unwrap_or_else(|| self.join());
-        let place = self.place.insert(place);
-        self.table.access().running().run_until_cancelled(place.notified()).await;
+        let waiter = self.waiter.take().unwrap_or_else(|| self.join());
+        let waiter = self.waiter.insert(waiter);
+        self.table.access().running().run_until_cancelled(waiter.notified()).await;
     }
 
     fn join(&self) -> Arc<Notify> {
-        let place = Arc::new(Notify::new());
+        let waiter = Arc::new(Notify::new());
         let watched = &self.watched;
-        self.table.watching(|table, lines| {
-            watched.keys().for_each(|key| lines.join(key, self.line, self.rank, &place));
+        self.table.with_wait_queues(|table, queues| {
+            watched.keys().for_each(|key| queues.join(key, self.queue, self.rank, &waiter));
             // A group may be gone without an arrival.
             if watched.has_arrivals(table)
                 || !watched.is_unchanged(self.table.records(), self.table.now())
             {
-                place.notify_one();
+                waiter.notify_one();
             }
         });
-        place
+        waiter
     }
 
     /// Waits for an [arrival](KeyWatch::arrival) after an attempt that has found nothing.
@@ -167,9 +166,9 @@ impl KeyWatch {
         if !is_here {
             return self.arrival().await;
         }
-        let pause = self.pause;
-        if timer::timeout(pause, self.arrival()).await.is_err() {
-            self.pause = LONGEST_PAUSE.min(2 * pause);
+        let retry_delay = self.retry_delay;
+        if timer::timeout(retry_delay, self.arrival()).await.is_err() {
+            self.retry_delay = MAX_KEY_WATCH_BACKOFF.min(2 * retry_delay);
         }
     }
 }
@@ -177,10 +176,10 @@ impl KeyWatch {
 impl Drop for KeyWatch {
     fn drop(&mut self) {
         let watched = &self.watched;
-        self.table.watching(|table, lines| {
+        self.table.with_wait_queues(|table, queues| {
             watched.end(table);
-            if let Some(place) = &self.place {
-                watched.keys().for_each(|key| lines.leave(key, self.line, place));
+            if let Some(waiter) = &self.waiter {
+                watched.keys().for_each(|key| queues.leave(key, self.queue, waiter));
             }
         });
     }

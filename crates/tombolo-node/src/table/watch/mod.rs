@@ -7,11 +7,14 @@ pub(crate) mod keys;
 pub use filter::Filter;
 
 use super::RawTable;
-use crate::clock::{ClockOffset, steady};
+use crate::clock::{ClockOffset, monotonic};
 use crate::debug_as;
-use filter::Span;
+use crate::timeouts::{
+    EXPIRY_BARRIER_TIMEOUT, EXPIRY_CATCH_UP_POLL_INTERVAL, EXPIRY_POLL_INTERVAL, MAX_EXPIRY_SLEEP,
+};
+use filter::KeyRange;
 use futures_core::Stream;
-use hub::{BATCH, Found, Inbox};
+use hub::{FEED_BATCH, InboxState, WatchInbox};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::future::Future;
@@ -31,6 +34,16 @@ use tombolo_data::encoding::composite;
 use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, stored};
 use tombolo_platform::timer::{self, sleep};
 use tombolo_store::OwnedRecord;
+
+/// Milliseconds by which the deadline of a collection may have passed when it reaches a node.
+const DEADLINE_LATENESS_MILLIS: u64 = 100;
+
+/// Number of records that a step reads.
+const STEP_RECORDS: usize = 256;
+
+/// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
+/// takes them, and a stalled client never does.
+const STEP_BYTES: usize = 256 << 10;
 
 /// An event of a `TableWatch`.
 ///
@@ -112,30 +125,21 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     Current,
 }
 
-/// Time between two looks for expiries.
-const LOOK: Duration = Duration::from_millis(50);
-
-/// Time that such a look waits for the time of a strict table's leader.
-const BARRIER: Duration = Duration::from_secs(1);
-
-/// Milliseconds by which the deadline of a collection may have passed when it reaches a node.
-const LATE: u64 = 100;
-
 impl RawTable {
     /// Watches the keys of a filter, as `Table::watch` watches all.
     pub fn watch(&self, filter: Filter) -> Watch {
-        Watch::new(self, filter, Start::Content)
+        Watch::new(self, filter, WatchStart::Content)
     }
 
     /// Continues a watch with the same filter, as `Table::watch_from`.
     pub fn watch_from(&self, filter: Filter, cursor: &Cursor) -> Watch {
-        Watch::new(self, filter, Start::After(cursor))
+        Watch::new(self, filter, WatchStart::After(cursor))
     }
 
     /// Watches the changes from now on, without the content of the table. After a
     /// [`WatchEvent::Reset`], which signals that changes were missed, the next changes follow.
     pub fn watch_changes(&self, filter: Filter) -> Watch {
-        Watch::new(self, filter, Start::Now)
+        Watch::new(self, filter, WatchStart::Now)
     }
 
     /// Tells all watches of the table of each expiry within 50 milliseconds, as long as the future
@@ -144,39 +148,40 @@ impl RawTable {
     ///
     /// The future does not keep the node running. It ends with the node, or when the table is
     /// dropped. If it is dropped before, later expiries are told by the sweep.
-    pub fn tell_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn publish_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
         let table = self.without_node();
         let strict = Arc::downgrade(&self.node().strict);
         let running = table.access().running().clone();
-        let telling = async move {
-            let mut told = table.now();
+        let publishing = async move {
+            let mut published = table.now();
             loop {
-                let deadline = table.next_deadline(Some(&(told, Box::default())));
-                let next = [table.peek(|table| table.next_expiry()), deadline];
+                let deadline = table.next_deadline(Some(&(published, Box::default())));
+                let next = [table.peek_core(|table| table.next_expiry()), deadline];
                 let is_due = |at| at <= table.clock_offset().to_table(crate::clock::now());
                 // The time of a strict table moves only when somebody asks for it.
-                if table.is_strict()
+                if table.state.clock.follows_log()
                     && next.into_iter().flatten().any(is_due)
                     && let Some(strict) = strict.upgrade()
                 {
-                    let _ = Box::pin(strict.request(&table, None, BARRIER)).await;
+                    let _ = Box::pin(strict.request(&table, None, EXPIRY_BARRIER_TIMEOUT)).await;
                 }
-                told = table.tell_expiries_after(told).await;
-                timer::sleep(LOOK).await;
+                published = table.publish_expiries_after(published).await;
+                timer::sleep(EXPIRY_POLL_INTERVAL).await;
             }
         };
-        async move { _ = running.run_until_cancelled(telling).await }
+        async move { _ = running.run_until_cancelled(publishing).await }
     }
 
-    /// Tells the watches of the expiries after the time `told`. Returns the time up to which they
-    /// are told now, which is `told` again if the node has to catch up first.
-    async fn tell_expiries_after(&self, told: Millis) -> Millis {
-        let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
+    /// Tells the watches of the expiries after the time `published`. Returns the time up to which they
+    /// are told now, which is `published` again if the node has to catch up first.
+    async fn publish_expiries_after(&self, published: Millis) -> Millis {
+        let mut after =
+            (Millis(published.0.saturating_sub(DEADLINE_LATENESS_MILLIS)), Box::default());
         let began = self.now();
         loop {
             // After a short pause of the process, the renewals in its sockets are read meanwhile.
-            if self.may_lack_renewals(steady()) {
-                timer::sleep(LOOK).await;
+            if self.may_lack_ttl_updates(monotonic()) {
+                timer::sleep(EXPIRY_POLL_INTERVAL).await;
             }
             self.note_expiry_check();
             let has_more = self.with_writer(|writer| {
@@ -185,21 +190,21 @@ impl RawTable {
             match has_more {
                 Some(true) => tokio::task::yield_now().await,
                 Some(false) => return began,
-                None => return told,
+                None => return published,
             }
         }
     }
 
     /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
     /// of what readers do not see as nothing. Or stops that.
-    pub fn announce_upkeep(&self, announces: bool) {
+    pub fn announce_maintenance(&self, announces: bool) {
         self.with_writer(|writer| writer.keyspace.announce_maintenance(announces));
     }
 
     /// Returns the number of times that this node may have skipped writes. A node that was behind
     /// gets only the last value of each key, and so do its watches. Takes the table's lock.
     pub fn skips(&self) -> u64 {
-        self.peek(|table| table.skips())
+        self.peek_core(|table| table.skips())
     }
 }
 
@@ -211,25 +216,25 @@ impl RawTable {
 /// The watch also implements [`Stream`]. It does not keep the node running, and ends with the
 /// node or when the table is dropped.
 pub struct Watch {
-    span: Span,
+    span: KeyRange,
     table: RawTable,
-    inbox: Arc<Inbox>,
+    inbox: Arc<WatchInbox>,
     /// Number of the last change that was read from the inbox or the feed.
     read: u64,
     /// Number of the last change that was emitted.
     emitted: u64,
 
-    shape: Shape,
+    layout: RecordLayout,
     /// Events that are ready to be emitted.
-    told: VecDeque<WatchEvent>,
+    ready: VecDeque<WatchEvent>,
     /// True if the watch emits the table's content before the changes.
-    tells_content: bool,
-    tells_announcements: bool,
+    emits_content: bool,
+    emits_announcements: bool,
     /// `Some` for a watch [without payloads](Watch::without_payloads).
     backlog: Option<BacklogReader>,
     /// Position in the table's content; `None` once all of it has been read.
-    content: Option<Content>,
-    /// Changes to emit after the events in `told`.
+    content: Option<ContentReader>,
+    /// Changes to emit after the events in `published`.
     changes: VecDeque<Arc<KeyChange>>,
     deadlines: Option<Deadlines>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -239,7 +244,7 @@ debug_as!(Watch, watch, span: watch.span);
 
 /// Layout of the table's records: plain values, or objects of a bag.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum RecordLayout {
     Values,
     /// Keys are composite: a key and an object.
     Objects,
@@ -248,7 +253,7 @@ enum Shape {
 }
 
 /// Position at which a watch begins.
-pub(crate) enum Start<'c> {
+enum WatchStart<'c> {
     /// Begin with the current content of the table.
     Content,
     /// Begin with the next change.
@@ -258,21 +263,21 @@ pub(crate) enum Start<'c> {
 }
 
 /// Result of checking for new changes.
-enum Looked {
+enum FetchResult {
     Progress,
     Idle,
     TooOld,
 }
 
 impl Watch {
-    pub(crate) fn new(raw: &RawTable, filter: Filter, start: Start<'_>) -> Watch {
+    fn new(raw: &RawTable, filter: Filter, start: WatchStart<'_>) -> Watch {
         let engine = raw.engine();
-        let shape = match (raw.kind(), raw.has_second_key()) {
-            (Kind::Bag, false) => Shape::Objects,
-            (Kind::Bag, true) => Shape::Versions,
-            _ => Shape::Values,
+        let layout = match (raw.kind(), raw.has_second_key()) {
+            (Kind::Bag, false) => RecordLayout::Objects,
+            (Kind::Bag, true) => RecordLayout::Versions,
+            _ => RecordLayout::Values,
         };
-        let span = Span::new(filter, shape != Shape::Values);
+        let span = KeyRange::new(filter, layout != RecordLayout::Values);
         let table = raw.without_node();
         let inbox = table.hub().register(&table, &span, engine.runtime());
         let mut watch = Watch {
@@ -281,10 +286,10 @@ impl Watch {
             read: 0,
             emitted: 0,
             span,
-            shape,
-            told: VecDeque::new(),
-            tells_content: !matches!(start, Start::Now),
-            tells_announcements: false,
+            layout,
+            ready: VecDeque::new(),
+            emits_content: !matches!(start, WatchStart::Now),
+            emits_announcements: false,
             backlog: None,
             content: None,
             changes: VecDeque::new(),
@@ -292,10 +297,10 @@ impl Watch {
             ended: Box::pin(raw.access().running().clone().cancelled_owned()),
         };
         match start {
-            Start::Content | Start::Now => watch.begin(),
-            Start::After(cursor) if watch.goes_on_from(cursor) => {}
+            WatchStart::Content | WatchStart::Now => watch.begin(),
+            WatchStart::After(cursor) if watch.try_resume_from(cursor) => {}
             // The cursor is unusable. A reset tells the program to drop its old copy.
-            Start::After(_) => watch.reset(),
+            WatchStart::After(_) => watch.reset(),
         }
         watch
     }
@@ -315,7 +320,7 @@ impl Watch {
     /// deletes the watch then omits.
     #[must_use]
     pub fn with_announcements(mut self) -> Watch {
-        self.tells_announcements = true;
+        self.emits_announcements = true;
         self
     }
 
@@ -329,7 +334,7 @@ impl Watch {
     pub fn without_payloads(mut self) -> Watch {
         let Watch { backlog, table, read, .. } = &mut self;
         backlog.get_or_insert_with(|| {
-            table.peek(|table| table.add_backlog_reader(*read, Subject::strip_payload))
+            table.peek_core(|table| table.add_backlog_reader(*read, Subject::strip_payload))
         });
         self
     }
@@ -350,7 +355,7 @@ impl Watch {
             return Poll::Ready(event);
         }
         // Skip the changes that the filter left out, because the feed may have dropped them.
-        self.read = self.table.hub().reach(&self.inbox, self.read);
+        self.read = self.table.hub().delivered_up_to(&self.inbox, self.read);
         self.inbox.fall_behind();
         self.poll(context)
     }
@@ -360,36 +365,37 @@ impl Watch {
     /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there emits
     /// [`WatchEvent::Reset`] first.
     pub fn cursor(&self) -> Cursor {
-        let number = (self.content.is_none() && self.told.is_empty()).then(|| self.reach());
+        let number =
+            (self.content.is_none() && self.ready.is_empty()).then(|| self.delivered_up_to());
         Cursor { process: self.table.me(), table: self.table.id(), number }
     }
 
     /// Returns an upper bound of the events that the table's changes so far will still cause. Takes
     /// the table's lock.
     pub fn pending_events(&self) -> u64 {
-        self.table.start_feed().saturating_sub(self.reach()) + self.told.len() as u64
+        self.table.start_feed().saturating_sub(self.delivered_up_to()) + self.ready.len() as u64
     }
 
     /// Returns the bytes of the keys and values that the watch keeps until they are taken.
-    pub fn held(&self) -> usize {
-        let told = self.told.iter().map(|event| match event {
+    pub fn buffered_bytes(&self) -> usize {
+        let ready = self.ready.iter().map(|event| match event {
             WatchEvent::Insert { key, value, .. } => key.len() + value.len(),
             // Only the table's content waits here.
             _ => 0,
         });
         let changes = self.changes.iter().map(|it| it.key.len() + it.value.len());
-        told.chain(changes).sum::<usize>() + self.inbox.held()
+        ready.chain(changes).sum::<usize>() + self.inbox.buffered_bytes()
     }
 
-    fn reach(&self) -> u64 {
+    fn delivered_up_to(&self) -> u64 {
         if !self.changes.is_empty() {
             // Changes that were read and not taken yet must come again after the cursor.
             return self.emitted;
         }
-        self.table.hub().reach(&self.inbox, self.read)
+        self.table.hub().delivered_up_to(&self.inbox, self.read)
     }
 
-    fn goes_on_from(&mut self, cursor: &Cursor) -> bool {
+    fn try_resume_from(&mut self, cursor: &Cursor) -> bool {
         let mine = cursor.process == self.table.me() && cursor.table == self.table.id();
         // A cursor from before the first `Current` has no number.
         let Some(number) = cursor.number.filter(|_| mine) else { return false };
@@ -403,28 +409,28 @@ impl Watch {
     fn begin(&mut self) {
         self.changes.clear();
         self.deadlines.iter_mut().for_each(Deadlines::clear);
-        self.inbox.give_up();
+        self.inbox.discard();
         // Note the feed's position before reading the content, so that no change is missed.
         self.read = self.table.start_feed();
         self.emitted = self.read;
-        self.content = self.tells_content.then(Content::default);
+        self.content = self.emits_content.then(ContentReader::default);
     }
 
     fn reset(&mut self) {
-        self.told.clear();
-        self.told.push_back(WatchEvent::Reset);
+        self.ready.clear();
+        self.ready.push_back(WatchEvent::Reset);
         self.begin();
     }
 
     /// Polls for the next event, as [`Watch::next`] awaits it.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
         loop {
-            if let Some(event) = self.told.pop_front() {
+            if let Some(event) = self.ready.pop_front() {
                 return Poll::Ready(Some(event));
             }
             if self.content.is_some() {
                 self.read_content();
-                if self.told.is_empty() {
+                if self.ready.is_empty() {
                     // The filter let nothing through in this step. Yield, so that other tasks can
                     // run while a large table is read.
                     context.waker().wake_by_ref();
@@ -440,7 +446,7 @@ impl Watch {
                     && let Some(next) = self.changes.pop_front()
                 {
                     last = next.number;
-                    if counted_key(&next.key).is_none() {
+                    if counter_key(&next.key).is_none() {
                         change = next;
                     }
                 }
@@ -448,18 +454,19 @@ impl Watch {
                 let is_announcement =
                     *change.key == *Announcement::RECORD && self.table.rules().has_collections;
                 let is_omitted =
-                    if self.tells_announcements { change.is_announced } else { is_announcement };
-                if is_omitted || is_silent(&self.table, &change) {
+                    if self.emits_announcements { change.is_announced } else { is_announcement };
+                if is_omitted || is_invisible_counter_change(&self.table, &change) {
                     continue;
                 }
                 let offset = self.table.clock_offset();
                 // A number that is back by now has an announcement of its own.
-                let has_expired = self.tells_announcements && is_expiry(&self.table, &change);
-                let counted = (!has_expired).then(|| counted(&self.table, &change, offset));
-                let event = (counted.flatten())
-                    .unwrap_or_else(|| shown(&self.table, &change, self.shape, offset));
-                let record = counted_key(&change.key).unwrap_or(&change.key);
-                self.told.extend(follow(&mut self.deadlines, record, event, offset));
+                let has_expired = self.emits_announcements && is_expiry(&self.table, &change);
+                let counter_event =
+                    (!has_expired).then(|| counter_event(&self.table, &change, offset));
+                let event = (counter_event.flatten())
+                    .unwrap_or_else(|| event_of(&self.table, &change, self.layout, offset));
+                let record = counter_key(&change.key).unwrap_or(&change.key);
+                self.ready.extend(track_expiry(&mut self.deadlines, record, event, offset));
                 continue;
             }
             // The hub stops delivering when the node or table ends. The remaining changes are in
@@ -468,11 +475,11 @@ impl Watch {
             if is_over {
                 self.inbox.fall_behind();
             }
-            match self.look(context, is_over) {
-                Looked::Progress => {}
-                Looked::Idle if is_over => return Poll::Ready(None),
-                Looked::Idle => return self.poll_expired(context).map(Some),
-                Looked::TooOld => self.reset(),
+            match self.fetch_changes(context, is_over) {
+                FetchResult::Progress => {}
+                FetchResult::Idle if is_over => return Poll::Ready(None),
+                FetchResult::Idle => return self.poll_expired(context).map(Some),
+                FetchResult::TooOld => self.reset(),
             }
         }
     }
@@ -484,30 +491,30 @@ impl Watch {
     }
 
     fn read_content(&mut self) {
-        let Watch { content, table, span, told, shape, deadlines, .. } = self;
+        let Watch { content, table, span, ready, layout, deadlines, .. } = self;
         let Some(reading) = content else { return };
         let offset = table.clock_offset();
         let all = reading.step(table, span, |record, entry| {
             if let Some(value) = entry.value {
-                let (key, value) = named(&record.into(), value.into(), *shape);
+                let (key, value) = user_key_and_value(&record.into(), value.into(), *layout);
                 let expires = entry.expires.map(|at| offset.shown(at));
                 let event = WatchEvent::Insert { key, value, expires };
-                told.extend(follow(deadlines, record, event, offset));
+                ready.extend(track_expiry(deadlines, record, event, offset));
             }
         });
         if all {
             *content = None;
             // From here on the watch continues with the changes.
-            told.push_back(WatchEvent::Current);
+            ready.push_back(WatchEvent::Current);
         }
     }
 
     /// Looks for changes in the inbox, or in the feed if the inbox had overflowed.
     /// `is_over` says that no further changes will come.
-    fn look(&mut self, context: &Context<'_>, is_over: bool) -> Looked {
+    fn fetch_changes(&mut self, context: &Context<'_>, is_over: bool) -> FetchResult {
         match self.inbox.take(context) {
-            Found::Nothing => return Looked::Idle,
-            Found::Changes(found) => {
+            InboxState::Empty => return FetchResult::Idle,
+            InboxState::Changes(found) => {
                 self.read = found.back().map_or(self.read, |change| change.number);
                 self.changes.extend(found);
                 // The backlog need not keep what has come through the inbox.
@@ -515,10 +522,10 @@ impl Watch {
                     let _ = self.read_feed(0);
                 }
             }
-            Found::Behind => {
-                let Ok(found) = self.read_feed(BATCH) else { return Looked::TooOld };
+            InboxState::Behind => {
+                let Ok(found) = self.read_feed(FEED_BATCH) else { return FetchResult::TooOld };
                 if is_over && found.is_empty() {
-                    return Looked::Idle;
+                    return FetchResult::Idle;
                 }
                 self.read = found.last().map_or(self.read, |change| change.number);
                 // Unlike the inbox, the feed has the changes of all keys.
@@ -526,13 +533,13 @@ impl Watch {
                 self.table.hub().join(&self.inbox, self.read);
             }
         }
-        Looked::Progress
+        FetchResult::Progress
     }
 
-    /// Returns at most `most` of the changes that follow `read`.
-    fn read_feed(&self, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        let Some(reader) = self.backlog else { return self.table.changes_since(self.read, most) };
-        self.table.peek(|table| table.changes_with_backlog(reader, self.read, most))
+    /// Returns at most `limit` of the changes that follow `read`.
+    fn read_feed(&self, limit: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        let Some(reader) = self.backlog else { return self.table.changes_since(self.read, limit) };
+        self.table.peek_core(|table| table.changes_with_backlog(reader, self.read, limit))
     }
 }
 
@@ -548,26 +555,31 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.table.hub().remove(&self.span, &self.inbox);
         if let Some(reader) = self.backlog {
-            self.table.peek(|table| table.remove_backlog_reader(reader));
+            self.table.peek_core(|table| table.remove_backlog_reader(reader));
         }
         self.table.hub().free_unused_feed(&self.table);
     }
 }
 
-fn follow(
+fn track_expiry(
     deadlines: &mut Option<Deadlines>,
     record: &[u8],
     event: WatchEvent,
     offset: ClockOffset,
 ) -> Option<WatchEvent> {
     match deadlines {
-        Some(deadlines) => deadlines.follow(record, event, offset),
+        Some(deadlines) => deadlines.track_expiry(record, event, offset),
         None => Some(event),
     }
 }
 
 /// Converts a change into the event that the watch emits.
-fn shown(table: &RawTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
+fn event_of(
+    table: &RawTable,
+    change: &KeyChange,
+    layout: RecordLayout,
+    offset: ClockOffset,
+) -> WatchEvent {
     let mut seen = Some((Arc::clone(&change.value), change.expires));
     if change.contested {
         // The key has siblings. The policy is asked here, where a slow resolver delays only this
@@ -579,10 +591,10 @@ fn shown(table: &RawTable, change: &KeyChange, shape: Shape, offset: ClockOffset
         );
     }
     let Some((value, expires)) = seen else {
-        let (key, value) = named(&change.key, Arc::clone(&change.value), shape);
+        let (key, value) = user_key_and_value(&change.key, Arc::clone(&change.value), layout);
         return WatchEvent::Delete { key, value, expires: None };
     };
-    let (key, value) = named(&change.key, value, shape);
+    let (key, value) = user_key_and_value(&change.key, value, layout);
     let expires = expires.map(|at| offset.shown(at));
     match change.kind {
         ChangeKind::Insert => WatchEvent::Insert { key, value, expires },
@@ -599,13 +611,13 @@ fn is_expiry(table: &RawTable, change: &KeyChange) -> bool {
 }
 
 /// Returns the event for a change of a number with increments. `None` for other changes.
-fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
-    let increments_of = counted_key(&change.key);
+fn counter_event(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
+    let increments_of = counter_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
-    let sums = table.records().collection(key, table.now());
-    let sums = sums.filter(|found| found.of() == Some(CollectionType::Counter));
+    let shards = table.records().collection(key, table.now());
+    let shards = shards.filter(|found| found.of() == Some(CollectionType::Counter));
     // A change of an increment record yields an event even if the number no longer exists.
-    if sums.is_none() && increments_of.is_none() {
+    if shards.is_none() && increments_of.is_none() {
         return None;
     }
     let found = table.get_record(key);
@@ -613,7 +625,7 @@ fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<
     let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
     // A number is new if one record alone holds all its increments, and nobody has set it.
     let is_new = change.kind == ChangeKind::Insert
-        && sums.is_some_and(|sums| sums.count() == 1)
+        && shards.is_some_and(|shards| shards.count() == 1)
         && table.records().get(key, || table.now()).is_none();
     let key = key.into();
     Some(match entry.and_then(|entry| entry.value).map(Arc::from) {
@@ -626,17 +638,17 @@ fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<
 /// Returns true if one of two changes in a row deletes a sum of the number that the other has set
 /// or deleted.
 fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
-    let deletes_sum_of = |change: &KeyChange, key: &[u8]| {
-        change.kind == ChangeKind::Delete && counted_key(&change.key) == Some(key)
+    let deletes_shard_of = |change: &KeyChange, key: &[u8]| {
+        change.kind == ChangeKind::Delete && counter_key(&change.key) == Some(key)
     };
-    deletes_sum_of(next, &first.key)
-        || next.kind == ChangeKind::Delete && deletes_sum_of(first, &next.key)
+    deletes_shard_of(next, &first.key)
+        || next.kind == ChangeKind::Delete && deletes_shard_of(first, &next.key)
 }
 
 /// Returns true for changes that readers of a number do not see: a fold of its sums, and the delete
 /// of a sum whose increments were all taken away before.
-fn is_silent(table: &RawTable, change: &KeyChange) -> bool {
-    let Some(key) = counted_key(&change.key) else { return false };
+fn is_invisible_counter_change(table: &RawTable, change: &KeyChange) -> bool {
+    let Some(key) = counter_key(&change.key) else { return false };
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
     if subject.is_compaction(&change.value) {
@@ -647,18 +659,22 @@ fn is_silent(table: &RawTable, change: &KeyChange) -> bool {
 }
 
 /// Returns the key of the number whose increments a record holds. `None` for other records.
-fn counted_key(record: &[u8]) -> Option<&[u8]> {
+fn counter_key(record: &[u8]) -> Option<&[u8]> {
     let Subject { key, aspect } = Subject::of(record);
     matches!(aspect, Aspect::Increments(CollectionType::Counter, _)).then_some(key)
 }
 
 /// Returns the key and value as the program knows them: those of a bag are a key and an object.
-fn named(key: &Arc<[u8]>, value: Arc<[u8]>, shape: Shape) -> (Arc<[u8]>, Arc<[u8]>) {
-    if shape == Shape::Values {
+fn user_key_and_value(
+    key: &Arc<[u8]>,
+    value: Arc<[u8]>,
+    layout: RecordLayout,
+) -> (Arc<[u8]>, Arc<[u8]>) {
+    if layout == RecordLayout::Values {
         return (Arc::clone(key), value);
     }
     match composite::decode(key) {
-        Some((key, object)) if shape == Shape::Objects => (key[..].into(), object.into()),
+        Some((key, object)) if layout == RecordLayout::Objects => (key[..].into(), object.into()),
         Some((key, _)) => (key[..].into(), value),
         None => (Arc::clone(key), value),
     }
@@ -673,10 +689,10 @@ fn named(key: &Arc<[u8]>, value: Arc<[u8]>, shape: Shape) -> (Arc<[u8]>, Arc<[u8
 /// it without a gap, if the later changes are still buffered.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Cursor {
-    pub(crate) process: Incarnation,
-    pub(crate) table: TableId,
+    process: Incarnation,
+    table: TableId,
     /// Number of the last change; `None` until the watch has emitted the whole content.
-    pub(crate) number: Option<u64>,
+    number: Option<u64>,
 }
 
 impl fmt::Display for Cursor {
@@ -706,38 +722,31 @@ impl FromStr for Cursor {
 
 // MERGED: Reads the records of a table in bounded steps.
 
-/// Number of records that a step reads.
-const STEP: usize = 256;
-
-/// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
-/// takes them, and a stalled client never does.
-const STEP_BYTES: usize = 256 << 10;
-
 /// Numbers of records and bytes that the current step has read.
 #[derive(Default)]
-struct Read {
+struct StepBudget {
     records: usize,
     bytes: usize,
 }
 
-impl Read {
+impl StepBudget {
     /// Counts a record. Breaks if the step has read enough.
     fn count(&mut self, key: &[u8], entry: EntryRef<'_>) -> ControlFlow<()> {
         self.records += 1;
         self.bytes += key.len() + entry.value.map_or(0, <[u8]>::len);
-        let has_room = self.records < STEP && self.bytes < STEP_BYTES;
-        if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        let has_budget = self.records < STEP_RECORDS && self.bytes < STEP_BYTES;
+        if has_budget { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     }
 }
 
 /// Position up to which a watch has read the table's content.
 #[derive(Default)]
-pub(crate) struct Content {
-    at: At,
+struct ContentReader {
+    at: ContentPosition,
 }
 
 #[derive(Default)]
-enum At {
+enum ContentPosition {
     #[default]
     Start,
     /// Continue after this key, in an ordered table.
@@ -746,25 +755,25 @@ enum At {
     Cursor(tombolo_core::WalkCursor),
 }
 
-impl Content {
-    /// Calls `see` with the next records that lie in `span`. A step may read many records and pass
+impl ContentReader {
+    /// Calls `visit` with the next records that lie in `span`. A step may read many records and pass
     /// on none. Returns true once everything has been read.
-    pub(crate) fn step(
+    fn step(
         &mut self,
         table: &RawTable,
-        span: &Span,
-        mut see: impl FnMut(&[u8], EntryRef<'_>),
+        span: &KeyRange,
+        mut visit: impl FnMut(&[u8], EntryRef<'_>),
     ) -> bool {
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
-            table.read_entry(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
-            let members = stored::elements(table.records(), only, table.now());
-            members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
+            table.read_entry(only, |entry| entry.into_iter().for_each(|e| visit(only, e)));
+            let elements = stored::elements(table.records(), only, table.now());
+            elements.iter().for_each(|(record, entry)| visit(record, entry.as_ref()));
             None
         } else if table.records().ordered().is_some() {
-            self.range(table, span, &mut see)
+            self.range(table, span, &mut visit)
         } else {
-            self.scan(table, span, &mut see)
+            self.scan(table, span, &mut visit)
         };
         let Some(at) = next else { return true };
         self.at = at;
@@ -774,23 +783,23 @@ impl Content {
     fn range(
         &self,
         table: &RawTable,
-        span: &Span,
-        see: &mut impl FnMut(&[u8], EntryRef<'_>),
-    ) -> Option<At> {
+        span: &KeyRange,
+        visit: &mut impl FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<ContentPosition> {
         let from = match &self.at {
-            At::After(key) => Bound::Excluded(&key[..]),
+            ContentPosition::After(key) => Bound::Excluded(&key[..]),
             _ => Bound::Included(&span.from[..]),
         };
         let to = span.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut read = Read::default();
+        let mut read = StepBudget::default();
         let mut last = None;
         table.records().ordered()?.range(from, to, table.now(), |key, entry| {
-            see(key, entry);
+            visit(key, entry);
             if read.count(key, entry).is_continue() {
                 return ControlFlow::Continue(());
             }
             // The next step continues after this key, even if it is deleted by then.
-            last = Some(At::After(key.to_vec()));
+            last = Some(ContentPosition::After(key.to_vec()));
             ControlFlow::Break(())
         });
         last
@@ -799,64 +808,58 @@ impl Content {
     fn scan(
         &self,
         table: &RawTable,
-        span: &Span,
-        see: &mut impl FnMut(&[u8], EntryRef<'_>),
-    ) -> Option<At> {
-        let from = if let At::Cursor(cursor) = &self.at {
+        span: &KeyRange,
+        visit: &mut impl FnMut(&[u8], EntryRef<'_>),
+    ) -> Option<ContentPosition> {
+        let from = if let ContentPosition::Cursor(cursor) = &self.at {
             cursor
         } else {
             &tombolo_core::WalkCursor::START
         };
         // A scan is not in key order, so any span requires reading the whole table.
-        let mut read = Read::default();
+        let mut read = StepBudget::default();
         let next = table.records().resume(from, table.now(), |key, entry| {
             if span.has(key) {
-                table.fold(key, entry, &mut *see);
+                table.visit_merging_counters(key, entry, &mut *visit);
             }
             read.count(key, entry)
         });
-        next.map(At::Cursor)
+        next.map(ContentPosition::Cursor)
     }
 }
 
 // MERGED: Expiry times of the values that a watch has emitted, so that it can emit their deletes on
 // time.
 
-/// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
-const LONGEST: Duration = Duration::from_secs(1);
-
-/// Interval at which a due expiry checks if the node has caught up after a pause.
-const CATCH_UP_CHECK: Duration = Duration::from_millis(50);
-
 /// The key and the value of the delete event to emit at an expiry.
-struct End {
+struct PendingDelete {
     key: Arc<[u8]>,
     value: Arc<[u8]>,
 }
 
 /// Emitted values that have an expiry, by record key. The expiries are in the table's time, so that
 /// they stay right when its offset changes.
-pub(crate) struct Deadlines {
+struct Deadlines {
     /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
-    by_key: HashMap<Arc<[u8]>, (Millis, Option<End>)>,
+    by_key: HashMap<Arc<[u8]>, (Millis, Option<PendingDelete>)>,
     by_time: BTreeSet<(Millis, Arc<[u8]>)>,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Deadlines {
-    pub(crate) fn new() -> Deadlines {
-        let timer = Box::pin(sleep(LONGEST));
+    fn new() -> Deadlines {
+        let timer = Box::pin(sleep(MAX_EXPIRY_SLEEP));
         Deadlines { by_key: HashMap::new(), by_time: BTreeSet::new(), timer }
     }
 
-    pub(crate) fn clear(&mut self) {
+    fn clear(&mut self) {
         self.by_key.clear();
         self.by_time.clear();
     }
 
     /// Tracks an event of a record, and returns the event to emit. Returns `None` for the delete of
     /// a value whose expiry was already emitted. `offset` is the one that the event was made with.
-    pub(crate) fn follow(
+    fn track_expiry(
         &mut self,
         record: &[u8],
         event: WatchEvent,
@@ -875,7 +878,7 @@ impl Deadlines {
             let due = offset.stored(at);
             let record: Arc<[u8]> = record.into();
             self.by_time.insert((due, Arc::clone(&record)));
-            self.by_key.insert(record, (due, Some(End { key, value })));
+            self.by_key.insert(record, (due, Some(PendingDelete { key, value })));
         }
         match event {
             WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if has_ended => None,
@@ -888,7 +891,7 @@ impl Deadlines {
 
     /// Returns the delete event of an expired value, or schedules a wake-up for the next expiry.
     /// `shows` returns true if a record still has a value: the event of a renewal may be in flight.
-    pub(crate) fn next_due(
+    fn next_due(
         &mut self,
         context: &mut Context<'_>,
         table: &RawTable,
@@ -897,11 +900,11 @@ impl Deadlines {
         loop {
             let (at, _) = self.by_time.first()?;
             let mut left = Duration::from_millis(at.since(table.now()));
-            if left.is_zero() && table.may_lack_renewals(steady()) {
-                left = CATCH_UP_CHECK;
+            if left.is_zero() && table.may_lack_ttl_updates(monotonic()) {
+                left = EXPIRY_CATCH_UP_POLL_INTERVAL;
             }
             if !left.is_zero() {
-                self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
+                self.timer.as_mut().reset(Instant::now() + left.min(MAX_EXPIRY_SLEEP));
                 if self.timer.as_mut().poll(context).is_pending() {
                     return None;
                 }
@@ -909,7 +912,7 @@ impl Deadlines {
             }
             let (due, record) = self.by_time.pop_first()?;
             if !shows(&record) {
-                let End { key, value } = self.by_key.get_mut(&record)?.1.take()?;
+                let PendingDelete { key, value } = self.by_key.get_mut(&record)?.1.take()?;
                 let expires = Some(table.clock_offset().shown(due));
                 return Some(WatchEvent::Delete { key, value, expires });
             }

@@ -7,10 +7,11 @@
 //!
 //! Everything after the hello and the welcome is encrypted, even if the link itself will not be.
 //!
-//! A connection that does not belong to a node costs one task for [`TIME_LIMIT`] and the bytes that
+//! A connection that does not belong to a node costs one task for [`HANDSHAKE_TIMEOUT`] and the bytes that
 //! it sent. It learns nothing about the cluster.
 
-use super::noise::{self, Cipher, Exchange, Forged};
+use super::noise::{self, Cipher, Forged, KeyExchange};
+use crate::timeouts::{HANDSHAKE_TIMEOUT, REFUSAL_LINGER};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::ops::RangeInclusive;
@@ -25,12 +26,6 @@ use tombolo_wire::hello::{
     self, ConnectionKind, Handshake, Hello, Identity, Proof, Refusal, Role, Secret, Welcome,
 };
 use tombolo_wire::{LENGTH_BYTES, MAX_HELLO_FRAME, MAX_NODE_LIST_FRAME};
-
-/// Time limit of a handshake.
-pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(5);
-
-/// Time for which the other side may read a refusal before the connection is closed.
-const LINGER: Duration = Duration::from_millis(500);
 
 /// Maximum number of bytes that are read and discarded while waiting to close after a refusal.
 const LINGER_BYTES: u64 = 256 << 10;
@@ -53,14 +48,14 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// Settings and identity of this node for handshakes.
 #[derive(Clone, Debug)]
-pub(crate) struct Local {
+pub(crate) struct HandshakeConfig {
     /// Identity of this process.
     pub(crate) id: NodeId,
     /// The version of the protocol that this node writes.
-    pub(crate) level: Arc<AtomicU16>,
-    /// The versions of the protocol that this node reads. They include `level`.
+    pub(crate) protocol: Arc<AtomicU16>,
+    /// The versions of the protocol that this node reads. They include `protocol`.
     pub(crate) speaks: RangeInclusive<u16>,
-    pub(crate) profile: Profile,
+    pub(crate) profile: NodeProfile,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
     /// The address at which this node can be dialled.
@@ -79,10 +74,83 @@ pub(crate) struct Local {
     pub(crate) clock: fn() -> Millis,
 }
 
+impl HandshakeConfig {
+    /// The cluster name that the node prefers.
+    pub(crate) fn cluster(&self) -> &str {
+        self.clusters.first().map_or("", String::as_str)
+    }
+
+    fn identity(&self) -> Identity {
+        Identity {
+            protocol: self.protocol.load(Ordering::Acquire),
+            speaks: self.speaks.clone(),
+            clusters: self.clusters.clone(),
+            id: self.id.clone(),
+            address: self.address.clone(),
+            encrypts: self.encrypts,
+            extensions: self.profile.encode(),
+        }
+    }
+
+    /// Determines if a link uses an old secret or cluster name. `secret` is the index of its
+    /// secret.
+    fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> OutdatedSettings {
+        let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
+        OutdatedSettings { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
+    }
+}
+
+/// The content of the field `more` of a hello or a welcome.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct NodeProfile {
+    /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
+    pub(crate) zone: Option<String>,
+    /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
+    pub(crate) strict_numbers: Vec<u8>,
+    /// True if the node has a data directory, and was built with strict tables.
+    pub(crate) can_keep_log: bool,
+    /// Hashes of the names of the resolvers that the node has for all tables.
+    pub(crate) functions: Vec<u32>,
+    /// True if the node has a data directory.
+    pub(crate) has_data_dir: bool,
+    /// True if the node has a discovery back-end, and may begin a cluster without
+    /// [`expect`](crate::NodeBuilder::expect).
+    pub(crate) lacks_expect: bool,
+    /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
+    pub(crate) failover_scope: FailoverScope,
+}
+
+impl NodeProfile {
+    /// Returns true if the node counts its majority among the voters of the strict tables. Its
+    /// settings make database 0 strict, so it is of no use on a side that lacks those voters.
+    pub(crate) fn fails_over_with_voters(&self) -> bool {
+        self.failover_scope == FailoverScope::Cluster && self.strict_numbers.contains(&0)
+    }
+
+    /// Returns the first part of the zone. All nodes without a zone have the empty one.
+    pub(crate) fn site(&self) -> &str {
+        self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()
+    }
+
+    /// Returns the number for the name of a function.
+    pub(crate) fn number_of(function: &str) -> u32 {
+        tombolo_core::TableId::of(function).0 as u32
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("a vector takes any size")
+    }
+
+    /// Skips the fields that a later release has added.
+    pub(crate) fn decode(bytes: &[u8]) -> NodeProfile {
+        postcard::from_bytes(bytes).unwrap_or_default()
+    }
+}
+
 /// Flags for the settings in which a link uses an accepted value instead of the preferred one. That
 /// happens while a new secret or cluster name is rolled out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Outdated {
+pub(crate) struct OutdatedSettings {
     pub(crate) secret: bool,
     pub(crate) cluster_name: bool,
 }
@@ -90,22 +158,22 @@ pub(crate) struct Outdated {
 /// Process at the other end of a connection whose handshake has succeeded. The connection is a lane
 /// of a link from then on.
 #[derive(Debug)]
-pub(crate) struct Peer {
+pub(crate) struct AuthenticatedPeer {
     /// Identity of the peer's process.
     pub(crate) id: NodeId,
     /// The address at which the peer says that it can be dialled.
     pub(crate) address: String,
     /// The version of the protocol that the peer writes.
-    pub(crate) level: u16,
-    pub(crate) profile: Profile,
+    pub(crate) protocol: u16,
+    pub(crate) profile: NodeProfile,
     /// The lane that this connection carries.
-    pub(crate) lane: ConnectionKind,
+    pub(crate) kind: ConnectionKind,
     /// The dialer's number of the link, the same for all lanes.
     pub(crate) link: u64,
     /// The members that the peer knows.
-    pub(crate) members: Vec<NodeInfo>,
+    pub(crate) nodes: Vec<NodeInfo>,
     /// Flags for an old secret or cluster name that the link had to fall back to.
-    pub(crate) outdated: Outdated,
+    pub(crate) outdated: OutdatedSettings,
     /// Encryption of the lane, if one of the nodes wants it.
     pub(crate) cipher: Option<Cipher>,
 }
@@ -150,7 +218,7 @@ pub(crate) enum HandshakeError {
     )]
     LargePackets,
     /// The other side was silent, or too slow.
-    #[error("the handshake timed out after {} s", TIME_LIMIT.as_secs())]
+    #[error("the handshake timed out after {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Timeout,
 }
 
@@ -204,17 +272,17 @@ fn who(peer: &Option<NodeId>) -> String {
 pub(crate) async fn dial(
     limit: Duration,
     stream: &mut dyn Stream,
-    local: &Local,
-    lane: ConnectionKind,
+    local: &HandshakeConfig,
+    kind: ConnectionKind,
     link: u64,
     confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<Peer, HandshakeError> {
-    let mut talk = Talk::on(stream, local.speaks.clone());
-    let dialling = dialling(&mut talk, local, lane, link, confirm);
+) -> Result<AuthenticatedPeer, HandshakeError> {
+    let mut channel = HandshakeIo::on(stream, local.speaks.clone());
+    let dialling = dialling(&mut channel, local, kind, link, confirm);
     let result = timeout(limit, dialling).await;
-    let has_answered = talk.cipher.is_some();
-    let late = if has_answered { HandshakeError::LargePackets } else { HandshakeError::Timeout };
-    talk.end(result.unwrap_or(Err(late))).await
+    let has_replied = channel.cipher.is_some();
+    let late = if has_replied { HandshakeError::LargePackets } else { HandshakeError::Timeout };
+    channel.end(result.unwrap_or(Err(late))).await
 }
 
 /// Performs the acceptor's handshake on an incoming connection, within the time `limit`.
@@ -225,76 +293,76 @@ pub(crate) async fn dial(
 pub(crate) async fn accept(
     limit: Duration,
     stream: &mut dyn Stream,
-    local: &Local,
+    local: &HandshakeConfig,
     admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<Peer, HandshakeError> {
-    let mut talk = Talk::on(stream, local.speaks.clone());
-    let result = timeout(limit, accepting(&mut talk, local, admit)).await;
-    talk.end(result.unwrap_or(Err(HandshakeError::Timeout))).await
+) -> Result<AuthenticatedPeer, HandshakeError> {
+    let mut channel = HandshakeIo::on(stream, local.speaks.clone());
+    let result = timeout(limit, accepting(&mut channel, local, admit)).await;
+    channel.end(result.unwrap_or(Err(HandshakeError::Timeout))).await
 }
 
 async fn dialling(
-    talk: &mut Talk<'_>,
-    local: &Local,
-    lane: ConnectionKind,
+    channel: &mut HandshakeIo<'_>,
+    local: &HandshakeConfig,
+    kind: ConnectionKind,
     link: u64,
     confirm: impl FnOnce() -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<Peer, HandshakeError> {
+) -> Result<AuthenticatedPeer, HandshakeError> {
     let mine = local.identity();
     let began = Instant::now();
     let sent = (local.clock)();
-    let (exchange, key) = Exchange::begin();
-    let hello = mine.hello(lane, link, key, sent);
-    talk.say(&Handshake::Hello(hello.clone())).await?;
+    let (exchange, key) = KeyExchange::begin();
+    let hello = mine.hello(kind, link, key, sent);
+    channel.send(&Handshake::Hello(hello.clone())).await?;
 
-    let welcome = match talk.hear(MAX_HELLO_FRAME).await? {
+    let welcome = match channel.receive(MAX_HELLO_FRAME).await? {
         Handshake::Welcome(welcome) => welcome,
-        other => return Err(out_of_turn(&other, "a welcome")),
+        other => return Err(unexpected_message(&other, "a welcome")),
     };
-    talk.peer = Some(welcome.id.clone());
-    talk.cipher = Some(exchange.end(&welcome.key)?);
+    channel.peer = Some(welcome.id.clone());
+    channel.cipher = Some(exchange.end(&welcome.key)?);
     // Clock readings are rounded down, so the clocks may show one millisecond more than has passed.
     let round_trip = u64::try_from(began.elapsed().as_millis() + 1).unwrap_or(u64::MAX);
     let then = our_clock_at(&welcome, sent, round_trip);
     hello::check_welcome(&mine, &welcome)?;
     let proofs = hello::prove(&local.secrets, Role::Dialer, &hello, &welcome);
-    talk.say_proofs(proofs, lane).await?;
-    let proofs = match talk.hear(MAX_HELLO_FRAME).await? {
+    channel.send_proofs(proofs, kind).await?;
+    let proofs = match channel.receive(MAX_HELLO_FRAME).await? {
         Handshake::Prove { proofs } => proofs,
-        other => return Err(out_of_turn(&other, "a proof")),
+        other => return Err(unexpected_message(&other, "a proof")),
     };
     let secret = hello::verify_proofs(&local.secrets, Role::Acceptor, &hello, &welcome, &proofs)?;
-    talk.proved = true;
+    channel.proved = true;
     hello::check_node(&mine, &welcome.id, welcome.clock, then, local.max_drift)?;
-    let theirs = match talk.hear(MAX_NODE_LIST_FRAME).await? {
-        Handshake::Accepted { nodes: members } => members,
-        other => return Err(out_of_turn(&other, "the acceptance")),
+    let theirs = match channel.receive(MAX_NODE_LIST_FRAME).await? {
+        Handshake::Accepted { nodes } => nodes,
+        other => return Err(unexpected_message(&other, "the acceptance")),
     };
-    talk.say_members(confirm()?, |members| Handshake::Confirm { nodes: members }).await?;
+    channel.send_nodes(confirm()?, |nodes| Handshake::Confirm { nodes }).await?;
 
-    Ok(Peer {
+    Ok(AuthenticatedPeer {
         outdated: local.outdated(secret, &hello, &welcome),
-        cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
-        level: welcome.protocol,
-        profile: Profile::decode(&welcome.extensions),
+        cipher: channel.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        protocol: welcome.protocol,
+        profile: NodeProfile::decode(&welcome.extensions),
         id: welcome.id,
         address: welcome.address,
-        lane,
+        kind,
         link,
-        members: theirs,
+        nodes: theirs,
     })
 }
 
 async fn accepting(
-    talk: &mut Talk<'_>,
-    local: &Local,
+    channel: &mut HandshakeIo<'_>,
+    local: &HandshakeConfig,
     admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
-) -> Result<Peer, HandshakeError> {
-    let hello = match talk.hear(MAX_HELLO_FRAME).await? {
+) -> Result<AuthenticatedPeer, HandshakeError> {
+    let hello = match channel.receive(MAX_HELLO_FRAME).await? {
         Handshake::Hello(hello) => hello,
-        other => return Err(out_of_turn(&other, "a hello")),
+        other => return Err(unexpected_message(&other, "a hello")),
     };
-    talk.peer = Some(hello.id.clone());
+    channel.peer = Some(hello.id.clone());
     let mine = local.identity();
     let now = (local.clock)();
     hello::check_hello(&mine, &hello)?;
@@ -302,67 +370,41 @@ async fn accepting(
     if local.secrets.is_empty() {
         return Err(Refusal::Certificate.into());
     }
-    let (cipher, key) = noise::answer(&hello.key)?;
+    let (cipher, key) = noise::respond(&hello.key)?;
     let welcome = mine.welcome(key, now);
-    talk.say(&Handshake::Welcome(welcome.clone())).await?;
-    talk.cipher = Some(cipher);
+    channel.send(&Handshake::Welcome(welcome.clone())).await?;
+    channel.cipher = Some(cipher);
 
-    let proofs = match talk.hear(MAX_HELLO_FRAME).await? {
+    let proofs = match channel.receive(MAX_HELLO_FRAME).await? {
         Handshake::Prove { proofs } => proofs,
-        other => return Err(out_of_turn(&other, "a proof")),
+        other => return Err(unexpected_message(&other, "a proof")),
     };
     let secret = hello::verify_proofs(&local.secrets, Role::Dialer, &hello, &welcome, &proofs)?;
-    talk.proved = true;
+    channel.proved = true;
     // Send the proof before any refusal, so that the dialer can tell that the refusal is authentic.
     let proof = hello::proof(&local.secrets[secret], Role::Acceptor, &hello, &welcome);
-    talk.say_proofs(vec![proof], hello.connection).await?;
+    channel.send_proofs(vec![proof], hello.connection).await?;
     // The hello may have been delayed by any time. So it can prove that the dialer's clock is
     // ahead, and never that it is behind. The dialer detects the latter from the welcome.
     hello::check_node(&mine, &hello.id, hello.clock, now.min(hello.clock), local.max_drift)?;
-    let told = admit(&hello)?;
-    talk.say_members(told, |members| Handshake::Accepted { nodes: members }).await?;
-    let members = match talk.hear(MAX_NODE_LIST_FRAME).await? {
-        Handshake::Confirm { nodes: members } => members,
-        other => return Err(out_of_turn(&other, "a confirmation")),
+    let own_nodes = admit(&hello)?;
+    channel.send_nodes(own_nodes, |nodes| Handshake::Accepted { nodes }).await?;
+    let nodes = match channel.receive(MAX_NODE_LIST_FRAME).await? {
+        Handshake::Confirm { nodes } => nodes,
+        other => return Err(unexpected_message(&other, "a confirmation")),
     };
 
-    Ok(Peer {
+    Ok(AuthenticatedPeer {
         outdated: local.outdated(secret, &hello, &welcome),
-        cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
-        level: hello.protocol,
-        profile: Profile::decode(&hello.extensions),
+        cipher: channel.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        protocol: hello.protocol,
+        profile: NodeProfile::decode(&hello.extensions),
         id: hello.id,
         address: hello.address,
-        lane: hello.connection,
+        kind: hello.connection,
         link: hello.link,
-        members,
+        nodes,
     })
-}
-
-impl Local {
-    /// The cluster name that the node prefers.
-    pub(crate) fn cluster(&self) -> &str {
-        self.clusters.first().map_or("", String::as_str)
-    }
-
-    fn identity(&self) -> Identity {
-        Identity {
-            protocol: self.level.load(Ordering::Acquire),
-            speaks: self.speaks.clone(),
-            clusters: self.clusters.clone(),
-            id: self.id.clone(),
-            address: self.address.clone(),
-            encrypts: self.encrypts,
-            extensions: self.profile.encode(),
-        }
-    }
-
-    /// Determines if a link uses an old secret or cluster name. `secret` is the index of its
-    /// secret.
-    fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> Outdated {
-        let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
-        Outdated { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
-    }
 }
 
 /// Estimates this node's clock at the moment when the peer made the welcome, which lies between our
@@ -372,8 +414,8 @@ fn our_clock_at(welcome: &Welcome, sent: Millis, round_trip: u64) -> Millis {
     welcome.clock.clamp(sent, Millis(sent.0.saturating_add(round_trip)))
 }
 
-fn out_of_turn(heard: &Handshake, expected: &str) -> HandshakeError {
-    let heard = match heard {
+fn unexpected_message(received: &Handshake, expected: &str) -> HandshakeError {
+    let received = match received {
         Handshake::Hello(_) => "a hello",
         Handshake::Welcome(_) => "a welcome",
         Handshake::Prove { .. } => "a proof",
@@ -382,18 +424,18 @@ fn out_of_turn(heard: &Handshake, expected: &str) -> HandshakeError {
         Handshake::Refuse(_) => "a refusal",
         Handshake::Sealed { .. } => "an encrypted message",
     };
-    Refusal::Garbled { what: format!("received {heard} instead of {expected}") }.into()
+    Refusal::Garbled { what: format!("received {received} instead of {expected}") }.into()
 }
 
 /// One side of a handshake, with the state of its connection.
-struct Talk<'a> {
+struct HandshakeIo<'a> {
     stream: &'a mut dyn Stream,
     /// The versions of the protocol that this side reads.
     speaks: RangeInclusive<u16>,
     /// True if this side has sent its first message, which begins with the magic bytes.
-    spoke: bool,
+    has_sent: bool,
     /// True if the first message of the other side has arrived.
-    heard: bool,
+    has_received: bool,
     /// The process that the other side claims to be.
     peer: Option<NodeId>,
     /// True if the other side has proved that it knows a secret.
@@ -402,26 +444,34 @@ struct Talk<'a> {
     cipher: Option<Cipher>,
 }
 
-impl<'a> Talk<'a> {
-    fn on(stream: &'a mut dyn Stream, speaks: RangeInclusive<u16>) -> Talk<'a> {
-        Talk { stream, speaks, spoke: false, heard: false, peer: None, proved: false, cipher: None }
+impl<'a> HandshakeIo<'a> {
+    fn on(stream: &'a mut dyn Stream, speaks: RangeInclusive<u16>) -> HandshakeIo<'a> {
+        HandshakeIo {
+            stream,
+            speaks,
+            has_sent: false,
+            has_received: false,
+            peer: None,
+            proved: false,
+            cipher: None,
+        }
     }
 
-    async fn say(&mut self, message: &Handshake) -> io::Result<()> {
-        self.say_padded(message, 0).await
+    async fn send(&mut self, message: &Handshake) -> io::Result<()> {
+        self.send_padded(message, 0).await
     }
 
     /// Sends proofs, padded to a full packet on the data lane. A path may pass small packets and
     /// drop large ones. Without this test the link would come up, and stall at the first large
     /// record.
-    async fn say_proofs(&mut self, proofs: Vec<Proof>, lane: ConnectionKind) -> io::Result<()> {
-        let least = if lane == ConnectionKind::Data { FULL_PACKET } else { 0 };
-        self.say_padded(&Handshake::Prove { proofs }, least).await
+    async fn send_proofs(&mut self, proofs: Vec<Proof>, kind: ConnectionKind) -> io::Result<()> {
+        let min_length = if kind == ConnectionKind::Data { FULL_PACKET } else { 0 };
+        self.send_padded(&Handshake::Prove { proofs }, min_length).await
     }
 
-    async fn say_padded(&mut self, message: &Handshake, least: usize) -> io::Result<()> {
-        let bytes = self.encoded(message, least);
-        self.spoke = true;
+    async fn send_padded(&mut self, message: &Handshake, min_length: usize) -> io::Result<()> {
+        let bytes = self.encoded(message, min_length);
+        self.has_sent = true;
         self.stream.write_all(&bytes).await?;
         // TLS may hold back what the socket did not take at once.
         self.stream.flush().await
@@ -429,9 +479,9 @@ impl<'a> Talk<'a> {
 
     /// Sends a message with as many of the members as fit into its frame, the first ones first. The
     /// rest follows on the link.
-    async fn say_members(
+    async fn send_nodes(
         &mut self,
-        mut members: Vec<NodeInfo>,
+        mut nodes: Vec<NodeInfo>,
         message: impl Fn(Vec<NodeInfo>) -> Handshake,
     ) -> io::Result<()> {
         let length = |message: &Handshake| {
@@ -440,43 +490,43 @@ impl<'a> Talk<'a> {
             frame.len()
         };
         // Halving takes few steps. The first member is this node itself, and is always sent.
-        while length(&message(members.clone())) > MAX_NODE_LIST_FRAME - SEALED_BYTES
-            && members.len() > 1
+        while length(&message(nodes.clone())) > MAX_NODE_LIST_FRAME - SEALED_BYTES
+            && nodes.len() > 1
         {
-            members.truncate(members.len() / 2);
+            nodes.truncate(nodes.len() / 2);
         }
-        self.say(&message(members)).await
+        self.send(&message(nodes)).await
     }
 
     /// Encodes the next message, encrypted if both sides have a key. An encrypted message is padded
-    /// to `least` bytes.
-    fn encoded(&mut self, message: &Handshake, least: usize) -> Vec<u8> {
+    /// to `min_length` bytes.
+    fn encoded(&mut self, message: &Handshake, min_length: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         if let Some(cipher) = &mut self.cipher {
             let mut frame = Vec::new();
             hello::encode_handshake(&mut frame, message);
             // Padded, so that the length does not tell what the message contains.
-            frame.resize(frame.len().max(least), 0);
+            frame.resize(frame.len().max(min_length), 0);
             let mut records = Vec::new();
             cipher.sealer.seal(&frame, &mut records);
             hello::encode_handshake(&mut bytes, &Handshake::Sealed { records });
-        } else if self.spoke {
+        } else if self.has_sent {
             hello::encode_handshake(&mut bytes, message);
         } else {
             // The very first message begins with the magic bytes.
             hello::encode_opening(&mut bytes, message);
         }
-        let sum = tombolo_wire::checksum(&bytes);
-        bytes.extend_from_slice(&sum.to_le_bytes());
+        let checksum = tombolo_wire::checksum(&bytes);
+        bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
     /// Waits for the next message of the other side. A refusal is returned as an error.
-    async fn hear(&mut self, limit: usize) -> Result<Handshake, HandshakeError> {
-        let prefix = if self.heard { 0 } else { hello::MAGIC.len() };
+    async fn receive(&mut self, limit: usize) -> Result<Handshake, HandshakeError> {
+        let prefix = if self.has_received { 0 } else { hello::MAGIC.len() };
         let mut buffer = Vec::new();
         let message = loop {
-            let frame = if self.heard {
+            let frame = if self.has_received {
                 tombolo_wire::split_frame(&buffer, limit).map_err(Refusal::from)?
             } else {
                 hello::split_opening(&buffer)?
@@ -491,21 +541,21 @@ impl<'a> Talk<'a> {
                     break message?;
                 }
                 if buffer.len() == length + CHECKSUM_BYTES {
-                    let sum = tombolo_wire::checksum(&buffer[..length]);
-                    if buffer[length..] != sum.to_le_bytes() {
+                    let checksum = tombolo_wire::checksum(&buffer[..length]);
+                    if buffer[length..] != checksum.to_le_bytes() {
                         return Err(Refusal::Damaged.into());
                     }
                     break message?;
                 }
             }
             // Ask for no byte beyond the handshake: later bytes belong to the lane's reader.
-            let missing = missing(&buffer, prefix) as u64;
-            if (&mut *self.stream).take(missing).read_buf(&mut buffer).await? == 0 {
+            let missing_bytes = missing_bytes(&buffer, prefix) as u64;
+            if (&mut *self.stream).take(missing_bytes).read_buf(&mut buffer).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
         };
-        self.heard = true;
-        match self.opened(message)? {
+        self.has_received = true;
+        match self.decrypt(message)? {
             Handshake::Refuse(refusal) => {
                 let peer = self.peer.clone();
                 Err(HandshakeError::RefusedByPeer { refusal, peer, proved: self.proved })
@@ -516,7 +566,7 @@ impl<'a> Talk<'a> {
 
     /// Decrypts a message. Once both sides have a key, only a refusal is accepted unencrypted,
     /// because the dialer may refuse the welcome that carries the key.
-    fn opened(&mut self, message: Handshake) -> Result<Handshake, HandshakeError> {
+    fn decrypt(&mut self, message: Handshake) -> Result<Handshake, HandshakeError> {
         match (message, &mut self.cipher) {
             (Handshake::Sealed { records }, Some(cipher)) => {
                 let clear = cipher.opener.open_all(&records)?;
@@ -532,22 +582,25 @@ impl<'a> Talk<'a> {
                 Ok(message)
             }
             (message, None) => Ok(message),
-            (message, Some(_)) => Err(out_of_turn(&message, "an encrypted message")),
+            (message, Some(_)) => Err(unexpected_message(&message, "an encrypted message")),
         }
     }
 
     /// Ends the handshake. If this side refuses the link, it tells the other side first.
-    async fn end(mut self, result: Result<Peer, HandshakeError>) -> Result<Peer, HandshakeError> {
+    async fn end(
+        mut self,
+        result: Result<AuthenticatedPeer, HandshakeError>,
+    ) -> Result<AuthenticatedPeer, HandshakeError> {
         let Err(HandshakeError::Refused { refusal, .. }) = result else {
             return result;
         };
         // The refusal stands, even if the other side does not read it.
-        _ = timeout(LINGER, self.refuse(&refusal)).await;
+        _ = timeout(REFUSAL_LINGER, self.refuse(&refusal)).await;
         Err(HandshakeError::Refused { refusal, peer: self.peer })
     }
 
     async fn refuse(&mut self, refusal: &Refusal) -> io::Result<()> {
-        self.say(&Handshake::Refuse(refusal.clone())).await?;
+        self.send(&Handshake::Refuse(refusal.clone())).await?;
         self.stream.shutdown().await?;
         // Closing a connection with unread bytes resets it, and the reset overtakes the refusal. So
         // wait until the other side has read the refusal and closed.
@@ -559,60 +612,13 @@ impl<'a> Talk<'a> {
 
 /// Returns the number of bytes to read next for the frame at offset `prefix`: the rest of its
 /// length prefix, or of its content and checksum.
-fn missing(buffer: &[u8], prefix: usize) -> usize {
+fn missing_bytes(buffer: &[u8], prefix: usize) -> usize {
     let length = buffer.get(prefix..).and_then(|frame| frame.first_chunk::<LENGTH_BYTES>());
     let rest = length.map_or(0, |length| u32::from_le_bytes(*length) as usize + CHECKSUM_BYTES);
     (prefix + LENGTH_BYTES + rest).saturating_sub(buffer.len())
 }
 
 // MERGED: The settings that a node tells its peers in the handshake.
-
-/// The content of the field `more` of a hello or a welcome.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Profile {
-    /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
-    pub(crate) zone: Option<String>,
-    /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
-    pub(crate) strict_numbers: Vec<u8>,
-    /// True if the node has a data directory, and was built with strict tables.
-    pub(crate) can_keep_log: bool,
-    /// Hashes of the names of the resolvers that the node has for all tables.
-    pub(crate) functions: Vec<u32>,
-    /// True if the node has a data directory.
-    pub(crate) has_data_dir: bool,
-    /// True if the node has a discovery back-end, and may begin a cluster without
-    /// [`expect`](crate::NodeBuilder::expect).
-    pub(crate) lacks_expect: bool,
-    /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
-    pub(crate) failover_scope: FailoverScope,
-}
-
-impl Profile {
-    /// Returns true if the node counts its majority among the voters of the strict tables. Its
-    /// settings make database 0 strict, so it is of no use on a side that lacks those voters.
-    pub(crate) fn fails_over_with_voters(&self) -> bool {
-        self.failover_scope == FailoverScope::Cluster && self.strict_numbers.contains(&0)
-    }
-
-    /// Returns the first part of the zone. All nodes without a zone have the empty one.
-    pub(crate) fn site(&self) -> &str {
-        self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()
-    }
-
-    /// Returns the number for the name of a function.
-    pub(crate) fn number_of(function: &str) -> u32 {
-        tombolo_core::TableId::of(function).0 as u32
-    }
-
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a vector takes any size")
-    }
-
-    /// Skips the fields that a later release has added.
-    pub(crate) fn decode(bytes: &[u8]) -> Profile {
-        postcard::from_bytes(bytes).unwrap_or_default()
-    }
-}
 
 #[cfg(test)]
 mod tests;

@@ -7,15 +7,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-type Outcome = Result<Peer, HandshakeError>;
+type HandshakeResult = Result<AuthenticatedPeer, HandshakeError>;
 
 fn clock() -> Millis {
     crate::clock::now()
 }
 
-fn local(name: &str) -> Local {
-    Local {
-        level: Arc::new(hello::PROTOCOL.into()),
+fn local(name: &str) -> HandshakeConfig {
+    HandshakeConfig {
+        protocol: Arc::new(hello::PROTOCOL.into()),
         profile: Default::default(),
         speaks: hello::PROTOCOLS,
         id: NodeId { name: name.to_owned(), started: 7 },
@@ -31,23 +31,28 @@ fn local(name: &str) -> Local {
 }
 
 /// A node that accepts the secrets, which have spaces between them.
-fn with_secrets(name: &str, secrets: &str) -> Local {
-    Local { secrets: secrets.split(' ').map(Secret::from).collect(), ..local(name) }
+fn with_secrets(name: &str, secrets: &str) -> HandshakeConfig {
+    HandshakeConfig { secrets: secrets.split(' ').map(Secret::from).collect(), ..local(name) }
 }
 
-fn member(of: &Local) -> Member {
+fn node_info(of: &HandshakeConfig) -> NodeInfo {
     let id = of.id.clone();
     let address = of.address.clone();
-    Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
+    NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
 }
 
-fn admit_all(local: &Local) -> impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal> + use<> {
-    let told = vec![member(local)];
-    move |_| Ok(told)
+fn admit_all(
+    local: &HandshakeConfig,
+) -> impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal> + use<> {
+    let own_nodes = vec![node_info(local)];
+    move |_| Ok(own_nodes)
 }
 
 /// Runs a handshake, and returns the results of both ends, the dialer's first.
-async fn shake(dialer: &Local, acceptor: &Local) -> (Outcome, Outcome) {
+async fn shake(
+    dialer: &HandshakeConfig,
+    acceptor: &HandshakeConfig,
+) -> (HandshakeResult, HandshakeResult) {
     let (dialled, accepted) = connection().await;
     shake_on(dialled, accepted, dialer, acceptor, admit_all(acceptor)).await
 }
@@ -57,25 +62,27 @@ async fn shake(dialer: &Local, acceptor: &Local) -> (Outcome, Outcome) {
 async fn shake_on(
     mut dialled: TcpStream,
     mut accepted: TcpStream,
-    dialer: &Local,
-    acceptor: &Local,
-    admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
-) -> (Outcome, Outcome) {
-    let told = || Ok(vec![member(dialer)]);
+    dialer: &HandshakeConfig,
+    acceptor: &HandshakeConfig,
+    admit: impl FnOnce(&Hello) -> Result<Vec<NodeInfo>, Refusal>,
+) -> (HandshakeResult, HandshakeResult) {
+    let own_nodes = || Ok(vec![node_info(dialer)]);
     tokio::join!(
-        async move { dial(TIME_LIMIT, &mut dialled, dialer, Lane::Data, 5, told).await },
-        async move { accept(TIME_LIMIT, &mut accepted, acceptor, admit).await },
+        async move {
+            dial(HANDSHAKE_TIMEOUT, &mut dialled, dialer, ConnectionKind::Data, 5, own_nodes).await
+        },
+        async move { accept(HANDSHAKE_TIMEOUT, &mut accepted, acceptor, admit).await },
     )
 }
 
-fn refused_by_peer(outcome: Outcome) -> Refusal {
+fn refused_by_peer(outcome: HandshakeResult) -> Refusal {
     match outcome {
         Err(HandshakeError::RefusedByPeer { refusal, .. }) => refusal,
         other => panic!("expected to be refused: {other:?}"),
     }
 }
 
-fn refused(outcome: Outcome) -> Refusal {
+fn refused(outcome: HandshakeResult) -> Refusal {
     match outcome {
         Err(HandshakeError::Refused { refusal, .. }) => refusal,
         other => panic!("expected to refuse: {other:?}"),
@@ -83,56 +90,60 @@ fn refused(outcome: Outcome) -> Refusal {
 }
 
 /// Returns the result of an acceptor whose other side sends these bytes and closes.
-async fn accept_after(bytes: &[u8]) -> Outcome {
-    let (mut stranger, mut accepted) = connection().await;
-    stranger.write_all(bytes).await.unwrap();
-    stranger.shutdown().await.unwrap();
+async fn accept_after(bytes: &[u8]) -> HandshakeResult {
+    let (mut outsider, mut accepted) = connection().await;
+    outsider.write_all(bytes).await.unwrap();
+    outsider.shutdown().await.unwrap();
     let local = local("b");
-    accept(TIME_LIMIT, &mut accepted, &local, |_| panic!("a stranger is admitted")).await
+    accept(HANDSHAKE_TIMEOUT, &mut accepted, &local, |_| panic!("a stranger is admitted")).await
 }
 
-fn hello_of(local: &Local) -> Hello {
-    local.identity().hello(Lane::Data, 5, [1; 32], clock())
+fn hello_of(local: &HandshakeConfig) -> Hello {
+    local.identity().hello(ConnectionKind::Data, 5, [1; 32], clock())
 }
 
 /// The first message of a side.
 fn opening(message: &Handshake) -> Vec<u8> {
-    summed_up(|bytes| hello::encode_opening(bytes, message))
+    with_checksum(|bytes| hello::encode_opening(bytes, message))
 }
 
 /// A later message of a side.
 fn later(message: &Handshake) -> Vec<u8> {
-    summed_up(|bytes| hello::encode_handshake(bytes, message))
+    with_checksum(|bytes| hello::encode_handshake(bytes, message))
 }
 
-fn summed_up(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn with_checksum(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
     write(&mut bytes);
-    let sum = tombolo_wire::checksum(&bytes);
-    bytes.extend_from_slice(&sum.to_le_bytes());
+    let checksum = tombolo_wire::checksum(&bytes);
+    bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
 #[tokio::test]
-async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
-    for (secret, lane) in [("", Lane::Data), ("hush", Lane::Control), ("hush", Lane::Data)] {
+async fn two_nodes_learn_of_each_other_on_both_connections_and_no_byte_is_lost() {
+    for (secret, kind) in [
+        ("", ConnectionKind::Data),
+        ("hush", ConnectionKind::Control),
+        ("hush", ConnectionKind::Data),
+    ] {
         let [a, b] = ["a", "b"].map(|name| with_secrets(name, secret));
         let (mut dialled, mut accepted) = connection().await;
         let dialling = async {
-            let told = || Ok(vec![member(&a)]);
-            let peer = dial(TIME_LIMIT, &mut dialled, &a, lane, 5, told).await.unwrap();
+            let own_nodes = || Ok(vec![node_info(&a)]);
+            let peer = dial(HANDSHAKE_TIMEOUT, &mut dialled, &a, kind, 5, own_nodes).await.unwrap();
             dialled.write_all(b"to b").await.unwrap();
             peer
         };
         let accepting = async {
-            let peer = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await.unwrap();
+            let peer = accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit_all(&b)).await.unwrap();
             accepted.write_all(b"to a").await.unwrap();
             peer
         };
         let (of_b, of_a) = tokio::join!(dialling, accepting);
         for (peer, of) in [(of_a, &a), (of_b, &b)] {
             assert_eq!((peer.id, peer.address), (of.id.clone(), of.address.clone()));
-            assert_eq!((peer.lane, peer.link, peer.members), (lane, 5, vec![member(of)]));
+            assert_eq!((peer.kind, peer.link, peer.nodes), (kind, 5, vec![node_info(of)]));
         }
         // The handshake has read no byte too many: those behind it are still in the stream.
         for (stream, expected) in [(&mut dialled, b"to a"), (&mut accepted, b"to b")] {
@@ -147,23 +158,23 @@ async fn two_nodes_learn_of_each_other_on_both_lanes_and_no_byte_is_lost() {
 async fn bytes_that_arrive_with_the_confirmation_stay_in_the_stream() {
     let [a, b] = ["a", "b"].map(local);
     let (mut dialled, mut accepted) = connection().await;
-    let (exchange, key) = Exchange::begin();
+    let (exchange, key) = KeyExchange::begin();
     let hello = Hello { key, ..hello_of(&a) };
     let by_hand = async {
-        let mut talk = Talk::on(&mut dialled, hello::PROTOCOLS);
-        talk.say(&Handshake::Hello(hello.clone())).await.unwrap();
-        let welcome = match talk.hear(MAX_HELLO_FRAME).await {
+        let mut channel = HandshakeIo::on(&mut dialled, hello::PROTOCOLS);
+        channel.send(&Handshake::Hello(hello.clone())).await.unwrap();
+        let welcome = match channel.receive(MAX_HELLO_FRAME).await {
             Ok(Handshake::Welcome(welcome)) => welcome,
             other => panic!("{other:?}"),
         };
-        talk.cipher = Some(exchange.end(&welcome.key).unwrap());
+        channel.cipher = Some(exchange.end(&welcome.key).unwrap());
         let proofs = hello::prove(&a.secrets, Role::Dialer, &hello, &welcome);
-        let mut bytes = talk.encoded(&Handshake::Prove { proofs }, 0);
-        bytes.extend(talk.encoded(&Handshake::Confirm { members: vec![member(&a)] }, 0));
+        let mut bytes = channel.encoded(&Handshake::Prove { proofs }, 0);
+        bytes.extend(channel.encoded(&Handshake::Confirm { nodes: vec![node_info(&a)] }, 0));
         bytes.extend_from_slice(b"the first op");
-        talk.stream.write_all(&bytes).await.unwrap();
+        channel.stream.write_all(&bytes).await.unwrap();
     };
-    let accepting = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b));
+    let accepting = accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit_all(&b));
     let ((), outcome) = tokio::join!(by_hand, accepting);
     assert_eq!(outcome.unwrap().id, a.id);
     let mut rest = [0; 12];
@@ -177,7 +188,7 @@ async fn other_secrets_are_refused_on_both_sides_and_show_nothing() {
         let a = with_secrets("a", ours);
         let b = with_secrets("b", theirs);
         let (dialled, accepted, to_acceptor, to_dialer) = relayed(Duration::ZERO).await;
-        let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
+        let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
         let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, admit).await;
         let message = dialling.as_ref().unwrap_err().to_string();
         assert!(message.contains("node \"b\"") && message.contains("--secret"), "{message}");
@@ -222,7 +233,8 @@ async fn one_secret_in_common_links_and_both_sides_know_whether_it_is_an_old_one
 
 #[tokio::test]
 async fn one_cluster_name_in_common_links_and_both_sides_know_whether_it_is_an_old_one() {
-    let renamed = Local { clusters: vec!["shop".to_owned(), "prod".to_owned()], ..local("a") };
+    let renamed =
+        HandshakeConfig { clusters: vec!["shop".to_owned(), "prod".to_owned()], ..local("a") };
     for (dialer, acceptor) in [(&renamed, &local("b")), (&local("b"), &renamed)] {
         let (dialling, accepting) = shake(dialer, acceptor).await;
         for (local, peer) in [(dialer, dialling.unwrap()), (acceptor, accepting.unwrap())] {
@@ -238,26 +250,26 @@ async fn an_acceptor_that_cannot_prove_itself_is_refused_and_told_of_nobody() {
     let b = with_secrets("b", "guess");
     let (mut dialled, mut accepted) = connection().await;
     let by_hand = async move {
-        let mut talk = Talk::on(&mut accepted, hello::PROTOCOLS);
-        let hello = match talk.hear(MAX_HELLO_FRAME).await {
+        let mut channel = HandshakeIo::on(&mut accepted, hello::PROTOCOLS);
+        let hello = match channel.receive(MAX_HELLO_FRAME).await {
             Ok(Handshake::Hello(hello)) => hello,
             other => panic!("{other:?}"),
         };
-        let (cipher, key) = noise::answer(&hello.key).unwrap();
+        let (cipher, key) = noise::respond(&hello.key).unwrap();
         let welcome = b.identity().welcome(key, clock());
-        talk.say(&Handshake::Welcome(welcome)).await.unwrap();
-        talk.cipher = Some(cipher);
-        let proofs = talk.hear(MAX_HELLO_FRAME).await.unwrap();
-        talk.say(&proofs).await.unwrap();
-        match talk.hear(MAX_MEMBERS_FRAME).await {
+        channel.send(&Handshake::Welcome(welcome)).await.unwrap();
+        channel.cipher = Some(cipher);
+        let proofs = channel.receive(MAX_HELLO_FRAME).await.unwrap();
+        channel.send(&proofs).await.unwrap();
+        match channel.receive(MAX_NODE_LIST_FRAME).await {
             Err(HandshakeError::RefusedByPeer { refusal, .. }) => refusal,
             other => panic!("{other:?}"),
         }
     };
-    let told = || Ok(vec![member(&a)]);
-    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, told);
-    let (told, outcome) = tokio::join!(by_hand, dialling);
-    assert_eq!((told, refused(outcome)), (Refusal::Secret, Refusal::Secret));
+    let own_nodes = || Ok(vec![node_info(&a)]);
+    let dialling = dial(HANDSHAKE_TIMEOUT, &mut dialled, &a, ConnectionKind::Data, 5, own_nodes);
+    let (sent_refusal, outcome) = tokio::join!(by_hand, dialling);
+    assert_eq!((sent_refusal, refused(outcome)), (Refusal::Secret, Refusal::Secret));
 }
 
 #[tokio::test]
@@ -267,47 +279,48 @@ async fn a_proof_that_went_over_the_wire_is_of_no_use_on_another_connection() {
     let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, admit_all(&b)).await;
     assert!(dialling.is_ok() && accepting.is_ok());
     let replayed = to_acceptor.lock().unwrap().clone();
-    let (mut stranger, mut accepted) = connection().await;
-    stranger.write_all(&replayed).await.unwrap();
-    stranger.shutdown().await.unwrap();
+    let (mut outsider, mut accepted) = connection().await;
+    outsider.write_all(&replayed).await.unwrap();
+    outsider.shutdown().await.unwrap();
     // The acceptor has a new key on each connection.
-    let outcome = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await;
+    let outcome = accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit_all(&b)).await;
     assert_eq!(refused(outcome), Refusal::Damaged);
 }
 
 #[tokio::test]
-async fn a_stranger_between_two_nodes_cannot_pass_their_proofs_on() {
+async fn a_man_in_the_middle_cannot_relay_the_proofs() {
     let [a, b] = ["a", "b"].map(|name| with_secrets(name, "hush"));
     let (mut dialled, mut near) = connection().await;
     let (mut far, mut accepted) = connection().await;
     let between = async move {
-        let mut near = Talk::on(&mut near, hello::PROTOCOLS);
-        let mut far = Talk::on(&mut far, hello::PROTOCOLS);
-        let Ok(Handshake::Hello(hello)) = near.hear(MAX_HELLO_FRAME).await else { panic!() };
-        let (exchange, key) = Exchange::begin();
-        far.say(&Handshake::Hello(Hello { key, ..hello.clone() })).await.unwrap();
-        let Ok(Handshake::Welcome(welcome)) = far.hear(MAX_HELLO_FRAME).await else { panic!() };
+        let mut near = HandshakeIo::on(&mut near, hello::PROTOCOLS);
+        let mut far = HandshakeIo::on(&mut far, hello::PROTOCOLS);
+        let Ok(Handshake::Hello(hello)) = near.receive(MAX_HELLO_FRAME).await else { panic!() };
+        let (exchange, key) = KeyExchange::begin();
+        far.send(&Handshake::Hello(Hello { key, ..hello.clone() })).await.unwrap();
+        let Ok(Handshake::Welcome(welcome)) = far.receive(MAX_HELLO_FRAME).await else { panic!() };
         far.cipher = Some(exchange.end(&welcome.key).unwrap());
-        let (cipher, key) = noise::answer(&hello.key).unwrap();
-        near.say(&Handshake::Welcome(Welcome { key, ..welcome })).await.unwrap();
+        let (cipher, key) = noise::respond(&hello.key).unwrap();
+        near.send(&Handshake::Welcome(Welcome { key, ..welcome })).await.unwrap();
         near.cipher = Some(cipher);
-        let proofs = near.hear(MAX_HELLO_FRAME).await.unwrap();
-        far.say(&proofs).await.unwrap();
-        refused_by_peer(far.hear(MAX_HELLO_FRAME).await.map(|heard| panic!("{heard:?}")))
+        let proofs = near.receive(MAX_HELLO_FRAME).await.unwrap();
+        far.send(&proofs).await.unwrap();
+        refused_by_peer(far.receive(MAX_HELLO_FRAME).await.map(|received| panic!("{received:?}")))
     };
-    let dialling = dial(TIME_LIMIT, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new()));
-    let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
-    let accepting = accept(TIME_LIMIT, &mut accepted, &b, admit);
-    let (told, dialling, accepting) = tokio::join!(between, dialling, accepting);
-    assert_eq!((told, refused(accepting)), (Refusal::Secret, Refusal::Secret));
+    let dialling =
+        dial(HANDSHAKE_TIMEOUT, &mut dialled, &a, ConnectionKind::Data, 5, || Ok(Vec::new()));
+    let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
+    let accepting = accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit);
+    let (sent_refusal, dialling, accepting) = tokio::join!(between, dialling, accepting);
+    assert_eq!((sent_refusal, refused(accepting)), (Refusal::Secret, Refusal::Secret));
     assert!(dialling.is_err());
 }
 
 #[tokio::test]
 async fn a_link_is_encrypted_if_one_side_wants_it() {
     for (dialer, acceptor) in [(false, false), (true, false), (false, true)] {
-        let a = Local { encrypts: dialer, ..with_secrets("a", "hush") };
-        let b = Local { encrypts: acceptor, ..with_secrets("b", "hush") };
+        let a = HandshakeConfig { encrypts: dialer, ..with_secrets("a", "hush") };
+        let b = HandshakeConfig { encrypts: acceptor, ..with_secrets("b", "hush") };
         let (dialling, accepting) = shake(&a, &b).await;
         for peer in [dialling.unwrap(), accepting.unwrap()] {
             assert_eq!(peer.cipher.is_some(), dialer || acceptor);
@@ -318,7 +331,7 @@ async fn a_link_is_encrypted_if_one_side_wants_it() {
 #[tokio::test]
 async fn another_cluster_is_refused_on_both_sides_with_both_names() {
     let a = local("a");
-    let b = Local { clusters: vec!["test".to_owned()], ..local("b") };
+    let b = HandshakeConfig { clusters: vec!["test".to_owned()], ..local("b") };
     let (dialling, accepting) = shake(&a, &b).await;
     let refusal = Refusal::Cluster { ours: b.clusters.clone(), theirs: a.clusters.clone() };
     assert_eq!(refused_by_peer(dialling), refusal);
@@ -359,7 +372,10 @@ async fn a_node_without_checksums_is_told_that_its_version_differs() {
     hello::encode_opening(&mut bytes, &Handshake::Refuse(refusal.clone()));
     accepted.write_all(&bytes).await.unwrap();
     let outcome =
-        dial(TIME_LIMIT, &mut dialled, &local("a"), Lane::Data, 5, || Ok(Vec::new())).await;
+        dial(HANDSHAKE_TIMEOUT, &mut dialled, &local("a"), ConnectionKind::Data, 5, || {
+            Ok(Vec::new())
+        })
+        .await;
     assert_eq!(refused_by_peer(outcome), refusal);
 }
 
@@ -386,7 +402,7 @@ async fn a_peer_refused_by_admit_is_told_the_reason() {
         name: "a".to_owned(),
         started: 3,
         address: "c:1".to_owned(),
-        heard_millis_ago: 12,
+        last_seen_millis_ago: 12,
     };
     for refusal in [taken, Refusal::Cut, Refusal::Superseded { name: "a".to_owned(), by: 8 }] {
         let (dialled, accepted) = connection().await;
@@ -403,8 +419,8 @@ async fn a_peer_refused_by_admit_is_told_the_reason() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_at_their_first_wrong_byte() {
-    let strangers: [&[u8]; 6] = [
+async fn other_protocols_are_refused_at_their_first_wrong_byte() {
+    let outsiders: [&[u8]; 6] = [
         b"GET / HTTP/1.1\r\nHost: b\r\n\r\n",
         b"*1\r\n$4\r\nPING\r\n",
         b"PING\r\n",
@@ -412,16 +428,16 @@ async fn strangers_are_refused_at_their_first_wrong_byte() {
         b"TMB!",
         &[0x5a; 300_000],
     ];
-    for bytes in strangers {
+    for bytes in outsiders {
         // A stranger that keeps sending does not hold up the acceptor either.
-        let (mut stranger, mut accepted) = connection().await;
+        let (mut outsider, mut accepted) = connection().await;
         let sender = tokio::spawn(async move {
-            while stranger.write_all(bytes).await.is_ok() {
+            while outsider.write_all(bytes).await.is_ok() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
         let b = local("b");
-        let outcome = accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await;
+        let outcome = accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit_all(&b)).await;
         assert_eq!(refused(outcome), Refusal::NotTombolo);
         drop(accepted);
         sender.await.unwrap();
@@ -430,31 +446,31 @@ async fn strangers_are_refused_at_their_first_wrong_byte() {
 
 #[tokio::test]
 async fn a_refusal_arrives_though_more_was_sent_than_was_read() {
-    let (mut stranger, mut accepted) = connection().await;
+    let (mut outsider, mut accepted) = connection().await;
     let by_hand = async move {
-        stranger.write_all(&[b'x'; 100_000]).await.unwrap();
-        let mut answer = Vec::new();
-        stranger.read_to_end(&mut answer).await.unwrap();
+        outsider.write_all(&[b'x'; 100_000]).await.unwrap();
+        let mut reply = Vec::new();
+        outsider.read_to_end(&mut reply).await.unwrap();
         // If the acceptor had closed with bytes unread, the connection would be reset by now. On a
         // slower network the refusal might have been lost.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        stranger.write_all(b"more").await.unwrap();
-        answer
+        outsider.write_all(b"more").await.unwrap();
+        reply
     };
     let accepting = async move {
         let b = local("b");
-        accept(TIME_LIMIT, &mut accepted, &b, admit_all(&b)).await
+        accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit_all(&b)).await
     };
-    let (answer, outcome) = tokio::join!(by_hand, accepting);
+    let (reply, outcome) = tokio::join!(by_hand, accepting);
     assert_eq!(refused(outcome), Refusal::NotTombolo);
-    assert_eq!(answer, opening(&Handshake::Refuse(Refusal::NotTombolo)));
+    assert_eq!(reply, opening(&Handshake::Refuse(Refusal::NotTombolo)));
 }
 
 #[tokio::test]
 async fn half_a_hello_is_a_broken_connection() {
-    let whole = opening(&Handshake::Hello(hello_of(&local("a"))));
-    for end in [0, 2, 4, 6, 8, 9, whole.len() - 1] {
-        match accept_after(&whole[..end]).await {
+    let complete = opening(&Handshake::Hello(hello_of(&local("a"))));
+    for end in [0, 2, 4, 6, 8, 9, complete.len() - 1] {
+        match accept_after(&complete[..end]).await {
             Err(HandshakeError::Io(error)) => {
                 assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "after {end} bytes");
             }
@@ -467,10 +483,10 @@ async fn half_a_hello_is_a_broken_connection() {
 async fn a_silent_or_slow_peer_is_dropped_at_the_timeout() {
     let limit = Duration::from_millis(100);
     let b = local("b");
-    let whole = opening(&Handshake::Hello(hello_of(&local("a"))));
-    for sent in [0, 4, 20, whole.len()] {
-        let (mut stranger, mut accepted) = connection().await;
-        stranger.write_all(&whole[..sent]).await.unwrap();
+    let complete = opening(&Handshake::Hello(hello_of(&local("a"))));
+    for sent in [0, 4, 20, complete.len()] {
+        let (mut outsider, mut accepted) = connection().await;
+        outsider.write_all(&complete[..sent]).await.unwrap();
         let outcome = accept(limit, &mut accepted, &b, admit_all(&b)).await;
         assert!(matches!(outcome, Err(HandshakeError::Timeout)), "{sent} bytes: {outcome:?}");
     }
@@ -484,26 +500,26 @@ async fn frames_over_the_limit_and_frames_out_of_turn_are_refused() {
     let length = limit + 1;
     assert_eq!(refused(accept_after(&oversized).await), Refusal::TooLarge { length, limit });
 
-    let members = vec![member(&local("a"))];
-    let refusal = refused(accept_after(&opening(&Handshake::Confirm { members })).await);
+    let nodes = vec![node_info(&local("a"))];
+    let refusal = refused(accept_after(&opening(&Handshake::Confirm { nodes })).await);
     let what = "received a confirmation instead of a hello".to_owned();
     assert_eq!(refusal, Refusal::Garbled { what });
 }
 
 #[tokio::test]
-async fn more_members_than_a_frame_holds_are_cut_short_with_the_teller_kept() {
+async fn a_node_list_that_exceeds_a_frame_is_truncated_but_keeps_the_sender() {
     let [a, b] = ["a", "b"].map(local);
-    let mut many = vec![member(&b)];
+    let mut many = vec![node_info(&b)];
     for number in 0..300 {
         let linked_to = (0..600).map(tombolo_core::Incarnation).collect();
-        many.push(Member { linked_to, ..member(&local(&format!("n{number}"))) });
+        many.push(NodeInfo { linked_to, ..node_info(&local(&format!("n{number}"))) });
     }
     let (dialled, accepted) = connection().await;
     let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, |_| Ok(many.clone())).await;
     assert!(accepting.is_ok(), "{accepting:?}");
-    let heard = dialling.unwrap().members;
-    assert!(heard.len() > 100 && heard.len() < many.len());
-    assert_eq!(heard[0], many[0]);
+    let received = dialling.unwrap().nodes;
+    assert!(received.len() > 100 && received.len() < many.len());
+    assert_eq!(received[0], many[0]);
 }
 
 /// A relay that passes a few bytes at a time on, and nothing after a larger piece.
@@ -530,11 +546,11 @@ async fn a_path_that_swallows_large_packets_makes_no_link_and_is_named() {
     let (far, mut accepted) = connection().await;
     let relay = tokio::spawn(without_large_packets(near, far));
     let accepting = tokio::spawn(async move {
-        let admit = |_: &Hello| -> Result<Vec<Member>, Refusal> { panic!("admitted") };
-        accept(TIME_LIMIT, &mut accepted, &b, admit).await
+        let admit = |_: &Hello| -> Result<Vec<NodeInfo>, Refusal> { panic!("admitted") };
+        accept(HANDSHAKE_TIMEOUT, &mut accepted, &b, admit).await
     });
     let limit = Duration::from_secs(3);
-    let dialling = dial(limit, &mut dialled, &a, Lane::Data, 5, || Ok(Vec::new())).await;
+    let dialling = dial(limit, &mut dialled, &a, ConnectionKind::Data, 5, || Ok(Vec::new())).await;
     assert!(matches!(dialling, Err(HandshakeError::LargePackets)), "{dialling:?}");
     relay.abort();
     assert!(accepting.await.unwrap().is_err());
@@ -547,8 +563,8 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 // MERGED: Handshakes of nodes whose clocks differ.
 
 /// A node whose clock is ahead.
-fn fast(local: Local) -> Local {
-    Local { clock: || clock().plus(3_000), ..local }
+fn fast(local: HandshakeConfig) -> HandshakeConfig {
+    HandshakeConfig { clock: || clock().plus(3_000), ..local }
 }
 
 #[tokio::test]
@@ -574,10 +590,10 @@ async fn clocks_too_far_apart_are_refused_whichever_side_dials() {
 }
 
 #[tokio::test]
-async fn the_clock_of_a_stranger_is_not_judged() {
+async fn the_clock_of_an_unauthenticated_peer_is_not_checked() {
     let node = with_secrets("a", "hush");
-    let stranger = fast(with_secrets("b", "guess"));
-    for (dialer, acceptor) in [(&node, &stranger), (&stranger, &node)] {
+    let outsider = fast(with_secrets("b", "guess"));
+    for (dialer, acceptor) in [(&node, &outsider), (&outsider, &node)] {
         let (dialling, accepting) = shake(dialer, acceptor).await;
         for outcome in [dialling, accepting] {
             assert_eq!(outcome.unwrap_err().refusal(), Some(&Refusal::Secret));
@@ -587,12 +603,12 @@ async fn the_clock_of_a_stranger_is_not_judged() {
 
 #[tokio::test]
 async fn nobody_is_refused_for_a_handshake_that_was_held_up() {
-    let strict = |name| Local { max_drift: 50, ..local(name) };
+    let strict = |name| HandshakeConfig { max_drift: 50, ..local(name) };
     // A slow connection can hide a difference that is larger than allowed. The next link detects
     // it.
     for clock in [clock, || clock().plus(100), || Millis(clock().0 - 100)] {
         let a = strict("a");
-        let b = Local { clock, ..strict("b") };
+        let b = HandshakeConfig { clock, ..strict("b") };
         let (dialled, accepted, ..) = relayed(Duration::from_millis(150)).await;
         let (dialling, accepting) = shake_on(dialled, accepted, &a, &b, admit_all(&b)).await;
         assert!(accepting.is_ok(), "{accepting:?}");

@@ -48,11 +48,11 @@ fn means(filter: &Filter, key: &[u8]) -> bool {
 proptest! {
     #[test]
     fn a_span_has_what_its_filter_means(filter in filter(), key in key(), object in key()) {
-        prop_assert_eq!(Span::new(filter.clone(), false).has(&key), means(&filter, &key));
+        prop_assert_eq!(KeyRange::new(filter.clone(), false).has(&key), means(&filter, &key));
         let mut composite = Vec::new();
         composite::encode(&mut composite, &key, &object);
-        prop_assert_eq!(Span::new(filter.clone(), true).has(&composite), means(&filter, &key));
-        let span = Span::new(filter.clone(), false);
+        prop_assert_eq!(KeyRange::new(filter.clone(), true).has(&composite), means(&filter, &key));
+        let span = KeyRange::new(filter.clone(), false);
         let only = matches!(&filter, Filter::Key(only) if only == span.only().unwrap());
         prop_assert!(only || !matches!(filter, Filter::Key(_)));
     }
@@ -60,17 +60,17 @@ proptest! {
     #[test]
     fn the_index_finds_every_filter_that_matches_a_key(
         filters in vec(filter(), 0..40),
-        gone in vec(any::<prop::sample::Index>(), 0..10),
+        gone in vec(any::<prop::sample::IntervalTree>(), 0..10),
         keys in vec(key(), 1..10),
     ) {
-        let mut index = Index::default();
+        let mut index = IntervalTree::default();
         for (number, filter) in filters.iter().enumerate() {
-            index.insert(Span::new(filter.clone(), false), number);
+            index.insert(KeyRange::new(filter.clone(), false), number);
         }
         let mut left: Vec<usize> = (0..filters.len()).collect();
         for gone in gone.iter().filter(|_| !filters.is_empty()) {
             let gone = gone.index(filters.len());
-            index.remove(&Span::new(filters[gone].clone(), false), |number| *number == gone);
+            index.remove(&KeyRange::new(filters[gone].clone(), false), |number| *number == gone);
             left.retain(|number| *number != gone);
             for key in &keys {
                 let mut found = Vec::new();

@@ -9,7 +9,7 @@
 use super::noise::MAX_CLEAR;
 use super::security::Sealer;
 use super::send_queue::{
-    FlowId, MIN_TURN, OPS_LIMIT, Packet, Packets, SendQueue, Tally, UNDROPPABLE_LIMIT,
+    FlowId, MIN_TURN, OPS_LIMIT, OpsStats, Packet, PacketBuffer, SendQueue, UNDROPPABLE_LIMIT,
 };
 use parking_lot::Mutex;
 use std::io;
@@ -28,9 +28,9 @@ const MAX_UNSENT: u32 = 64 * 1024;
 const MAX_BATCH: usize = 256 * 1024;
 
 /// Backlog in bytes at which a table gets no more pieces of a sync, and a dump no more parts.
-const ROOM: usize = 256 * 1024;
+const MAX_BULK_BACKLOG: usize = 256 * 1024;
 
-/// A lane that writes fewer bytes between two calls of [`Lane::shrink_if_quiet`] is quiet.
+/// A lane that writes fewer bytes between two calls of [`ConnectionWriter::shrink_if_quiet`] is quiet.
 const QUIET_BYTES: u64 = 16 * 1024;
 
 /// Largest number of bytes that are encrypted before the socket takes them.
@@ -40,10 +40,10 @@ const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 ///
 /// Writers append to the queue under a short lock and never touch the socket. A flush moves a
 /// batch from the queue to the outgoing buffer, and writes as much as the socket takes.
-pub(crate) struct Lane {
+pub(crate) struct ConnectionWriter {
     stream: Stream,
-    queue: Mutex<Queue>,
-    out: Mutex<Out>,
+    queue: Mutex<WriterQueue>,
+    out: Mutex<OutBuffer>,
     /// Wakes the lane's own task when the socket took only a part of the buffer.
     blocked: Notify,
     /// Counters that are read without a lock: bytes in the queue, number of pushes in the queue,
@@ -51,9 +51,9 @@ pub(crate) struct Lane {
     /// buffer that it describes.
     queued: AtomicU64,
     queued_entries: AtomicUsize,
-    leaving: AtomicU64,
-    pub(crate) written: AtomicU64,
-    /// True if [`Lane::announce_gaps`] has something to do. It changes under the lock of the queue.
+    in_out_buffer: AtomicU64,
+    written: AtomicU64,
+    /// True if [`ConnectionWriter::announce_gaps`] has something to do. It changes under the lock of the queue.
     has_resumed: AtomicBool,
     failed: AtomicBool,
     /// True once the peer has closed the connection.
@@ -64,92 +64,9 @@ pub(crate) struct Lane {
     progress: Mutex<(u64, Instant)>,
 }
 
-#[derive(Default)]
-struct Queue {
-    packets: SendQueue,
-    /// Number of pushes that are in the queue. Each stands for a writer or a request.
-    entries: usize,
-    /// The value of [`Lane::written`] at the last call of [`Lane::shrink_if_quiet`].
-    written_before: u64,
-    /// True if the next flush that empties the lane is to free its large buffers.
-    should_shrink: bool,
-}
-
-/// The number of bytes that a flush takes from the flows of the queue at once.
-///
-/// A fast link needs large batches, which save system calls. On a thin link, an urgent packet would
-/// wait for the rest of a large batch. So the size follows what the socket takes without blocking.
-struct BatchSize {
-    bytes: usize,
-    /// True if the queue had more than `bytes` when the last batch was taken.
-    was_full: bool,
-    /// True if the socket has refused a write of the last batch.
-    has_blocked: bool,
-}
-
-impl BatchSize {
-    /// Returns the size of the next batch, once the socket has taken the last one.
-    fn next(&mut self) -> usize {
-        if std::mem::take(&mut self.has_blocked) {
-            self.bytes = (self.bytes / 2).max(MIN_TURN);
-        } else if self.was_full {
-            self.bytes = (self.bytes * 2).min(MAX_BATCH);
-        }
-        self.bytes
-    }
-}
-
-/// Outgoing buffer: bytes that were taken from the queue and are being written to the socket.
-#[derive(Default)]
-struct Out {
-    /// Bytes that are neither written nor encrypted yet.
-    packets: Packets,
-    sealing: Option<Sealing>,
-    /// `None` if each flush takes the whole queue, so that no packet is fragmented.
-    batch_size: Option<BatchSize>,
-}
-
-/// Encrypted bytes on their way to the socket.
-struct Sealing {
-    sealer: Sealer,
-    bytes: Vec<u8>,
-    written: usize,
-}
-
-impl Out {
-    /// Returns the number of bytes that the socket has not taken yet.
-    fn left(&self) -> usize {
-        let sealed = self.sealing.as_ref().map_or(0, |out| out.bytes.len() - out.written);
-        self.packets.len() + sealed
-    }
-
-    /// Returns the next bytes for the socket, encrypted if the link is.
-    fn next(&mut self) -> &[u8] {
-        let Some(sealing) = &mut self.sealing else { return self.packets.front() };
-        // Encrypt the next portion only after the socket has taken the previous one.
-        if sealing.written == sealing.bytes.len() {
-            sealing.bytes.clear();
-            sealing.written = 0;
-            let clear = self.packets.front();
-            let count = clear.len().min(SEALED_AT_ONCE);
-            sealing.sealer.seal(&clear[..count], &mut sealing.bytes);
-            self.packets.consume(count);
-        }
-        &sealing.bytes[sealing.written..]
-    }
-
-    /// Records that the socket took `count` of the pending bytes.
-    fn took(&mut self, count: usize) {
-        match &mut self.sealing {
-            Some(sealing) => sealing.written += count,
-            None => self.packets.consume(count),
-        }
-    }
-}
-
 /// Result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Flushed {
+pub(crate) enum FlushResult {
     /// The whole queue was written to the socket.
     Empty,
     /// The socket takes no more for now, or another thread is flushing.
@@ -158,18 +75,18 @@ pub(crate) enum Flushed {
     Failed,
 }
 
-impl Lane {
+impl ConnectionWriter {
     /// Creates the lane of a connection, which encrypts if there is a `sealer`.
-    pub(crate) fn new(stream: Stream, sealer: Option<Sealer>) -> Lane {
-        let sealing = sealer.map(|sealer| Sealing { sealer, bytes: Vec::new(), written: 0 });
-        Lane {
+    pub(crate) fn new(stream: Stream, sealer: Option<Sealer>) -> ConnectionWriter {
+        let sealing = sealer.map(|sealer| Ciphertext { sealer, bytes: Vec::new(), written: 0 });
+        ConnectionWriter {
             stream,
             queue: Mutex::default(),
-            out: Mutex::new(Out { sealing, ..Out::default() }),
+            out: Mutex::new(OutBuffer { sealing, ..OutBuffer::default() }),
             blocked: Notify::new(),
             queued: AtomicU64::new(0),
             queued_entries: AtomicUsize::new(0),
-            leaving: AtomicU64::new(0),
+            in_out_buffer: AtomicU64::new(0),
             written: AtomicU64::new(0),
             has_resumed: AtomicBool::new(false),
             failed: AtomicBool::new(false),
@@ -180,7 +97,7 @@ impl Lane {
     }
 
     /// Makes the flows take turns on this connection. The peer must reassemble fragments.
-    pub(crate) fn with_fair_queueing(mut self) -> Lane {
+    pub(crate) fn with_fair_queueing(mut self) -> ConnectionWriter {
         // Without the limit the link works too, but urgent packets wait in the socket.
         let _ = self.stream.limit_unsent(MAX_UNSENT);
         let batch_size = BatchSize { bytes: MIN_TURN, was_full: false, has_blocked: false };
@@ -207,7 +124,7 @@ impl Lane {
             return 0;
         };
         queue.entries += 1;
-        self.show(&queue);
+        self.update_counters(&queue);
         length
     }
 
@@ -217,7 +134,7 @@ impl Lane {
         let mut queue = self.queue.lock();
         queue.packets.push_ops(table, packet, count);
         queue.entries += 1;
-        self.show(&queue);
+        self.update_counters(&queue);
     }
 
     /// Queues the reply to a ping behind the waiting ops of all tables. After an overflow no reply
@@ -226,7 +143,7 @@ impl Lane {
         let mut queue = self.queue.lock();
         queue.packets.push_pong(sent);
         queue.entries += 1;
-        self.show(&queue);
+        self.update_counters(&queue);
     }
 
     /// Returns true if a table takes ops again after an overflow, and the peer is yet to be told.
@@ -246,19 +163,23 @@ impl Lane {
     }
 
     /// Updates the counters that are read without the lock.
-    fn show(&self, queue: &Queue) {
+    fn update_counters(&self, queue: &WriterQueue) {
         self.queued.store(queue.packets.len() as u64, Relaxed);
         self.queued_entries.store(queue.entries, Relaxed);
     }
 
     /// Returns the statistics of the ops.
-    pub(crate) fn tally(&self) -> Tally {
-        self.queue.lock().packets.tally()
+    pub(crate) fn ops_stats(&self) -> OpsStats {
+        self.queue.lock().packets.ops_stats()
+    }
+
+    pub(crate) fn bytes_written(&self) -> u64 {
+        self.written.load(Relaxed)
     }
 
     /// Returns the number of bytes that wait to be written.
     pub(crate) fn waiting(&self) -> u64 {
-        self.queued.load(Relaxed) + self.leaving.load(Relaxed)
+        self.queued.load(Relaxed) + self.in_out_buffer.load(Relaxed)
     }
 
     /// Returns the number of pushes that wait for a flush.
@@ -267,23 +188,24 @@ impl Lane {
     }
 
     /// Returns true if every flow has room for more.
-    pub(crate) fn has_room(&self) -> bool {
-        (self.waiting() as usize) < ROOM
+    pub(crate) fn has_capacity(&self) -> bool {
+        (self.waiting() as usize) < MAX_BULK_BACKLOG
     }
 
     /// Returns true if a piece of a sync of `table` may be added. The table's ops count too,
     /// because the piece would wait for them, and meanwhile occupy the window of all syncs.
-    pub(crate) fn has_room_for_piece(&self, table: TableId) -> bool {
+    pub(crate) fn can_queue_piece(&self, table: TableId) -> bool {
         let packets = &self.queue.lock().packets;
-        packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table)) < ROOM
+        packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table)) < MAX_BULK_BACKLOG
             // The huge values of several tables must not add up to the limit that ends the link.
             && !packets.exceeds_undroppable(UNDROPPABLE_LIMIT / 4)
     }
 
     /// Returns the number of syncs whose own backlog leaves no room for a further piece.
     pub(crate) fn count_backlogged_syncs(&self) -> usize {
-        let is_long =
-            |(id, bytes): &(FlowId, usize)| matches!(id, FlowId::Sync(_)) && *bytes >= ROOM;
+        let is_long = |(id, bytes): &(FlowId, usize)| {
+            matches!(id, FlowId::Sync(_)) && *bytes >= MAX_BULK_BACKLOG
+        };
         self.queue.lock().packets.backlogs().filter(is_long).count()
     }
 
@@ -297,47 +219,47 @@ impl Lane {
     }
 
     /// Returns true if a part of a dump may be added.
-    pub(crate) fn has_room_for_dump(&self) -> bool {
-        self.queue.lock().packets.backlog(FlowId::Dump) < ROOM
+    pub(crate) fn can_queue_dump(&self) -> bool {
+        self.queue.lock().packets.backlog(FlowId::Dump) < MAX_BULK_BACKLOG
     }
 
     /// Returns true if the queue is so long that ops may soon be dropped.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_congested(&self) -> bool {
         self.waiting() as usize > OPS_LIMIT / 4
     }
 
     /// Returns true if the queue is crowded, and the ops of `table` are a cause of that.
-    pub(crate) fn is_crowded_by(&self, table: TableId) -> bool {
-        self.is_crowded() && self.queue.lock().packets.is_heavy_user(table)
+    pub(crate) fn is_congested_by(&self, table: TableId) -> bool {
+        self.is_congested() && self.queue.lock().packets.is_heavy_user(table)
     }
 
     /// Writes the queue, as far as the socket takes it. Never blocks.
-    pub(crate) fn flush(&self) -> Flushed {
+    pub(crate) fn flush(&self) -> FlushResult {
         loop {
             // No byte is left behind: the thread that holds the lock checks the queue again after
             // it has released the lock. Bytes that are queued after that check are flushed by their
             // own writer.
-            let Some(mut out) = self.out.try_lock() else { return Flushed::Busy };
+            let Some(mut out) = self.out.try_lock() else { return FlushResult::Busy };
             let flushed = self.write_out(&mut out);
             drop(out);
-            if flushed != Flushed::Empty {
+            if flushed != FlushResult::Empty {
                 return flushed;
             }
             if self.queue.lock().packets.is_empty() {
-                return Flushed::Empty;
+                return FlushResult::Empty;
             }
         }
     }
 
-    fn write_out(&self, out: &mut Out) -> Flushed {
+    fn write_out(&self, out: &mut OutBuffer) -> FlushResult {
         loop {
-            if out.left() == 0 && !self.refill(out) {
-                return Flushed::Empty;
+            if out.remaining() == 0 && !self.refill(out) {
+                return FlushResult::Empty;
             }
             match self.stream.try_write(out.next()) {
                 Ok(count) if count > 0 => {
-                    out.took(count);
-                    self.leaving.store(out.left() as u64, Relaxed);
+                    out.advance(count);
+                    self.in_out_buffer.store(out.remaining() as u64, Relaxed);
                     self.written.fetch_add(count as u64, Relaxed);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -346,7 +268,7 @@ impl Lane {
                     }
                     // The lane's own task resumes the flush when the socket is writable again.
                     self.blocked.notify_one();
-                    return Flushed::Busy;
+                    return FlushResult::Busy;
                 }
                 Err(error) => {
                     self.note_error(&error);
@@ -358,10 +280,10 @@ impl Lane {
         }
     }
 
-    fn fail(&self) -> Flushed {
+    fn fail(&self) -> FlushResult {
         self.failed.store(true, Relaxed);
         self.blocked.notify_one();
-        Flushed::Failed
+        FlushResult::Failed
     }
 
     /// Notes whether an error means that the peer closed the connection, or that the network lost
@@ -390,7 +312,7 @@ impl Lane {
     }
 
     /// Moves the next batch into the empty buffer `out`. Returns false if the queue had no bytes.
-    fn refill(&self, out: &mut Out) -> bool {
+    fn refill(&self, out: &mut OutBuffer) -> bool {
         let budget = out.batch_size.as_mut().map_or(usize::MAX, BatchSize::next);
         let mut queue = self.queue.lock();
         if let Some(batch_size) = &mut out.batch_size {
@@ -398,12 +320,12 @@ impl Lane {
         }
         queue.packets.fill(&mut out.packets, budget);
         queue.entries = 0;
-        self.show(&queue);
+        self.update_counters(&queue);
         if queue.packets.has_resumed() {
             self.has_resumed.store(true, Relaxed);
         }
         if !out.packets.is_empty() {
-            self.leaving.store(out.packets.len() as u64, Relaxed);
+            self.in_out_buffer.store(out.packets.len() as u64, Relaxed);
             return true;
         }
         if std::mem::take(&mut queue.should_shrink) {
@@ -457,27 +379,110 @@ impl Lane {
     }
 }
 
+#[derive(Default)]
+struct WriterQueue {
+    packets: SendQueue,
+    /// Number of pushes that are in the queue. Each stands for a writer or a request.
+    entries: usize,
+    /// The value of [`ConnectionWriter::written`] at the last call of [`ConnectionWriter::shrink_if_quiet`].
+    written_before: u64,
+    /// True if the next flush that empties the lane is to free its large buffers.
+    should_shrink: bool,
+}
+
+/// The number of bytes that a flush takes from the flows of the queue at once.
+///
+/// A fast link needs large batches, which save system calls. On a thin link, an urgent packet would
+/// wait for the rest of a large batch. So the size follows what the socket takes without blocking.
+struct BatchSize {
+    bytes: usize,
+    /// True if the queue had more than `bytes` when the last batch was taken.
+    was_full: bool,
+    /// True if the socket has refused a write of the last batch.
+    has_blocked: bool,
+}
+
+impl BatchSize {
+    /// Returns the size of the next batch, once the socket has taken the last one.
+    fn next(&mut self) -> usize {
+        if std::mem::take(&mut self.has_blocked) {
+            self.bytes = (self.bytes / 2).max(MIN_TURN);
+        } else if self.was_full {
+            self.bytes = (self.bytes * 2).min(MAX_BATCH);
+        }
+        self.bytes
+    }
+}
+
+/// Outgoing buffer: bytes that were taken from the queue and are being written to the socket.
+#[derive(Default)]
+struct OutBuffer {
+    /// Bytes that are neither written nor encrypted yet.
+    packets: PacketBuffer,
+    sealing: Option<Ciphertext>,
+    /// `None` if each flush takes the whole queue, so that no packet is fragmented.
+    batch_size: Option<BatchSize>,
+}
+
+/// Encrypted bytes on their way to the socket.
+struct Ciphertext {
+    sealer: Sealer,
+    bytes: Vec<u8>,
+    written: usize,
+}
+
+impl OutBuffer {
+    /// Returns the number of bytes that the socket has not taken yet.
+    fn remaining(&self) -> usize {
+        let sealed = self.sealing.as_ref().map_or(0, |out| out.bytes.len() - out.written);
+        self.packets.len() + sealed
+    }
+
+    /// Returns the next bytes for the socket, encrypted if the link is.
+    fn next(&mut self) -> &[u8] {
+        let Some(sealing) = &mut self.sealing else { return self.packets.front() };
+        // Encrypt the next portion only after the socket has taken the previous one.
+        if sealing.written == sealing.bytes.len() {
+            sealing.bytes.clear();
+            sealing.written = 0;
+            let clear = self.packets.front();
+            let count = clear.len().min(SEALED_AT_ONCE);
+            sealing.sealer.seal(&clear[..count], &mut sealing.bytes);
+            self.packets.consume(count);
+        }
+        &sealing.bytes[sealing.written..]
+    }
+
+    /// Records that the socket took `count` of the pending bytes.
+    fn advance(&mut self, count: usize) {
+        match &mut self.sealing {
+            Some(sealing) => sealing.written += count,
+            None => self.packets.consume(count),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::io::AsyncReadExt;
     use tokio::net::{TcpListener, TcpStream};
 
-    async fn lane() -> (Lane, TcpStream) {
+    async fn writer() -> (ConnectionWriter, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (peer, _) = listener.accept().await.unwrap();
         stream.writable().await.unwrap();
-        (Lane::new(stream.into(), None), peer)
+        (ConnectionWriter::new(stream.into(), None), peer)
     }
 
     #[tokio::test]
     async fn a_message_overtakes_the_waiting_ops() {
-        let (lane, mut peer) = lane().await;
-        lane.push_ops(TableId(1), &Packet::Copied(b"<overtaken>"[..].into()), 1);
-        lane.push_message(|out| out.extend_from_slice(b"<message>"));
-        assert_eq!(lane.flush(), Flushed::Empty);
-        lane.shut();
+        let (writer, mut peer) = writer().await;
+        writer.push_ops(TableId(1), &Packet::Copied(b"<overtaken>"[..].into()), 1);
+        writer.push_message(|out| out.extend_from_slice(b"<message>"));
+        assert_eq!(writer.flush(), FlushResult::Empty);
+        writer.shut();
         let mut bytes = Vec::new();
         peer.read_to_end(&mut bytes).await.unwrap();
         let text = String::from_utf8_lossy(&bytes);
