@@ -127,7 +127,7 @@ impl From<CreateError> for AdminFailure {
 
 /// Looks up a table. The error lists the tables that exist.
 pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
-    if let Some(why) = node.may_lack(Some(name)) {
+    if let Some(why) = node.may_lack_table(Some(name)) {
         return Err(AdminFailure::retry_later(why));
     }
     node.raw_table(name).ok_or_else(|| {
@@ -179,13 +179,13 @@ async fn pass_barrier(table: &RawTable) -> Result<(), AdminFailure> {
 /// Fails if the database `number` may belong to a strict table that this node does not know yet. In
 /// that case, the number must not be given to a table that is not strict.
 pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), AdminFailure> {
-    node.admin().doubt_about(number).map(AdminFailure::retry_later).map_or(Ok(()), Err)
+    node.admin().may_be_strict(number).map(AdminFailure::retry_later).map_or(Ok(()), Err)
 }
 
 /// Looks up the named table, or all tables of the cluster. Fails while this node may not know them
 /// all.
 pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, AdminFailure> {
-    node.may_lack(name)
+    node.may_lack_table(name)
         .map_or_else(|| local_tables(node, name), |why| Err(AdminFailure::retry_later(why)))
 }
 
@@ -223,7 +223,7 @@ pub(crate) async fn alter(
     let change = |old| changes.clone().apply_to(old);
     // Refuse a change of the encoding here. The node cannot tell a requested `bytes` from the
     // default value, and would silently ignore the request.
-    if change(table.declaration()).encoding != table.declaration().encoding {
+    if change(table.config()).encoding != table.config().encoding {
         return Err(AdminError::Encoding(name.to_owned()).into());
     }
     Ok(node.admin().alter_with(name, change).await?)
@@ -295,7 +295,7 @@ pub(crate) async fn conflicts(
     let mut unresolved = Vec::new();
     let mut conflict_logs = BTreeMap::new();
     for table in tables {
-        let mut conflict_log = table.ledger();
+        let mut conflict_log = table.conflict_log();
         let mut logged = table.conflicts();
         if permissions.user.is_unrestricted() {
             unresolved.extend(table.unresolved(limit));

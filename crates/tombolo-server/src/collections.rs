@@ -105,5 +105,5 @@ fn text(bytes: &[u8]) -> Value {
 
 /// Returns the collection under a key, if there is one.
 pub(crate) fn collection_at(table: &RawTable, key: &[u8]) -> Option<Members> {
-    table.look(|at| at.value(key, |value| value.members()))
+    table.read_transaction(|at| at.value(key, |value| value.members()))
 }

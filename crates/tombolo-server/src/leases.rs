@@ -84,7 +84,7 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
 }
 
 fn takes_leases(table: &RawTable) -> bool {
-    table.declaration().owner_down == OwnerDown::Hide
+    table.config().owner_down == OwnerDown::Hide
 }
 
 /// Parses the id of a lease.

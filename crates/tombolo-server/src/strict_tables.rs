@@ -40,7 +40,7 @@ pub(crate) fn may_split_deletes(table: &RawTable) -> bool {
 
 /// Returns true if `table` may have an eviction policy. Bags and strict tables never evict.
 pub(crate) fn supports_eviction(table: &RawTable) -> bool {
-    table.declaration().kind != Kind::Bag && !table.is_strict()
+    table.config().kind != Kind::Bag && !table.is_strict()
 }
 
 /// Creates a strict table unless it exists, and gives it a number, in one entry of the Raft log. A
@@ -63,7 +63,7 @@ pub(crate) async fn create(
         return Ok(admin.create_strict(name, config, None).await?);
     };
     let has_it = admin.strict_table_of(number).as_deref() == Some(name);
-    if let Some(table) = node.raw_table(name).filter(|it| has_it && it.declaration() == *config) {
+    if let Some(table) = node.raw_table(name).filter(|it| has_it && it.config() == *config) {
         match table.barrier(ADMIN_TIMEOUT).await {
             Err(WriteError::TableDropped) => {}
             passed => {
@@ -93,7 +93,7 @@ async fn reserve_unless_kept(
     number: u8,
     name: &str,
 ) -> Result<Option<Reservation>, AdminFailure> {
-    if node.admin().is_kept_strict(number) {
+    if node.admin().is_promised_strict(number) {
         return check_free(node, number, name).map(|()| None);
     }
     reserve(node, number, name).await.map(Some)
@@ -194,7 +194,7 @@ pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
 
 /// Copies the numbers of the strict tables to the table of numbers, so that a backup has them.
 pub(crate) async fn record_numbers(node: &Node) -> Result<(), AdminFailure> {
-    node.look_up(None).await.map_err(AdminFailure::retry_later)?;
+    node.wait_until_table_known(None).await.map_err(AdminFailure::retry_later)?;
     for number in 0..DATABASES {
         // Take a read barrier first: a node that is cut off may show a number that has been
         // reassigned since.

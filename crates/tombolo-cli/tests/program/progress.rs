@@ -9,7 +9,7 @@ use std::thread;
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use tombolo_cli::client::Api;
-use tombolo_node::Tally;
+use tombolo_node::BackupRecordCounter;
 use tombolo_server::http::view::RestoringView;
 
 use crate::common::{Node, tombolo, wait_until};
@@ -110,7 +110,7 @@ fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
 
     let backup = both(&["backup", &saved, "--table", "default", "--http", &http], &["saving"]);
     assert!(backup.contains(" % of 707 records"), "{backup:?}");
-    assert_eq!(Tally::default().feed(&std::fs::read(&saved).unwrap()), Ok(707));
+    assert_eq!(BackupRecordCounter::default().feed(&std::fs::read(&saved).unwrap()), Ok(707));
     assert_silent(&["restore", &saved, "--http", &http]);
     let relay = hesitating(node.http());
     assert_shown(&["restore", &saved, "--http", &relay], &["checking", "restoring"]);

@@ -329,12 +329,12 @@ impl Strict {
         Some(self.visible().borrow().catalog()?.numbered(number)?.name().to_owned())
     }
 
-    /// See [`Admin::is_told_strict`](crate::admin::Admin::is_told_strict).
+    /// See [`Admin::is_reported_strict`](crate::admin::Admin::is_reported_strict).
     pub(crate) fn is_number_hinted(&self, number: u8) -> bool {
         self.visible().borrow().hinted_numbers().contains(&number)
     }
 
-    /// See [`Admin::doubt_about`](crate::admin::Admin::doubt_about).
+    /// See [`Admin::may_be_strict`](crate::admin::Admin::may_be_strict).
     pub(crate) fn why_number_unknown(&self, number: u8) -> Option<String> {
         let visible = self.visible().borrow();
         let is_current = visible.stage() == Stage::Current;

@@ -135,7 +135,7 @@ pub(super) async fn restore(
         // A restore that replaces the users may delete the user who has requested it. The restore
         // must still run to its end.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
-        share.set_bytes(restore.held());
+        share.set_bytes(restore.buffered_bytes());
         overruled.extend(strict_tables::overruled(&state.node).filter(|_| !dry_run));
     }
     if !is_replaced {
@@ -203,7 +203,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
         for &number in table.numbers.iter().filter(|number| (1..DATABASES).contains(*number)) {
             let assigned = match node.raw_table(name).filter(|_| !dry_run) {
                 Some(restored) => {
-                    let config = restored.declaration();
+                    let config = restored.config();
                     create_exactly(node, settings, name, &config, Some(number)).await
                 }
                 None => strict_tables::check_free(node, number, name),

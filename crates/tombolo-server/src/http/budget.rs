@@ -19,7 +19,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use hyper::body::{Frame, SizeHint};
-use tombolo_node::{Account, aside};
+use tombolo_node::{Account, block_in_place};
 
 use crate::lock::lock;
 
@@ -85,7 +85,7 @@ impl BudgetState {
     fn update_account(&mut self) {
         self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
         // If the budget refuses, it has already closed the connection.
-        let _ = self.account.hold(self.total);
+        let _ = self.account.set_usage(self.total);
     }
 }
 
@@ -122,7 +122,7 @@ impl MemoryShare {
             let count = || text.iter().map(escapes).sum::<usize>();
             self.grow(
                 COPIES_PER_TEXT
-                    * if text.len() > LARGE_SHARE_BYTES { aside(count) } else { count() },
+                    * if text.len() > LARGE_SHARE_BYTES { block_in_place(count) } else { count() },
             )?;
         }
         Ok(())
@@ -133,7 +133,7 @@ impl MemoryShare {
         // Update the account only once for every `BUFFER` bytes, because an update is slow when the
         // budget is nearly used up.
         let is_due = (*total + more) / BUFFER > *total / BUFFER;
-        if is_due && !account.try_hold(*total + more) {
+        if is_due && !account.try_set_usage(*total + more) {
             return Err(OverBudget);
         }
         *total += more;
@@ -143,7 +143,7 @@ impl MemoryShare {
 
     /// Runs `work` on the reserved texts, in `block_in_place` if they are large.
     pub(super) fn work<R>(&self, work: impl FnOnce() -> R) -> R {
-        if self.bytes > LARGE_SHARE_BYTES { aside(work) } else { work() }
+        if self.bytes > LARGE_SHARE_BYTES { block_in_place(work) } else { work() }
     }
 }
 

@@ -180,7 +180,7 @@ impl<'t> SearchPage<'t> {
 
     /// Continues the scan of the collections. Returns its next cursor.
     fn visit_collections(&mut self, cursor: u64) -> u64 {
-        let (next, found) = self.table.look(|at| {
+        let (next, found) = self.table.read_transaction(|at| {
             let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
             (
                 at.scan_stored_collections(cursor, RECORDS_PER_STEP, |key, members| {

@@ -225,7 +225,7 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
 /// collection.
 fn keys(node: &Node, status: &TableStatus) -> usize {
     let table = node.raw_table(&status.name).filter(|table| !table.is_typed());
-    table.map_or(status.records, |table| table.look(|at| at.keys()))
+    table.map_or(status.records, |table| table.read_transaction(|at| at.keys()))
 }
 
 fn hash_of(table: &LiveTable) -> u64 {

@@ -88,7 +88,7 @@ async fn follow(
         if !caller.is_current() {
             return;
         }
-        waiting.set_bytes(watch.held());
+        waiting.set_bytes(watch.buffered_bytes());
         let text = match event {
             // A line that begins with a colon is a comment, which browsers do not show to the page.
             Err(_) => Ok(Some(b":\n\n".to_vec())),
@@ -109,7 +109,7 @@ async fn follow(
         // Changes pile up in the watch while the client does not read, so keep charging their
         // memory to the budget.
         while timeout(HTTP_USER_POLL_INTERVAL, &mut sent).await.is_err() {
-            waiting.set_bytes(watch.held());
+            waiting.set_bytes(watch.buffered_bytes());
             if !caller.is_current() {
                 return;
             }

@@ -44,7 +44,7 @@ fn of_databases(server: &ServerState) -> Vec<String> {
         if server.table_name(number) != table.name() {
             continue;
         }
-        let declared = table.declaration();
+        let declared = table.config();
         let consistency = server.settings().consistency_of(number);
         if declared.consistency != consistency {
             found.push(format!(
@@ -86,7 +86,7 @@ fn of_declared_tables(server: &ServerState) -> Vec<String> {
             ));
             continue;
         };
-        let actual = table.declaration();
+        let actual = table.config();
         let mut wanted = spec.config().clone();
         if conflict_functions::is_version_of(&actual.policy, &wanted.policy) {
             wanted.policy = actual.policy.clone();

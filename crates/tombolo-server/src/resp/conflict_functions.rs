@@ -101,7 +101,7 @@ pub(crate) async fn prepare(
     table: &str,
     policy: &mut Policy,
 ) -> Result<(), AdminFailure> {
-    let is_unchanged = node.raw_table(table).is_some_and(|it| it.declaration().policy == *policy);
+    let is_unchanged = node.raw_table(table).is_some_and(|it| it.config().policy == *policy);
     if is_unchanged && !lacks_digest(policy) {
         return Ok(());
     }
@@ -147,7 +147,7 @@ pub(super) async fn prepare_create(
     table: &str,
     policy: &mut Policy,
 ) -> Result<(), AdminFailure> {
-    let present = node.raw_table(table).map(|it| it.declaration().policy);
+    let present = node.raw_table(table).map(|it| it.config().policy);
     let Some(present) = present.filter(|present| is_version_of(present, policy)) else {
         return prepare(node, table, policy).await;
     };

@@ -68,7 +68,7 @@ impl ServerState {
     /// Sets the eviction policy of one table. Does nothing for a bag or a strict table, which
     /// cannot evict.
     async fn apply_policy(&self, table: &RawTable, evict: Evict) -> Result<(), AdminFailure> {
-        let old = table.declaration();
+        let old = table.config();
         if !supports_eviction(table) || old.evict == evict {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl ServerState {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
         let tables =
             (0..DATABASES).filter_map(|number| self.node().raw_table(&default_name(number)));
-        let others = tables.filter(|table| table.declaration().evict != evict);
+        let others = tables.filter(|table| table.config().evict != evict);
         for new in others.filter(|table| table.is_writable() && !table.was_altered()) {
             self.apply_policy(&new, evict).await?;
         }

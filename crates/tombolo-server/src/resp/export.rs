@@ -19,7 +19,7 @@ use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 use tombolo_node::backup::BackupError;
 use tombolo_node::{
-    ExportLosses, ExportedValue, RawTable, TableCapture, TableExport, cluster_time,
+    ExportLosses, ExportedValue, RawTable, TableSnapshotReader, TableExport, cluster_time,
 };
 use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
@@ -57,7 +57,7 @@ struct Export {
     /// The databases that have keys left. They take turns, because a snapshot keeps the old value
     /// of every key that is overwritten before it is exported.
     databases: VecDeque<(u8, TableExport)>,
-    libraries: Option<TableCapture>,
+    libraries: Option<TableSnapshotReader>,
     left_out: Vec<String>,
 }
 
@@ -134,9 +134,9 @@ pub(crate) async fn begin(
     };
     let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();
     tables.extend(server.node().raw_table(LIBRARIES));
-    let captures = server.node().capture(&tables).await;
+    let captures = server.node().snapshot_tables(&tables).await;
     let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
-    let databases = numbers.into_iter().zip(captures.by_ref().map(TableCapture::into_export));
+    let databases = numbers.into_iter().zip(captures.by_ref().map(TableSnapshotReader::into_export));
     let databases = databases.collect();
     let export = Export { databases, libraries: captures.next(), left_out };
     let (sender, chunks) = mpsc::channel(2);
@@ -191,7 +191,7 @@ fn has_visible_records(table: &RawTable) -> bool {
     let mut cursor = 0;
     loop {
         cursor = match table.takes_collections() {
-            true => table.look(|at| at.scan(cursor, 1, |_| is_found = true)),
+            true => table.read_transaction(|at| at.scan(cursor, 1, |_| is_found = true)),
             false => table.scan(cursor, 1, |_, _| is_found = true),
         };
         if is_found || cursor == 0 {

@@ -55,7 +55,7 @@ pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> O
             }
         }
         // A dropped table is created again at its next use.
-        if !table.is_withdrawn() {
+        if !table.is_dropped() {
             return None;
         }
     }

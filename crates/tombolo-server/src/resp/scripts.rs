@@ -243,7 +243,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     }
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
     let node = session.server().node();
-    let Some(site) = node.site_members().filter(|_| session.table().declaration().is_zonal())
+    let Some(site) = node.site_nodes().filter(|_| session.table().config().is_zonal())
     else {
         session.writes_mut().wrote(&table, receipt);
         return Ok(());
@@ -262,7 +262,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
 /// sites. Creating a table waits for all sites, and a client's first script should not have to wait
 /// that long.
 pub(crate) async fn prepare_for_sites(node: &Node) {
-    while node.site_members().is_none() || !node.has_joined() || table(node).await.is_err() {
+    while node.site_nodes().is_none() || !node.has_joined() || table(node).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
@@ -325,7 +325,7 @@ async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Comman
     let compile = move || {
         let kill = KillSignal::default();
         let is_killed = || kill.poll_killed(server.node());
-        table.look_long(|at| {
+        table.read_long(|at| {
             let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
             lua::check(&text, &Limits::new(meter, Some(server.script_time()), &is_killed))
         })

@@ -346,7 +346,7 @@ impl ServerState {
                 Some(table) if table.is_strict() => break name,
                 None => self.check_unclaimed(number, is_logged),
                 Some(_) if !knows_numbers(&self.node) => Err(Failure::Loading),
-                Some(_) if self.node.admin().is_told_strict(number) => {
+                Some(_) if self.node.admin().is_reported_strict(number) => {
                     check_not_strict(&self.node, number).map_err(Failure::from)
                 }
                 Some(_) => break name,
@@ -409,7 +409,7 @@ impl ServerState {
         }
         match table.is_strict() {
             true => !self.lacks_logged_number(table, number),
-            false => !self.node.admin().is_told_strict(number),
+            false => !self.node.admin().is_reported_strict(number),
         }
     }
 
@@ -420,7 +420,7 @@ impl ServerState {
         table.is_strict()
             && number > 0
             && admin.strict_table_of(number).is_none()
-            && !admin.is_kept_strict(number)
+            && !admin.is_promised_strict(number)
     }
 
     /// Closes the connections whose database number or table name now means another table, for
@@ -500,7 +500,7 @@ impl ServerState {
     /// Waits until this node knows whether its cluster has the table `only`, or knows all tables if
     /// `only` is `None`.
     pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
-        self.node.look_up(only).await.map_err(|why| match self.node.has_joined() {
+        self.node.wait_until_table_known(only).await.map_err(|why| match self.node.has_joined() {
             true => AdminFailure::retry_later(why).into(),
             false => Failure::Loading,
         })

@@ -150,7 +150,7 @@ impl CreateRequest<'_> {
     /// `strict_databases`. Any node may then create that table without first reserving the number.
     fn is_fixed(&self, number: u8) -> bool {
         self.settings.consistency_of(number) == Consistency::Strict
-            || self.node.admin().is_kept_strict(number)
+            || self.node.admin().is_promised_strict(number)
     }
 
     /// Returns the placeholder that has `number` now, if there is one.
@@ -263,7 +263,7 @@ pub(super) async fn create_declared(
         // The cluster may have this table as a strict one that is unavailable now. Stop requiring
         // it for readiness, so that an outage of the strict tables does not keep the node from
         // serving all others.
-        if node.has_joined() && node.may_lack(Some(name)).is_some() {
+        if node.has_joined() && node.may_lack_table(Some(name)).is_some() {
             node.admin().waive_table(name);
         }
         sleep(CREATE_RETRY_INTERVAL).await;
@@ -283,7 +283,7 @@ async fn try_create(
     spec: &TableSpec,
 ) -> Result<(), AdminFailure> {
     let name = spec.name();
-    let existing = node.raw_table(name).map(|table| table.declaration());
+    let existing = node.raw_table(name).map(|table| table.config());
     // Check this first, so that a restart needs neither a leader nor a majority.
     if existing.is_some() && spec.number().is_none_or(|number| table_name(node, number) == name) {
         return Ok(());
@@ -291,7 +291,7 @@ async fn try_create(
     if !knows_numbers(node) {
         return Err(AdminFailure::retry_later(JOINING.to_owned()));
     }
-    if let Some(why) = node.may_lack(Some(name)) {
+    if let Some(why) = node.may_lack_table(Some(name)) {
         return Err(AdminFailure::retry_later(why));
     }
     let config = match existing.clone() {
@@ -323,7 +323,7 @@ async fn try_create(
 async fn bind_function(node: &Node, name: &str) {
     loop {
         let Some(table) = node.raw_table(name) else { return };
-        let unbound = table.declaration().policy;
+        let unbound = table.config().policy;
         if !conflict_functions::lacks_digest(&unbound) {
             return;
         }

@@ -153,7 +153,7 @@ fn a_strict_table_reaches_a_node_whose_only_peer_learns_of_it_later() {
     for line in ["select 7", "select locks", "tombolo drop locks", "flushall"] {
         fleet.database("n3", 2).refused(line, &["TRYAGAIN"]);
     }
-    assert!(fleet["n3"].node.may_lack(Some("locks")).is_some());
+    assert!(fleet["n3"].node.may_lack_table(Some("locks")).is_some());
 }
 
 #[apply(simulated)]
@@ -236,11 +236,11 @@ fn changes_that_a_minority_refuses_have_no_effect_later() {
         alone.refused(&format!("tombolo {change}"), &["TRYAGAIN"]);
     }
     insist(&mut fleet["n1"].connect(), "tombolo create jobs consistency eventual");
-    let before = fleet["n1"].node.raw_table("locks").unwrap().declaration();
+    let before = fleet["n1"].node.raw_table("locks").unwrap().config();
     fleet.heal();
     for name in ["n1", "n2", "n3"] {
         assert_eq!(insist(&mut fleet.database(name, 7), "get lock"), "ada");
-        assert_eq!(fleet[name].node.raw_table("locks").unwrap().declaration(), before);
+        assert_eq!(fleet[name].node.raw_table("locks").unwrap().config(), before);
         assert!(!fleet[name].node.raw_table("jobs").unwrap().is_strict());
         assert!(fleet.group(name).alarms.is_empty());
     }

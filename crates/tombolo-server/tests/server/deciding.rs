@@ -350,18 +350,18 @@ fn a_table_is_created_again_after_its_library_was_edited() {
     load(&mut clients[0], UNION);
     clients[0].ask(CREATE, "+OK|");
     let table = fleet["n2"].node.raw_table("t").unwrap();
-    let first = table.declaration();
+    let first = table.config();
     load(&mut clients[1], "return 'edited'");
     clients[1].ask(CREATE, "+OK|");
     clients[1].ask("function delete l", "+OK|");
     clients[1].ask(CREATE, "+OK|");
-    assert!(table.declaration() == first && !table.was_altered());
+    assert!(table.config() == first && !table.was_altered());
     assert_eq!(fleet["n2"].node.raw_table("tombolo:policies").unwrap().len(), 1);
     clients[1].refused("tombolo create t policy lua(union) ttl 5000", &["configuration mismatch"]);
     clients[1].refused("tombolo create t policy lua(other)", &["no function"]);
 
     load(&mut clients[1], "return 'edited'");
     clients[1].ask("tombolo alter t policy lua(union)", "+OK|");
-    assert_ne!(table.declaration(), first);
+    assert_ne!(table.config(), first);
     clients[1].ask(CREATE, "+OK|");
 }

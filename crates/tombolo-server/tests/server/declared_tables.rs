@@ -33,7 +33,7 @@ fn declaring(tables: impl Into<Vec<TableSpec>>) -> Settings {
 }
 
 fn declaration(fleet: &Fleet, node: &str, table: &str) -> TableConfig {
-    fleet[node].node.raw_table(table).unwrap().declaration()
+    fleet[node].node.raw_table(table).unwrap().config()
 }
 
 /// Returns the name of the table that a client gets for a number.

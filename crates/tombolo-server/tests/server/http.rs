@@ -116,7 +116,7 @@ fn tables_are_created_and_altered() {
     refused(alter(json!({ "name": "t", "policy": "lww" })), 400, &["not a policy"]);
     refused(alter(json!({ "name": "t" })), 400, &["nothing to alter"]);
     refused(alter(json!({ "name": "x", "policy": "newest" })), 404, &["\"x\"", "default, t"]);
-    let declaration = server.node.raw_table("t").unwrap().declaration().to_string();
+    let declaration = server.node.raw_table("t").unwrap().config().to_string();
     assert_eq!(declaration, "kind=ordered_set policy=newest owner_down=hide");
 }
 
@@ -434,7 +434,7 @@ fn the_old_values_of_table_options_are_accepted_and_shown_as_the_new_ones() {
     client.ask("tombolo alter c merge HOLD", "+OK|");
     let created = post(server.http, "/api/v1/tables/create?name=d&merge=hold", Value::Null);
     assert_eq!(created.1["merge"], "manual");
-    let config = |name: &str| server.node.raw_table(name).unwrap().declaration().to_string();
+    let config = |name: &str| server.node.raw_table(name).unwrap().config().to_string();
     assert!(config("a").contains("merge=manual") && config("c").contains("merge=manual"));
     assert!(config("b").contains("policy=larger_side_wins"));
 }

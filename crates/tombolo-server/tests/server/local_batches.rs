@@ -207,7 +207,7 @@ fn a_transaction_batch_reads_the_clock_again_only_after_a_foreign_write() {
     let now = |transaction: &mut Transaction<'_>| transaction.now();
     let mut batch = table.transactions();
     let first = batch.read(now);
-    until("the clock has moved", || table.look(now) > first);
+    until("the clock has moved", || table.read_transaction(now) > first);
     assert_eq!(batch.read(now), first);
     assert!(put(&mut table.transactions(), b"a", false));
     assert!(batch.read(now) > first);

@@ -22,7 +22,7 @@ fn an_application_and_a_client_read_the_strings_of_each_other() {
         let name = format!("t{number}");
         client.ask(&format!("tombolo create {name} {options}"), "+OK|");
         client.ask(&format!("select {name}\r\nset a 1"), "+OK|+OK|");
-        let declared = server.node.raw_table(&name).unwrap().declaration();
+        let declared = server.node.raw_table(&name).unwrap().config();
         let text = block_on(typed(&server.node).open::<Table<String, String>>(&name)).unwrap();
         assert_eq!(text.get("a").unwrap().unwrap(), "1");
         block_on(text.insert("b", "from Rust").into_future()).unwrap();
@@ -31,7 +31,7 @@ fn an_application_and_a_client_read_the_strings_of_each_other() {
         assert_eq!(numbers.get("a").unwrap(), Some(1));
         assert!(numbers.get("b").is_err());
         block_on(typed(&server.node).open::<Database>(&name)).unwrap();
-        assert_eq!(server.node.raw_table(&name).unwrap().declaration(), declared);
+        assert_eq!(server.node.raw_table(&name).unwrap().config(), declared);
     }
     client.ask("select 0\r\nhset h f 1\r\nset a 1", "+OK|:1|+OK|");
     let default = block_on(typed(&server.node).open::<Table<String, String>>("default")).unwrap();

@@ -572,7 +572,7 @@ fn fields_of_both_sides_have_one_order_and_a_position_is_no_conflict() {
     let [one, other] = split.clients.each_mut().map(|client| client.call("hkeys h"));
     assert_eq!((&one, &one[0]), (&other, &json!("z")));
     let table = split.servers[0].node.raw_table("default").unwrap();
-    until("both conflicts are resolved", || table.ledger().noted == 2);
+    until("both conflicts are resolved", || table.conflict_log().noted == 2);
     let [conflict] = &table.conflicts()[..] else { panic!("only `other` has lost a value") };
     assert_eq!(conflict.key_text, "h other");
     assert!(matches!(conflict.lost[0].value.as_deref(), Some(b"1" | b"2")));

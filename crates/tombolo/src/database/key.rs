@@ -178,7 +178,7 @@ impl KeyHandle {
     }
 
     /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
-    /// [line](tombolo_node::KeyWatch::in_line) `queue`. `is_here` says if this node has that.
+    /// [line](tombolo_node::KeyWatch::in_queue) `queue`. `is_here` says if this node has that.
     pub(super) async fn wait<T, F>(
         &self,
         limit: Duration,
@@ -191,7 +191,7 @@ impl KeyHandle {
     {
         let begun = Instant::now();
         // Watched first, so that no element is missed that comes during an attempt.
-        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(queue);
+        let mut watch = self.raw.watch_keys([&self.key[..]]).in_queue(queue);
         loop {
             match attempt().await {
                 Ok(None) => {}

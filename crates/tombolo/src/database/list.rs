@@ -91,7 +91,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
         self.target.call("remove").write(
             (self.target.clone(), plain::encode_unchecked::<T, _>(element)),
             move |(target, bytes), options| async move {
-                let elements = target.raw.look_latest(options.timeout, |at| read(&target, at));
+                let elements = target.raw.read_latest(options.timeout, |at| read(&target, at));
                 let ops = ops(&target, bytes?, elements.await??, options);
                 let (_, result) = options.operate(&target.raw, &ops, Order::Leader).await?;
                 flag(&target, result.ok_or(WriteError::Lost)?)
@@ -193,7 +193,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
         self.target.write(call, op, element, move |target, ops, options| async move {
             options.refuse_lease()?;
             let attempt = || take(&target, &ops, options);
-            let is_here = || target.raw.look(|at| at.exists(&target.key));
+            let is_here = || target.raw.read_transaction(|at| at.exists(&target.key));
             let taken = match limit {
                 None => attempt().await?,
                 Some(limit) => target.wait(limit, Some(b""), is_here, attempt).await?,
@@ -210,7 +210,7 @@ async fn take(
 ) -> Result<Option<Box<[u8]>>, WriteError> {
     let result = if let Edit::MoveTo(_) = ops[0].edit {
         raw.first_result(ops, ack, timeout).await?
-    } else if let Some(inherited) = raw.inherit(&ops[0]).await {
+    } else if let Some(inherited) = raw.claim_abandoned(&ops[0]).await {
         return Ok(Some(inherited));
     } else {
         raw.take(ops.into(), ack, timeout).await?

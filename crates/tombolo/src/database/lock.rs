@@ -113,7 +113,7 @@ impl Lock {
         let mut pause = ACQUIRE_BACKOFF.0;
         loop {
             raw.check(0)?;
-            if raw.look(|at| at.string(key, |token| token.is_none()))? {
+            if raw.read_transaction(|at| at.string(key, |token| token.is_none()))? {
                 match self.try_acquire(lease).await {
                     Ok(Some(guard)) => return Ok(guard),
                     Err(WriteError::NoLeader | WriteError::NoMajority(_)) => {}

@@ -158,7 +158,7 @@ impl Database {
 
     /// Returns true if `key` exists, whatever its data type.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
-        self.raw.look(|at| at.exists(key.as_ref()))
+        self.raw.read_transaction(|at| at.exists(key.as_ref()))
     }
 
     /// Deletes `key`, whatever its data type, like `DEL`. Returns true if the key existed. Elements

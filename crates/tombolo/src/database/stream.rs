@@ -256,10 +256,10 @@ async fn deliver_entries(
     ops: &[AtomicOp],
     options: WriteOptions,
 ) -> Result<DeliveredEntries, WriteError> {
-    while let Some(inherited) = raw.inherit(&ops[0]).await {
+    while let Some(inherited) = raw.claim_abandoned(&ops[0]).await {
         let mut entries: DeliveredEntries = result_of(AtomicResult::Done(Some(inherited)))?;
         // Another consumer may have claimed some meanwhile.
-        let stream = raw.look(|at| at.stream(key))?;
+        let stream = raw.read_transaction(|at| at.stream(key))?;
         let holder = |id| Some(stream.group(group)?.pending_at(id)?.consumer);
         entries.retain(|(id, _)| holder(*id) == Some(consumer));
         if !entries.is_empty() {

@@ -296,7 +296,7 @@ where
         options.refuse_lease()?;
         let delete = AtomicOp::new(key, Edit::Delete);
         // A value that was written meanwhile has replaced the inherited one.
-        if let Some(value) = self.raw.inherit(&delete).await
+        if let Some(value) = self.raw.claim_abandoned(&delete).await
             && self.raw.read(key, |record| record.is_none())
         {
             return Ok(self.decoded(key, Some(&value))?);

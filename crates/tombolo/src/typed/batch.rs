@@ -134,7 +134,7 @@ where
                     return Ok(options.operate(table, &ops, Order::Table).await?.0);
                 }
                 let ack = options.ack;
-                let write = || Ok((table.claim_flush(ack), batch.make()?));
+                let write = || Ok((table.claim_flush(ack), batch.try_write()?));
                 let (claim, receipt) = options.in_turn(table, write).await?;
                 Ok(table.all_acknowledged(receipt, claim, ack, options.timeout).await?)
             },

@@ -63,7 +63,7 @@ pub trait Source {
 
 impl Source for () {
     fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R {
-        table.look(look)
+        table.read_transaction(look)
     }
 
     #[inline]
@@ -72,7 +72,7 @@ impl Source for () {
     }
 
     fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
-        Some(table.time_until(table.look(|at| at.value(key, |value| value.expires()))?))
+        Some(table.time_until(table.read_transaction(|at| at.value(key, |value| value.expires()))?))
     }
 }
 

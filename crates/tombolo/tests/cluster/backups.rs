@@ -105,7 +105,7 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
     restored(&two, &file, false).await;
     for table in one.as_ref().raw_tables() {
         let again = two.as_ref().raw_table(table.name()).unwrap();
-        assert_eq!(again.declaration(), table.declaration());
+        assert_eq!(again.config(), table.config());
         assert_eq!(content(&again), content(&table), "{}", table.name());
     }
     let at = |name: &str| two.as_ref().raw_table(name).unwrap();
@@ -212,7 +212,7 @@ async fn a_restore_revives_no_expired_collection() {
     let counts =
         ["before", "again", "after", "later", "never"].map(|key| shop.set::<String>(key).len());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
-    let expires = |key: &[u8]| shop.as_ref().look(|at| at.value(key, |value| value.expires()));
+    let expires = |key: &[u8]| shop.as_ref().read_transaction(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
 }
 

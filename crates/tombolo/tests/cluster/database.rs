@@ -166,7 +166,7 @@ async fn a_scan_of_collections_may_read_the_table() {
     let table = shop.as_ref();
     shop.set::<String>("likes").touch(Duration::from_millis(1)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert_eq!(table.look(|at| at.keys()), 0);
+    assert_eq!(table.read_transaction(|at| at.keys()), 0);
     assert_eq!(shop.set::<String>("likes").len(), Ok(0));
 }
 
@@ -261,9 +261,9 @@ async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     a.as_ref().raw_table_with("default", eventual.clone()).await.unwrap();
     a.as_ref().raw_table_with("plain", TableConfig::last_writer_wins()).await.unwrap();
     let b = start("n2", &[&a]).await;
-    assert_eq!(b.open::<Database>("default").await.unwrap().as_ref().declaration(), eventual);
+    assert_eq!(b.open::<Database>("default").await.unwrap().as_ref().config(), eventual);
     let new = b.open::<Database>("shop").await.unwrap();
-    assert_eq!(new.as_ref().declaration().consistency, Consistency::Ordered);
+    assert_eq!(new.as_ref().config().consistency, Consistency::Ordered);
     let strings = b.open::<Database>("plain").await.unwrap();
     let error = strings.set::<String>("s").insert("a").await.unwrap_err().to_string();
     assert!(error.contains("only strings") && error.contains("policy=newest"), "{error}");

@@ -50,7 +50,7 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
         let receipt = table.insert(b"k", b"v", None).unwrap();
         table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
         for node in &nodes {
-            let there = node.as_ref().raw_table_with(&name, table.declaration()).await.unwrap();
+            let there = node.as_ref().raw_table_with(&name, table.config()).await.unwrap();
             until("every node has it", || value(&there, b"k").is_some()).await;
         }
     }
@@ -146,7 +146,7 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
         tables.push(nodes[1].open::<Table<u8, u8>>(&name).await.unwrap());
     }
     heal_all(&nodes);
-    until("all expire", || tables.iter().all(|it| it.as_ref().declaration().ttl.is_some())).await;
+    until("all expire", || tables.iter().all(|it| it.as_ref().config().ttl.is_some())).await;
 }
 
 #[apply(simulated)]
@@ -158,7 +158,7 @@ async fn every_handle_creates_its_table_with_the_policy_newest() {
     node.as_ref().raw_table_with("raw", TableConfig::default()).await.unwrap();
     for name in ["table", "bag", "database", "raw"] {
         assert_eq!(
-            node.as_ref().raw_table(name).unwrap().declaration().policy,
+            node.as_ref().raw_table(name).unwrap().config().policy,
             Policy::Newest,
             "{name}"
         );
@@ -179,7 +179,7 @@ async fn a_definition_without_a_policy_opens_a_table_with_any_policy() {
         let node = builder.join([first.status().address]).start().await.unwrap();
         let ages = node.open::<Ages>(&name).await.unwrap();
         assert_eq!(ages.get("ada").unwrap(), Some(36));
-        assert_eq!(ages.as_ref().declaration().policy, policy);
+        assert_eq!(ages.as_ref().config().policy, policy);
         let other = node.open(Definition::<Ages>::new(&name).policy(Policy::Newest)).await;
         assert!(matches!(other, Err(CreateError::Mismatch(_))));
         node.leave().await;

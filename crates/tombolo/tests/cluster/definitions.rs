@@ -319,7 +319,7 @@ async fn no_rule_and_no_option_is_lost_in_silence() {
     assert!(stays.remaining().is_none() && ends.remaining().is_some());
 
     db.list::<u32>("list").push_back(&1).await.unwrap();
-    let strings = Definition::<Online>::from_config("db", db.as_ref().declaration()).plain();
+    let strings = Definition::<Online>::from_config("db", db.as_ref().config()).plain();
     let table = cluster[0].open(strings).await.unwrap();
     let taken = table.transaction(|t| t.write(table.take("list"))).await;
     let updated = table.update("list", |_| Some(1)).await;

@@ -104,7 +104,7 @@ async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
         drop((nodes.pop(), tables.pop()));
         until("n3 is down", || counts_as_down(&nodes[1], "n3")).await;
         nodes.push(start("n3", &[&nodes[0]]).await);
-        tables.extend(open(&nodes[2..], &tables[0].as_ref().declaration()).await);
+        tables.extend(open(&nodes[2..], &tables[0].as_ref().config()).await);
         returns_first(hooked).await;
     }
 }

@@ -22,7 +22,7 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     until("it is gone", || nodes.iter().all(|node| lacks(node, "t"))).await;
     assert_eq!(nodes[0].admin().drop_table("t").await, Err(AdminError::NoTable("t".to_owned())));
     assert_eq!(before[0].insert(b"k", b"v", None), Err(WriteError::TableDropped));
-    assert!(before[0].is_withdrawn());
+    assert!(before[0].is_dropped());
     until("its records are freed", || before.iter().all(|table| table.info().bytes == 0)).await;
     while watch.next().await.is_some() {}
 
@@ -30,7 +30,7 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     assert!(anew.iter().all(|table| table.is_empty()));
     anew[2].insert(b"k", b"new", None).unwrap();
     equal(&anew).await;
-    assert!(!anew[0].is_withdrawn() && before[0].is_withdrawn());
+    assert!(!anew[0].is_dropped() && before[0].is_dropped());
     // The leader of the new table executes atomic operations.
     let edit = Edit::Put { value: b"1".as_slice().into(), expiry: Expiry::Default };
     let op = AtomicOp { key: b"a".into(), expect: Expect::Absent, edit, tell_previous: false };

@@ -117,7 +117,7 @@ fn call_raw(db: &Database) {
     let raw = db.as_ref();
     let op = || AtomicOp::new("raw", Edit::Add(1));
     each!(raw.writable(), raw.decongested(), raw.unpaused(), raw.barrier(SHORT));
-    each!(raw.look_latest(SHORT, |_| ()));
+    each!(raw.read_latest(SHORT, |_| ()));
     each!(raw.transaction(Ack::All, SHORT, |_| Ok::<_, WriteError>(())));
     each!(raw.write(&[op()], Ack::All, SHORT), raw.write_atomic(op(), Ack::All, SHORT));
     each!(raw.call(Call::default(), Ack::All, SHORT), raw.undo("0", Ack::All, SHORT));
@@ -149,11 +149,11 @@ fn call_node(node: &Node) {
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
     each!(node.wait_for_nodes(9, SHORT), node.subscribe("news"), node.admin().save("t"));
     each!(
-        node.as_ref().capture(&node.as_ref().raw_tables()),
+        node.as_ref().snapshot_tables(&node.as_ref().raw_tables()),
         node.backup(None),
         node.as_ref().wait_while_behind()
     );
-    each!(node.as_ref().look_up(None));
+    each!(node.as_ref().wait_until_table_known(None));
     let backup = block_on(node.backup(Some("t"))).into_iter().flatten();
     let file: Vec<u8> = backup.flatten().flatten().collect();
     let mut restore = node.restore(options(false, false));

@@ -396,7 +396,7 @@ async fn a_policy_is_altered_while_writers_go_on() {
     assert!(nodes[0].admin().alter("y", declared("newest")).await.is_err());
     nodes[2].admin().alter("x", declared("merge_only")).await.unwrap();
     until("all know it", || {
-        tables.iter().all(|table| table.declaration().policy == Policy::MergeOnly)
+        tables.iter().all(|table| table.config().policy == Policy::MergeOnly)
     })
     .await;
     writes.await.unwrap();

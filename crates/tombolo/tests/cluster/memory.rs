@@ -57,7 +57,7 @@ async fn a_node_that_joins_evicts_nothing() {
 async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     let node = start("n1", &[]).await;
     let bag = node.open::<Bag<String, Vec<u8>>>("b").await.unwrap();
-    let limit = TableConfig { max_memory: Some(100_000), ..bag.as_ref().declaration() };
+    let limit = TableConfig { max_memory: Some(100_000), ..bag.as_ref().config() };
     node.admin().alter("b", limit).await.unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));
     let refused = bag.insert_many(objects(200)).await.unwrap_err();
@@ -90,7 +90,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
         .alter("t", TableConfig { evict, ..TableConfig::last_writer_wins() })
         .await
         .unwrap();
-    until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
+    until("both know the policy", || tables.iter().all(|t| t.config().evict == evict)).await;
     nodes[0].set_max_memory(Some(nodes[0].as_ref().memory().used + (32 << 20)));
     let value = [7; 10_000];
     for number in 0..4_000u32 {
@@ -123,7 +123,7 @@ async fn a_collection_is_evicted_as_a_whole() {
     let evicts =
         TableConfig { evict: Evict::AllKeysLru, policy: Policy::Newest, ..TableConfig::default() };
     nodes[0].admin().alter("t", evicts.clone()).await.unwrap();
-    until("both know the policy", || tables.iter().all(|t| t.declaration() == evicts)).await;
+    until("both know the policy", || tables.iter().all(|t| t.config() == evicts)).await;
     nodes[0].set_max_memory(Some(nodes[0].as_ref().memory().used + (32 << 20)));
     for number in 0..400_u32 {
         let key = number.to_be_bytes();
@@ -139,7 +139,7 @@ async fn a_collection_is_evicted_as_a_whole() {
     }
     equal(&tables).await;
     let members = |number: u32| {
-        tables[1].look(|at| at.members(&number.to_be_bytes(), CollectionType::Hash)).unwrap().len()
+        tables[1].read_transaction(|at| at.members(&number.to_be_bytes(), CollectionType::Hash)).unwrap().len()
     };
     let left: Vec<usize> = (0..400).map(members).collect();
     assert!(left.iter().all(|members| [0, 10].contains(members)), "{left:?}");
@@ -167,7 +167,7 @@ async fn a_large_collection_is_evicted_in_one_step() {
     let evicts = TableConfig { evict: Evict::AllKeysRandom, max_memory, ..newest };
     node.admin().alter("large", evicts).await.unwrap();
     table.insert(b"string", b"1", None).unwrap();
-    assert!(!table.look(|at| at.exists(b"set")));
+    assert!(!table.read_transaction(|at| at.exists(b"set")));
     until("the members are freed", || table.len() == 1).await;
     assert_eq!(node.as_ref().memory().evicted, 1);
 }

@@ -158,7 +158,7 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
     for key in ["visits", "cart", "likes", "board"] {
         assert_eq!(shop.remove(key).await, Ok(true));
     }
-    assert_eq!(shop.as_ref().look(|at| at.keys()), 0);
+    assert_eq!(shop.as_ref().read_transaction(|at| at.keys()), 0);
 
     crate::backups::restored(&nodes[1], &file, false).await;
     assert_eq!(shop.counter("visits").get(), Ok(7));
@@ -263,5 +263,5 @@ async fn a_counter_never_outlives_its_expiry() {
     for _ in 0..5_000 {
         assert!(transact(leader.as_ref(), |at| limit(at, b"local")).unwrap().1);
     }
-    until("all counters have expired", || leader.as_ref().look(|at| at.keys()) == 0).await;
+    until("all counters have expired", || leader.as_ref().read_transaction(|at| at.keys()) == 0).await;
 }

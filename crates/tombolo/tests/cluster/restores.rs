@@ -27,7 +27,7 @@ async fn write(
 
 /// Returns type, value and expiry of every key as text. The names of elements are left out.
 fn keys(table: &RawTable) -> BTreeMap<String, String> {
-    table.look(|at| {
+    table.read_transaction(|at| {
         let mut keys = Vec::new();
         at.for_each_key(|key| keys.push(String::from_utf8(key.into()).unwrap()));
         let described = keys.into_iter().map(|key| {
@@ -313,7 +313,7 @@ async fn a_backup_with_fragments_restores_into_one_table() {
     let check = |node: &Node| {
         let [plain, sorted, bag] =
             ["plain", "sorted", "bag"].map(|it| node.as_ref().raw_table(it).unwrap());
-        assert_eq!(plain.declaration(), TableConfig::database(Consistency::Eventual));
+        assert_eq!(plain.config(), TableConfig::database(Consistency::Eventual));
         assert_eq!((sorted.kind(), bag.kind(), bag.len()), (Kind::OrderedSet, Kind::Bag, 100));
         assert_eq!((&content(&plain), &content(&sorted)), (&saved, &saved));
         assert!(saved.iter().all(|(key, value)| bag.contains_object(key, value)));
@@ -346,7 +346,7 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
     assert_eq!(refused, RestoreError::ReservedKey { table: "plain".to_owned() });
 
     let plain = node.as_ref().raw_table("plain").unwrap();
-    let altered = TableConfig { policy: Policy::LastWriterWins, ..plain.declaration() };
+    let altered = TableConfig { policy: Policy::LastWriterWins, ..plain.config() };
     node.admin().alter("plain", altered).await.unwrap();
     let report = try_restore(&node, file, RestoreOptions::default()).await.unwrap();
     let keys: u64 = report.tables.iter().map(|table| table.added + table.same).sum();
@@ -370,7 +370,7 @@ async fn a_table_with_another_policy_is_restored() {
         table.remove(b"key").unwrap();
         let report = restored(&node, &file, false).await.remove(0);
         assert_eq!(report.kept_policy.is_some(), policy != "last_writer_wins");
-        assert_eq!((content(&table), table.declaration()), (content(&saved), declaration));
+        assert_eq!((content(&table), table.config()), (content(&saved), declaration));
     }
 }
 

@@ -72,7 +72,7 @@ fn short<'a>(procedure: &'a str, argument: &'a [u8]) -> Call<'a> {
 }
 
 async fn read(table: &RawTable, key: &str) -> Option<String> {
-    let value = table.look_latest(PATIENCE, |at| at.get(key.as_bytes())).await;
+    let value = table.read_latest(PATIENCE, |at| at.get(key.as_bytes())).await;
     value.unwrap().unwrap().map(|bytes| String::from_utf8(bytes).unwrap())
 }
 

@@ -50,7 +50,7 @@ fn total(table: &RawTable) -> i64 {
     let sum = |at: &mut Transaction<'_>| -> Result<i64, TransactionError> {
         ACCOUNTS.iter().map(|key| balance(at, key)).sum()
     };
-    table.look(sum).unwrap()
+    table.read_transaction(sum).unwrap()
 }
 
 /// Transfers coins until `over` is set. Returns the numbers of the transfers that succeeded, and
@@ -213,7 +213,7 @@ async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile()
     let node = builder("n").start().await.unwrap();
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = node.as_ref().raw_table_with("t", newest).await.unwrap();
-    let seen = table.look(|at| {
+    let seen = table.read_transaction(|at| {
         let before = at.exists(b"cart");
         if !before {
             transact(&table, |at| at.hash_mut(b"cart")?.insert(b"milk", b"2", None)).unwrap();
@@ -255,7 +255,7 @@ async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
         };
         while !ends.load(Ordering::SeqCst) {
             let [a, b, again]: [u32; 3] =
-                reader.look(|at| [b"a", b"b", b"a"].map(|k| number(at, k)));
+                reader.read_transaction(|at| [b"a", b"b", b"a"].map(|k| number(at, k)));
             assert!(a == again && (a == b || a == b + 1), "{a} {b} {again}");
         }
     });

@@ -199,7 +199,7 @@ async fn a_bag_holds_many_objects_a_key() {
     until("the bags are equal", || here.fingerprint() == there.fingerprint()).await;
 
     let error = a
-        .open::<Table<u8, u8>>(Definition::from_config("s", here.as_ref().declaration()))
+        .open::<Table<u8, u8>>(Definition::from_config("s", here.as_ref().config()))
         .await
         .err()
         .unwrap();

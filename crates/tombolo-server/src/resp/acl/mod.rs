@@ -147,7 +147,7 @@ impl Users {
     /// Reads the users again if their table has changed. Returns the new generation.
     pub(crate) fn refresh(&self) -> u64 {
         let cache = &mut *lock(&self.cache);
-        if cache.table.as_ref().is_none_or(RawTable::is_withdrawn) {
+        if cache.table.as_ref().is_none_or(RawTable::is_dropped) {
             cache.table = self.node.raw_table(USERS);
         }
         let fingerprint = cache.table.as_ref().map_or(0, RawTable::fingerprint);

@@ -94,7 +94,7 @@ impl InvalidationQueue {
 
     fn charge_memory(&self, bytes: usize) {
         // If the budget refuses, it has already closed the connection.
-        let _ = self.account.hold(bytes);
+        let _ = self.account.set_usage(bytes);
     }
 
     /// Resolves when a message is waiting to be sent.

@@ -106,7 +106,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: POLICY,
-        get: |session| session.table().declaration().evict.to_string(),
+        get: |session| session.table().config().evict.to_string(),
         parse: Some(|value| {
             let evict = in_any_case::<Evict>(&String::from_utf8_lossy(value));
             evict.map(SettingChange::Policy).map_err(|error| error.to_string())
@@ -277,7 +277,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
 /// Sets the eviction policy of the numbered databases, and of a table that was selected by name.
 async fn set_policy(session: &mut Session, evict: Evict) -> CommandResult {
     if session.number().is_none() {
-        let config = TableConfig { evict, ..session.table().declaration() };
+        let config = TableConfig { evict, ..session.table().config() };
         let altered = session.server().node().admin().alter(session.table().name(), config);
         altered.await.map_err(AdminFailure::from)?;
     }

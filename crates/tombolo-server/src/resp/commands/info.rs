@@ -136,7 +136,7 @@ fn memory(session: &Session, text: &mut String) -> fmt::Result {
     zeros(text, "mem_clients_slaves mem_replication_backlog mem_aof_buffer active_defrag_running")?;
     write!(text, "mem_clients_normal:{}\r\n", memory.clients)?;
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
-    let policy = server.default_table().declaration().evict;
+    let policy = server.default_table().config().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
     let (libraries, functions) = server.libraries().counts();
     write!(text, "number_of_cached_scripts:{}\r\n", ScriptStore(server.node()).count())?;
@@ -406,7 +406,7 @@ impl KeyspaceStats {
             table.scan(cursor, KEYS_PER_SAMPLE_STEP, |_, it| add_sample(it.expires))
         });
         let mut expiries = Vec::new();
-        let has_all_collections = table.look(|at| {
+        let has_all_collections = table.read_transaction(|at| {
             expiries.clear();
             scan_sample(|cursor| {
                 at.scan_stored_collections(cursor, KEYS_PER_SAMPLE_STEP, |_, collection| {
@@ -421,7 +421,7 @@ impl KeyspaceStats {
         }
         // Keys are scanned in the order of their hashes, so that the first ones are a fair sample.
         let keys = if !table.is_typed() && table.kind() != Kind::Bag {
-            table.look(|at| at.keys())
+            table.read_transaction(|at| at.keys())
         } else {
             table.len()
         };

@@ -258,7 +258,7 @@ async fn load_all(
         Ok(new)
     };
     session
-        .run_blocking(move || table.look_long(|at| load(at.meter())))
+        .run_blocking(move || table.read_long(|at| load(at.meter())))
         .await?
         .ok_or(Failure::Loading)?
 }

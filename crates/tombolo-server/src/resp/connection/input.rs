@@ -76,7 +76,7 @@ pub(super) async fn hung_up(
         }
         // The waiting command has borrowed the session, so charge this input to a separate account.
         let account = account.get_or_insert_with(|| client.open_account(server.node()));
-        if let Err(error) = account.hold(buffer.memory_bytes().saturating_sub(before)) {
+        if let Err(error) = account.set_usage(buffer.memory_bytes().saturating_sub(before)) {
             return error;
         }
     }

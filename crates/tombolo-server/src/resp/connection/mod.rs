@@ -36,7 +36,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tombolo_node::{aside, has_stayed_busy};
+use tombolo_node::{block_in_place, has_stayed_busy};
 use tombolo_platform::current;
 use tombolo_redis::CallResponse;
 use tombolo_redis::protocol::{
@@ -1147,7 +1147,7 @@ async fn after_ready_tasks() {
 /// Runs `step` of a command that has `size` bytes, in `block_in_place` if the command is large.
 #[inline]
 fn block_in_place_if_large<R>(size: usize, step: impl FnOnce() -> R) -> R {
-    if size > LARGE_COMMAND_BYTES { aside(step) } else { step() }
+    if size > LARGE_COMMAND_BYTES { block_in_place(step) } else { step() }
 }
 
 /// Offers the complete commands in `input` to a pipeline, until it refuses one.

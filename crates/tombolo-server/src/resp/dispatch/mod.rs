@@ -579,7 +579,7 @@ fn counts_as_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<bool, Failure> {
     let table = written_table(session);
     // If the table was dropped during its pause, the pause no longer blocks any command.
-    if !table.is_paused() || table.is_withdrawn() || !may_write(session, spec, args) {
+    if !table.is_paused() || table.is_dropped() || !may_write(session, spec, args) {
         return Ok(false);
     }
     if session.has_paused(table) {

@@ -90,11 +90,11 @@ impl BlockedCommand {
         }
         let table = session.table().clone();
         let watch_keys = || table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
-        let watch = watch_keys().in_line(wait.queue);
+        let watch = watch_keys().in_queue(wait.queue);
         let claim = wait.claim.zip(wait.queue);
         let claim = claim.map(|(claim, group)| ClaimTimer::new(claim, group, watch_keys()));
         let command = match wait.pin {
-            Some(pin) => table.look(|at| pin(at, args)),
+            Some(pin) => table.read_transaction(|at| pin(at, args)),
             None => args.from(0).collect(),
         };
         Ok(BlockedCommand {
@@ -157,12 +157,12 @@ impl BlockedCommand {
                 None => pending().await,
             }
         };
-        let may_succeed = || table.look(|at| may_succeed(at, command.args(), keys.clone()));
+        let may_succeed = || table.read_transaction(|at| may_succeed(at, command.args(), keys.clone()));
         let arrived = async {
             let mut is_here = may_succeed();
             loop {
                 watch.next_attempt(is_here).await;
-                if table.is_withdrawn() {
+                if table.is_dropped() {
                     return Err(dropped(table));
                 }
                 // Check this node's copy before sending a request to the leader. The change may not
@@ -321,7 +321,7 @@ pub(super) struct ClaimTimer {
 impl ClaimTimer {
     /// Creates the timer of a consumer of `group`. `watch` must watch the streams of the command.
     pub(super) fn new(claim: ClaimWait, group: &[u8], watch: KeyWatch) -> ClaimTimer {
-        let watch = watch.in_idle_line(group, claim.min_idle);
+        let watch = watch.in_idle_queue(group, claim.min_idle);
         ClaimTimer { claim, watch, has_tried: false, standby_interval: MIN_CLAIM_STANDBY_INTERVAL }
     }
 
@@ -341,7 +341,7 @@ impl ClaimTimer {
                 continue;
             }
             let began = Instant::now();
-            let idle_at = table.look(|at| (self.claim.next_idle)(at, args)).unwrap_or(u64::MAX);
+            let idle_at = table.read_transaction(|at| (self.claim.next_idle)(at, args)).unwrap_or(u64::MAX);
             let pause = (PAUSE_FACTOR * began.elapsed()).min(MAX_CLAIM_SLEEP);
             if idle_at > unix_millis() {
                 self.has_tried = false;
@@ -365,7 +365,7 @@ impl ClaimTimer {
     /// Returns true if an entry has been idle for so long that the first consumer must be stuck.
     fn is_overdue(&mut self, table: &RawTable, args: Args<'_>) -> bool {
         let began = Instant::now();
-        let idle_at = table.look(|at| (self.claim.next_idle)(at, args));
+        let idle_at = table.read_transaction(|at| (self.claim.next_idle)(at, args));
         self.standby_interval = (STANDBY_FACTOR * began.elapsed()).max(MIN_CLAIM_STANDBY_INTERVAL);
         let grace = MAX_CLAIM_SLEEP.as_millis() as u64;
         idle_at.is_some_and(|at| at.saturating_add(grace) < unix_millis())

@@ -159,7 +159,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandRes
     let mut cursor = 0;
     loop {
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        cursor = table.look(|at| {
+        cursor = table.read_transaction(|at| {
             keys.clear();
             at.show_sets();
             at.scan_stored(cursor, FLUSH_PORTION.0, |key| keys.push(key.to_vec()))

@@ -427,7 +427,7 @@ pub(crate) async fn read(
     if length == RunLength::Long {
         return read_long(session, table, call).await;
     }
-    let result = table.look(|at| {
+    let result = table.read_transaction(|at| {
         let allowance = session.server().clients().scheduler().allowance();
         session.meter_mut().allow(at, allowance);
         let text_of = &|reference: &[u8]| text_of(session.server().node(), reference);
@@ -451,7 +451,7 @@ async fn read_long(
     let read = move || {
         let kill = KillSignal::default();
         let mut final_result = None;
-        let result = here.look_long(|at| {
+        let result = here.read_long(|at| {
             if let Some(result) = final_result.take() {
                 return result;
             }

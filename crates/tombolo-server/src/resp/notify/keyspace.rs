@@ -243,7 +243,7 @@ fn names_in_stream(
         };
     }
     // Deleting an entire stream is one event, and so is deleting an entire group.
-    let remaining = table.look(|at| at.stream(subject.key));
+    let remaining = table.read_transaction(|at| at.stream(subject.key));
     let Some(remaining) = remaining.ok().filter(Stream::exists) else { return &[] };
     match part {
         StreamPart::Entry(id) if id <= remaining.max_trimmed_id() => &[(b't', "xtrim")],
@@ -258,7 +258,7 @@ fn names_in_stream(
 
 /// True if the time of the table has reached `expires`.
 fn has_passed(table: &RawTable, expires: SystemTime) -> bool {
-    expires <= table.look(|at| at.now())
+    expires <= table.read_transaction(|at| at.now())
 }
 
 /// Returns the Redis event names for a change of a string.
@@ -328,7 +328,7 @@ impl KeyEndTracker {
                 return &[];
             }
             // A string that was incremented has counter shards, which are removed after it.
-            if is_over && table.look(|at| at.has_garbage(key)) {
+            if is_over && table.read_transaction(|at| at.has_garbage(key)) {
                 self.expired.insert(Arc::clone(key));
             } else if is_over {
                 self.freed.insert(Arc::clone(key));
@@ -370,7 +370,7 @@ impl KeyEndTracker {
         // A sync can bring back an expired TTL record that this node has freed, if the peer still
         // has the collection's elements; see rule "Expired collections". That is not a new event.
         if let WatchEvent::Insert { value, .. } = event
-            && table.look(|at| at.is_outlived(key, value))
+            && table.read_transaction(|at| at.is_outlived(key, value))
         {
             return &[];
         }
@@ -428,7 +428,7 @@ impl KeyEndTracker {
     /// key of the following change: while that is the same collection, the decision is postponed.
     pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
-        let exists = table.look(|at| {
+        let exists = table.read_transaction(|at| {
             at.show_sets();
             at.exists(&key)
         });
@@ -444,7 +444,7 @@ impl KeyEndTracker {
     pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
         self.refilled.remove(key);
         // The key's own TTL may pass later, which must not give a second event.
-        if table.look(|at| at.has_ttl_record(key)) {
+        if table.read_transaction(|at| at.has_ttl_record(key)) {
             self.expired.insert(Arc::clone(key));
         }
     }
@@ -493,7 +493,7 @@ mod tests {
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
         let config = TableConfig::database(Consistency::Eventual);
         let table = node.raw_table_with("database", config).await.unwrap();
-        let now = millis_at(table.look(|at| at.now()));
+        let now = millis_at(table.read_transaction(|at| at.now()));
         let subject = Subject { key: b"k", aspect: Aspect::Ttl };
         for (deadline, names) in [(now, &[][..]), (now.plus(3_600_000), &[(b'g', "expire")])] {
             let value = TtlRecord { deadline, ..TtlRecord::default() }.to_bytes()[..].into();

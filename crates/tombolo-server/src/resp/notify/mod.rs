@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
 use tombolo_data::{Announcement, Aspect, Subject};
-use tombolo_node::{Filter, Node, RawTable, Receipt, Watch, WatchEvent, aside};
+use tombolo_node::{Filter, Node, RawTable, Receipt, Watch, WatchEvent, block_in_place};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
@@ -144,7 +144,7 @@ impl Notifier {
     ) -> Arc<FollowedTable> {
         let mut tables = lock(&self.tables);
         // The task of a dropped table has ended, and another table may have its name now.
-        tables.retain(|name, it| !it.table.is_withdrawn() && it.table.name() == name);
+        tables.retain(|name, it| !it.table.is_dropped() && it.table.name() == name);
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
             // Start the watch here and not in the task, because the client may read at once.
             let skips = table.skips();
@@ -168,7 +168,7 @@ impl Notifier {
             task::spawn(run(
                 Arc::downgrade(self),
                 Arc::downgrade(&followed),
-                table.tell_expiries(),
+                table.publish_expiries(),
             ));
             followed
         });
@@ -185,7 +185,7 @@ impl Notifier {
         self.publisher.set(classes);
         if !classes.any() {
             let announcing = self.followed().into_iter().filter(|_| were_on);
-            return announcing.for_each(|followed| followed.table.announce_upkeep(false));
+            return announcing.for_each(|followed| followed.table.announce_maintenance(false));
         }
         for (number, name) in (0_u8..).zip(table_names(&self.node)) {
             // A database that nobody has selected yet has no table.
@@ -199,7 +199,7 @@ impl Notifier {
                 false => self.follow(&table),
             };
             if followed.database.swap(number, Ordering::Relaxed) != number || !were_on {
-                table.announce_upkeep(true);
+                table.announce_maintenance(true);
             }
         }
     }
@@ -439,7 +439,7 @@ impl FollowedTable {
             self.publish_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
             // As in Redis, a command is one event, also if it changes several records.
-            let has_records = is_element || self.table.look(|at| at.has_parts(&key));
+            let has_records = is_element || self.table.read_transaction(|at| at.has_parts(&key));
             let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
             if !names.is_empty() && (notice.is_none() || notice != batch.latest) {
                 notifier.publisher.publish(&notifier.node, database, names, &key);
@@ -506,7 +506,7 @@ impl ChangeBatch {
 }
 
 fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
-    if is_long { aside(step) } else { step() }
+    if is_long { block_in_place(step) } else { step() }
 }
 
 /// The task of a followed table. Reports its changes until it is dropped, or no client needs them.

@@ -476,7 +476,7 @@ impl Session {
         if self.selection.table.is_writable() {
             return Ok(());
         }
-        if self.selection.table.is_withdrawn() {
+        if self.selection.table.is_dropped() {
             let name = self.selection.table.name();
             let has_number =
                 self.selection.number.is_none_or(|it| self.server.table_name(it) == name);
@@ -577,7 +577,7 @@ impl Session {
             // A strict placeholder is dropped before its number is reassigned. So if it was dropped
             // without ever being written, the number counts as moved already.
             let was_released =
-                self.selection.table.is_strict() && self.selection.table.is_withdrawn();
+                self.selection.table.is_strict() && self.selection.table.is_dropped();
             name != self.selection.table.name()
                 || was_released && !self.selection.table.was_written()
         })
@@ -604,7 +604,7 @@ impl Session {
         let old = self.selection.table.clone();
         let server = &self.server;
         let given = async {
-            while old.is_withdrawn() && server.table_name(number) == old.name() {
+            while old.is_dropped() && server.table_name(number) == old.name() {
                 sleep(TABLE_POLL_INTERVAL).await;
             }
         };
@@ -612,7 +612,7 @@ impl Session {
         // this connection would recreate the placeholder at once.
         let _ = timeout(HANDOVER_TIMEOUT, given).await;
         let table = self.server.select_number(number).await?;
-        if table.name() == old.name() && !old.is_withdrawn() {
+        if table.name() == old.name() && !old.is_dropped() {
             return Ok(());
         }
         let has_state = self.queue.is_some() || self.watches.keys > 0 || self.tracking.is_some();
@@ -1366,7 +1366,7 @@ impl MemoryCharge {
         let used = buffer_bytes + self.command_bytes + state_bytes;
         self.reported_bytes = (used / IDLE_CONNECTION_BYTES + 1) * IDLE_CONNECTION_BYTES;
         debug_assert!(self.reported_bytes > used, "the account covers all memory in use");
-        self.account.hold(self.reported_bytes).map_err(|_| Failure::OverBudget)
+        self.account.set_usage(self.reported_bytes).map_err(|_| Failure::OverBudget)
     }
 
     fn begin_loan(&mut self, bytes: usize, term: Duration) {
@@ -1438,7 +1438,7 @@ impl ReadBarrier {
     pub(crate) fn result(&self, table: &RawTable) -> Option<Result<(), WriteError>> {
         let (known, reloads, result) = self.0.as_deref()?;
         // Another table may have the name of a dropped one.
-        let is_same = known.name() == table.name() && !known.is_withdrawn();
+        let is_same = known.name() == table.name() && !known.is_dropped();
         (is_same && known.reloads() == *reloads).then(|| result.clone())
     }
 

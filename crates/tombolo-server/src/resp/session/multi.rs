@@ -237,7 +237,7 @@ impl WatchedKeys {
     /// Returns true if this node has seen a watched key change, or a watched table dropped.
     pub(crate) fn have_changed(&self) -> bool {
         let has_changed = |it: &TableWatches| {
-            it.table.is_withdrawn() || it.watches.iter().any(KeyWatch::has_changed)
+            it.table.is_dropped() || it.watches.iter().any(KeyWatch::has_changed)
         };
         self.tables.iter().any(has_changed)
     }

@@ -114,7 +114,7 @@ impl WriteTracker {
         };
         // The table may have been dropped and created again. The old handle would get no
         // acknowledgements.
-        if self.latest[slot].table.is_withdrawn() {
+        if self.latest[slot].table.is_dropped() {
             self.latest[slot].table = table.clone();
         }
         slot

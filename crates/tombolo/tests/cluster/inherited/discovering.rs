@@ -236,7 +236,7 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
         assert!(status.peer_tables.is_empty());
         let info = node.as_ref().raw_table("two").unwrap().info();
         assert_eq!((info.records, info.joined.len(), info.paused), (101, 1, None));
-        assert_eq!(info.declaration, TableConfig::last_writer_wins());
+        assert_eq!(info.config, TableConfig::last_writer_wins());
         assert!(info.bytes > 400 && info.writable);
     }
 }
