@@ -1,8 +1,20 @@
-//! Long waits and long steps on the threads of a runtime.
+//! Keeps long waits for locks from blocking the other tasks of a Tokio thread.
 //!
-//! A large transaction holds its table's lock for seconds. A task that waits for that lock, or that
-//! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
-//! first hands them over to another thread (`docs/internals/decisions/work-is-metered.md`).
+//! A large transaction holds its table's lock for seconds. Suppose that one client trims a huge
+//! list in the table `jobs`, and a second client's task then waits for the lock of `jobs`. That
+//! wait blocks a thread of the runtime, and with it the clients of all other tables whose tasks are
+//! queued on that thread.
+//!
+//! An asynchronous mutex would avoid this, but would slow down every write. So the node uses
+//! ordinary mutexes, and handles the rare long wait separately:
+//!
+//! - [`block_in_place`] moves the other tasks to another thread before a long step.
+//! - [`LongHeldMutex`] does the same when a wait exceeds [`BLOCK_IN_PLACE_THRESHOLD`].
+//! - [`LockContention`] lets further tasks wait asynchronously, so that they need no thread each.
+//! - [`LongSteps`] tracks the long steps of all tables. The holder of the node's lock may need any
+//!   table's lock, so a task waits for those steps *before* it takes the node's lock.
+//!
+//! See "Work is metered" in `docs/internals/command-path.md`.
 
 use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
@@ -17,15 +29,15 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
 thread_local! {
-    /// True on the threads of a [`runtime`]. On others, tokio may panic at a handover.
+    /// True on the threads of a [`runtime`]. On other threads, Tokio's `block_in_place` may panic.
     static CAN_BLOCK_IN_PLACE: Cell<bool> = const { Cell::new(false) };
     /// True if [`has_stayed_busy`] was called since this thread last ran out of tasks.
     static IS_BUSY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Builds a tokio runtime with `threads` threads, for a node that is started
-/// [on it](crate::NodeBuilder::on_current_runtime). On this runtime a large transaction holds up no
-/// task that does not need its table.
+/// Builds a Tokio runtime with `threads` worker threads, for a node that is started [on
+/// it](crate::NodeBuilder::on_current_runtime). On this runtime, a large transaction delays only
+/// the tasks that need the same table.
 ///
 /// # Errors
 ///
@@ -39,26 +51,29 @@ pub fn runtime(threads: NonZeroUsize) -> io::Result<Runtime> {
         .build()
 }
 
-/// Runs a step that may take long. On a [`runtime`], another thread runs the other tasks meanwhile.
+/// Runs a step that may block for a long time. On a thread of a [`runtime`], the other tasks move
+/// to another thread first. Anywhere else, this just calls `step`, whereas
+/// [`tokio::task::block_in_place`] panics on a single-threaded runtime.
 pub fn block_in_place<R>(step: impl FnOnce() -> R) -> R {
     if CAN_BLOCK_IN_PLACE.get() { tokio::task::block_in_place(step) } else { step() }
 }
 
-/// Returns true if this is a thread of a [`runtime`], and has not been idle since the last call on
-/// it. Other tasks are probably ready to run then.
+/// Returns true if the current thread belongs to a [`runtime`], and has not been idle since it last
+/// called this function. Other tasks are then probably ready to run.
 pub fn has_stayed_busy() -> bool {
     CAN_BLOCK_IN_PLACE.get() && IS_BUSY.replace(true)
 }
 
-/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
-/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
-/// may take 10 ms.
+/// Yields to the other tasks of this thread, and also to other threads that wait for this CPU.
+///
+/// Without the latter, a thread that wakes up during a long scan of a table would wait for the next
+/// tick of the system's scheduler, which may take 10 ms.
 pub(crate) async fn yield_cpu() {
     std::thread::yield_now();
     tokio::task::yield_now().await;
 }
 
-/// A mutex that may be held for long. A long wait for it is made [`block_in_place`].
+/// A mutex that may be held for seconds. A long wait for it runs in [`block_in_place`].
 pub(crate) struct LongHeldMutex<T> {
     inner: Mutex<T>,
     pub(crate) congestion: LockContention,
@@ -76,8 +91,8 @@ impl<T> LongHeldMutex<T> {
             .unwrap_or_else(|| self.congestion.run_counted(|| self.inner.lock()))
     }
 
-    /// Waits until the present holder has released the mutex, unless a large transaction has it or
-    /// waits for it. Writes nothing if the mutex is free.
+    /// Waits until the current holder has released the mutex, unless a large transaction holds the
+    /// mutex or waits for it. If the mutex is free, this writes to no shared memory.
     pub(crate) fn wait_for_short_holder(&self) {
         if self.inner.is_locked() && self.congestion.large_steps.load(SeqCst) == 0 {
             drop(self.lock());
@@ -92,8 +107,8 @@ impl<T> LongHeldMutex<T> {
     }
 }
 
-/// The threads that hold a mutex for long, or wait long for it. Tasks that wait behind them need no
-/// thread each.
+/// Counts the threads that hold one mutex for a long time, or have waited long for it. While there
+/// are any, other tasks await [`LockContention::released`] instead of blocking a thread each.
 #[derive(Default)]
 pub(crate) struct LockContention {
     threads: AtomicUsize,
@@ -108,7 +123,8 @@ impl LockContention {
         self.threads.load(SeqCst) > 0
     }
 
-    /// Waits until one of the threads has had the mutex, if there are any.
+    /// Waits until one of the counted threads has finished its wait or its step. Returns at once if
+    /// there is no such thread.
     pub(crate) async fn released(&self) {
         let released = self.released.notified();
         if self.is_contended() {
@@ -116,6 +132,7 @@ impl LockContention {
         }
     }
 
+    /// Runs `step` in [`block_in_place`], and counts this thread meanwhile.
     #[cold]
     fn run_counted<R>(&self, step: impl FnOnce() -> R) -> R {
         self.threads.fetch_add(1, SeqCst);
@@ -124,16 +141,17 @@ impl LockContention {
     }
 }
 
-/// The steps of a node that hold a table's lock for long. Clones share them.
+/// The steps that currently hold the lock of any table for a long time, such as large transactions.
+/// Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct LongSteps {
     steps: Arc<AtomicUsize>,
-    /// Each step reads this lock while it runs.
+    /// Each step holds a read guard of this lock while it runs.
     running: Arc<RwLock<()>>,
 }
 
 impl LongSteps {
-    /// Runs such a step, on the table that has `congestion`. The caller must hold no lock.
+    /// Runs a long step on the table whose lock has `congestion`. The caller must hold no lock.
     pub(crate) fn run<R>(&self, congestion: &LockContention, step: impl FnOnce() -> R) -> R {
         self.steps.fetch_add(1, SeqCst);
         let _counted = CountGuard(&self.steps, None);
@@ -150,7 +168,8 @@ impl LongSteps {
         self.steps.load(SeqCst) > 0
     }
 
-    /// Waits for the end of the present steps. Later ones wait until the guard is dropped.
+    /// Waits until the running steps have ended, and blocks new steps until the guard is dropped.
+    /// Returns `None` at once, and blocks nothing, if no step is running.
     #[inline]
     pub(crate) fn wait(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         let long = || block_in_place(|| self.running.write());
@@ -159,7 +178,7 @@ impl LongSteps {
     }
 }
 
-/// Takes a thread out of a count and tells those who wait for that, also if the thread panics.
+/// Decrements a counter when it is dropped, also during a panic, and wakes the waiters, if any.
 struct CountGuard<'a>(&'a AtomicUsize, Option<&'a Notify>);
 
 impl Drop for CountGuard<'_> {

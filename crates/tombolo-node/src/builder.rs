@@ -1,4 +1,20 @@
-//! Describing and starting a node.
+//! [`NodeBuilder`]: the settings of a node, and the steps that start it.
+//!
+//! [`NodeBuilder::start`] takes these steps:
+//!
+//! 1. Check the settings, and open the port.
+//! 2. Lock the data directory, and check its files.
+//! 3. Choose the identity of this process, whose start time is later than that of its predecessor.
+//! 4. Create the [`Engine`], and load the snapshots and the Raft log.
+//! 5. Start the tasks that accept and dial links.
+//! 6. Wait until the known addresses have been tried, because a peer may reply that the node's name
+//!    is taken.
+//!
+//! Invariant: all data on disk is loaded before the first link exists. Nothing else may write to a
+//! table while it loads, and a peer must not conclude from a handshake that this node lacks a
+//! table.
+//!
+//! The start does not wait until the node has joined its cluster. Opening a table does.
 
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::functions::{Functions, Resolver};
@@ -319,9 +335,9 @@ impl NodeBuilder {
         self
     }
 
-    /// Promises the other nodes that a server on this one gives its clients no new table under
-    /// these database numbers, except a strict one. If all members promise that, a strict table
-    /// gets such a number while some are away. Default: none.
+    /// Promises the other nodes that the server on this node creates only strict tables under these
+    /// Redis database numbers. If all nodes make that promise, a strict table can get such a number
+    /// even while some nodes are unreachable. Default: none.
     #[must_use]
     pub fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
         self.strict_numbers = numbers.into_iter().collect();
@@ -482,22 +498,26 @@ impl NodeBuilder {
             while !node.engine().driver().lock().has_started() {
                 timer::sleep(Duration::from_millis(5)).await;
             }
-            // The first messages of the program must find their subscribers.
+            // Learn the peers' subscriptions, so that the application's first messages reach their
+            // subscribers.
             node.engine().links().topics().learn_subscriptions().await;
         };
         tokio::select! {
             () = started => {}
             reason = node.stopped() => {
-                // The caller may start again at once. The runtime of the port may be blocked.
-                let _ = timer::timeout(PORT_RELEASE_TIMEOUT, node.engine().life().port_freed()).await;
+                // The caller may retry at once, and needs the port for that. The wait has a
+                // timeout, because the runtime that owns the port may be blocked.
+                let _ = timer::timeout(PORT_RELEASE_TIMEOUT, node.engine().life().port_freed())
+                    .await;
                 return Err(StartError::Stopped(reason));
             }
         }
         Ok(node)
     }
 
-    /// An `async fn` is compiled in the crate that awaits it. Without the box, every build of a
-    /// program would compile the node's tasks and all of Raft again.
+    /// Calls [`NodeBuilder::launch`], and boxes its future. An `async fn` is compiled in the crate
+    /// that awaits it. Without the box, every build of an application would compile the node's
+    /// tasks and all of Raft again.
     fn boxed_launch(
         self,
         runtime: &Runtime,
@@ -552,7 +572,8 @@ impl NodeBuilder {
         }
         let strict = strict::start(&engine, dir.clone().zip(snapshots.clone()), strict_names);
         let handle = Handle::new(Arc::clone(&engine), Arc::clone(&strict), thread);
-        // Before any link: a peer that hears of no strict table may give its number to another.
+        // Load the Raft log before any link exists. Otherwise a peer could conclude that there is
+        // no strict table, and give its database number to another table.
         strict.loaded().await;
         engine.driver().lock().begin_search(monotonic());
         engine.spawn_vital(crate::node::garbage_collection::run(Arc::clone(&engine), strict));
@@ -565,14 +586,15 @@ impl NodeBuilder {
         Ok(node)
     }
 
-    /// Returns the protocol version that the node writes at first.
+    /// Prepares the data directory, if there is one, and returns the protocol version that the node
+    /// starts with.
     async fn initial_protocol_version(&mut self, runtime: &Runtime) -> Result<u16, StartError> {
         let Some(dir) = self.data_dir.clone() else { return Ok(*self.protocols.start()) };
         let speaks = self.protocols.clone();
         blocking(runtime, move || data_dir::prepare(&dir, &speaks)).await?
     }
 
-    /// Creates the node machine, and all else that the engine starts with.
+    /// Creates the node's state machine, and everything else that the engine starts with.
     fn setup(
         &self,
         local: HandshakeConfig,
@@ -632,7 +654,7 @@ impl NodeBuilder {
         if !self.join.is_empty() {
             backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
         }
-        // A node that looks for others is not alone.
+        // A node that has addresses or discovery backends expects at least one other node.
         let least = if backends.is_empty() { 1 } else { self.join.len().max(2) };
         let named = self.bootstrap.expect.unwrap_or(self.join.len()).max(1);
         Ok((backends, ExpectedSize { min_nodes: named.max(least), configured: named }))
@@ -691,7 +713,8 @@ impl NodeBuilder {
         })
     }
 
-    /// Returns true if strangers could join, and the program has not allowed that.
+    /// Returns true if anybody on the network could join without authentication, and the
+    /// application has not allowed that.
     fn accepts_anyone(&self) -> bool {
         #[cfg(feature = "tls")]
         if self.certificate.is_some() {
@@ -718,8 +741,8 @@ impl NodeBuilder {
     }
 }
 
-/// Returns the process that wrote the snapshots, and this one. The start time of this one is later,
-/// even if the clock was set back.
+/// Returns the identity of the process that wrote the snapshots, if any, and that of this process.
+/// The start time of this process is the later one, even if the clock was set back.
 fn predecessor_and_id(
     name: String,
     found: Option<&CheckedSnapshots>,
@@ -737,7 +760,7 @@ fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<NodeDownEv
     down.into_iter().for_each(|hook| node.call_when_down(hook));
 }
 
-/// Runs slow work of the start on a thread that may block.
+/// Runs a slow step of the start on a thread that may block.
 async fn blocking<R: Send + 'static>(
     runtime: &Runtime,
     work: impl FnOnce() -> R + Send + 'static,
@@ -745,7 +768,7 @@ async fn blocking<R: Send + 'static>(
     runtime.spawn_blocking(work).await.map_err(|error| StartError::Thread(io::Error::other(error)))
 }
 
-/// Locks the directory of the snapshots, and checks those that the previous process left.
+/// Locks the data directory, and checks the files that the previous process left in it.
 fn open_snapshots(
     (dir, every): (PathBuf, Duration),
     clusters: &[String],

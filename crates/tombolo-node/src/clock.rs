@@ -1,4 +1,17 @@
-//! Cluster time, and the clocks of the platform in the units of the core.
+//! The three clocks of a node, in the units of `tombolo-core`.
+//!
+//! | clock | function | used for |
+//! |---|---|---|
+//! | cluster time | [`now`] | the timestamps of writes, and expiry |
+//! | monotonic time | `monotonic` | timeouts and failure detection |
+//! | wall clock | `wall` | the start time of a process, and comparing the clocks of nodes |
+//!
+//! The *cluster time* is the monotonic time plus a correction that the nodes agree on. Suppose that
+//! the wall clock of node A jumps ahead by an hour, while B and C keep the right time. A's cluster
+//! time does not follow the jump, so A does not expire its keys early. See
+//! rule "Expiry and clocks".
+//!
+//! All clocks are read through `tombolo-platform`, so that a simulator can replace them.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -36,19 +49,20 @@ pub(crate) fn wall() -> Millis {
     Millis(since_epoch().as_millis() as u64)
 }
 
-/// Adopts the cluster time that a node has agreed on with its peers. All nodes of a process share
-/// it, because they share the machine's clock.
+/// Sets the correction of [`now`] to the one that a node has agreed on with its peers. All nodes of
+/// a process share the correction, because they share the machine's clock.
 pub(crate) fn set_cluster_time(clock: &ClusterClock) {
     current().correction().store(clock.ahead(), Relaxed);
 }
 
-/// Converts a `SystemTime` to the format of a process's start time. Times before 1970 become 0.
+/// Converts a time to microseconds since 1970, the format of a process's start time. Earlier times
+/// become 0.
 pub(crate) fn micros_at(at: SystemTime) -> u64 {
     let span = at.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Returns the time of [`monotonic`] for the status.
+/// Returns the [`monotonic`] time as a `SystemTime`, which is how the status shows times.
 pub(crate) fn monotonic_system_time() -> SystemTime {
     moment(monotonic())
 }

@@ -1,4 +1,12 @@
-//! The node machine behind its lock, and the wake-ups of the tasks that drive it.
+//! The lock around the node's state machine, and the signals for the tasks that drive it.
+//!
+//! The *state machine* is [`tombolo_core::Node`]. All tables share it, and a step of it may lock
+//! any table. Suppose that a large transaction has locked the table `logs` for a second. A step
+//! that waited for `logs` with the state machine locked would stall the requests of all other
+//! tables. So [`Driver::lock`] waits for large transactions first, and [`Driver::lock_for`] skips
+//! that wait for a step that concerns only an unaffected table.
+//!
+//! Lock order: the state machine first, and then a table.
 
 use crate::blocking::{LongHeldMutex, LongSteps};
 use crate::registry::{RegistryHost, TableRegistry};
@@ -10,15 +18,15 @@ use tokio::sync::Notify;
 use tombolo_core::{Event, Incarnation, JoinState, Node, NodeId, NodeInfo};
 use tombolo_wire::hello::ConnectionKind;
 
-/// The node machine.
+/// Owns the node's state machine.
 pub(crate) struct Driver {
     node: LongHeldMutex<Node<RegistryHost>>,
-    /// The large transactions. A step of the node machine that waited for a table would hold up the
-    /// requests of all others. So it waits for them before it takes the lock.
+    /// The running large transactions, for which a step waits before it locks `node`.
     long_transactions: LongSteps,
-    /// Admits one caller at a time to the wait for the machine, so that no other blocks a thread.
+    /// Lets only one request at a time wait for `node`. The others wait here, without blocking a
+    /// thread.
     request_queue: tokio::sync::Mutex<()>,
-    /// Wakes the ticker when the node machine has work to do.
+    /// Wakes the ticker when the state machine has work to do.
     tick_needed: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
     sync_needed: Notify,
@@ -35,19 +43,21 @@ impl Driver {
         }
     }
 
-    /// Locks the machine for a step that may use any table.
+    /// Locks the state machine for a step that may use any table. Waits for large transactions
+    /// first.
     pub(crate) fn lock(&self) -> NodeGuard<'_> {
         loop {
             let exclusion = self.long_transactions.wait();
             let node = self.node.lock();
-            // A large transaction may have begun during the wait for the machine.
+            // A large transaction may have begun during the wait for the lock. If so, start again.
             if exclusion.is_some() || !self.long_transactions.any_running() {
                 return NodeGuard { node, _exclusion: exclusion };
             }
         }
     }
 
-    /// Locks the machine for a step that concerns one table, or none.
+    /// Locks the state machine for a step that uses only `table`, or no table. Waits for large
+    /// transactions only if `table` is affected by one.
     pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeGuard<'_> {
         let node = self.node.lock();
         if table.is_some_and(|table| table.congestion().is_contended()) {
@@ -57,9 +67,11 @@ impl Driver {
         NodeGuard { node, _exclusion: None }
     }
 
-    /// Waits for the turn to hand the machine a request to `table`.
+    /// Waits until the caller may lock the state machine to submit a request to `table`. Keep the
+    /// guard until the request is submitted.
     pub(crate) async fn request_turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
-        // A request that waited for its table with the turn would hold up those of all others.
+        // Never wait for the table with the guard: that would stall the requests to all other
+        // tables.
         loop {
             table.congestion().released().await;
             let turn = self.request_queue.lock().await;
@@ -69,7 +81,7 @@ impl Driver {
         }
     }
 
-    /// Locks the machine for the step that handles `event`.
+    /// Locks the state machine for the step that handles `event`.
     pub(crate) fn lock_to_handle(&self, tables: &TableRegistry, event: &Event) -> NodeGuard<'_> {
         let table = match event {
             Event::Received { message, .. } => message.table(),
@@ -82,7 +94,8 @@ impl Driver {
         }
     }
 
-    /// Wakes the tasks for which a step has left work. No effect announces syncs or ticks.
+    /// Wakes the tasks for which a step has left work. Call this after each step, because the state
+    /// machine has no effect that asks for a tick or a sync step.
     pub(crate) fn wake_tasks(&self, node: &Node<RegistryHost>) {
         if node.has_syncs() {
             self.sync_needed.notify_one();
@@ -92,7 +105,7 @@ impl Driver {
         }
     }
 
-    /// Waits until the machine needs a tick.
+    /// Waits until the state machine needs a tick.
     pub(crate) async fn needs_tick(&self) {
         self.tick_needed.notified().await;
     }
@@ -106,8 +119,8 @@ impl Driver {
         self.lock().join_state() == JoinState::Joined
     }
 
-    /// Returns the other members with their names, except those that said goodbye and so apply no
-    /// more writes.
+    /// Returns the incarnations and names of the other nodes, except those that have shut down and
+    /// so apply no more writes.
     pub(crate) fn other_nodes(&self) -> Vec<(Incarnation, String)> {
         let node = self.lock();
         let awaited = node.nodes().awaited();
@@ -116,8 +129,8 @@ impl Driver {
         counted.map(|id| (id.incarnation(), id.name.clone())).collect()
     }
 
-    /// Returns the members to tell a peer in the handshake of a lane, this node first. Only the
-    /// data lane carries the full list.
+    /// Returns the nodes to announce in the handshake of a connection, this node first. Only the
+    /// data connection carries the entire membership.
     pub(crate) fn nodes_for_handshake(&self, kind: ConnectionKind) -> Vec<NodeInfo> {
         let node = self.lock();
         match kind {
@@ -140,7 +153,8 @@ impl Driver {
     }
 }
 
-/// The locked machine. A large transaction that has waited with it begins only after the step.
+/// The locked state machine. If the guard has waited for large transactions, no new one begins
+/// until it is dropped.
 pub(crate) struct NodeGuard<'a> {
     node: MutexGuard<'a, Node<RegistryHost>>,
     _exclusion: Option<RwLockWriteGuard<'a, ()>>,

@@ -1,4 +1,7 @@
-//! Errors that several layers return.
+//! The errors of writes, of reads, and of starting a node, and the reasons why a node stops.
+//!
+//! They are defined here because several layers of the crate return them. The crate `tombolo`
+//! re-exports the public ones, so their documentation is written for applications.
 
 use crate::encoding::error::{DecodeError, EncodeError};
 use crate::memory::warnings::mebibytes;
@@ -54,8 +57,8 @@ pub enum WriteError {
          value"
     )]
     Kind(Kind),
-    /// The table stores Rust values, and a method of the feature `raw` tried to write arbitrary
-    /// bytes. Use the methods of `Table` instead.
+    /// The table stores Rust values, and a method of `tombolo_node::RawTable` tried to write
+    /// arbitrary bytes. Use the methods of `Table` instead.
     #[error(
         "the table is typed, so it does not accept raw bytes: use the methods of its Table, such \
          as Table::transaction"
@@ -81,14 +84,14 @@ pub enum WriteError {
     #[error("the node has stopped")]
     Stopped,
     /// A write that cannot wait was used on an `ordered` table, whose writes must go through the
-    /// leader. Only methods of the feature `raw` return this error.
+    /// leader. Only methods of `tombolo_node::RawTable` return this error.
     #[error(
         "writes to this table go through the leader, so they cannot be applied immediately; use \
          an asynchronous method, such as `write`"
     )]
     Ordered,
     /// The transaction must run on the leader, and this node cannot execute it now. Only methods of
-    /// the feature `raw` return this error.
+    /// `tombolo_node::RawTable` return this error.
     #[error(
         "only the leader can execute this write, and this node is not the leader or is busy; send \
          the write to the leader"
@@ -278,8 +281,6 @@ pub enum StopReason {
     Left,
 }
 
-// MERGED: Reasons why a node cannot start.
-
 /// An error from [`NodeBuilder::start`](crate::NodeBuilder::start). Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -373,9 +374,8 @@ pub enum StartError {
     Unspecified(SocketAddr),
 }
 
-// MERGED: Errors of the changes that the log of the strict tables makes to its catalog.
-
-/// The reason why a change was not made, or is not known to be.
+/// An error from a change to the catalog of the strict tables, such as creating or dropping one.
+/// The change was not made, except that after `Uncertain` and `Stopped` it may have been.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "strict"), expect(dead_code))]
 pub(crate) enum CatalogError {
@@ -383,8 +383,9 @@ pub(crate) enum CatalogError {
     NoMajority(String),
     /// See [`WriteError::Uncertain`].
     Uncertain(String),
-    /// The state of the cluster does not allow the change. The text has the remedy.
+    /// The state of the cluster does not allow the change. The message says how to fix that.
     Refused(String),
+    /// The table cannot be created, for example because it exists with another configuration.
     CreateTable(CreateTableError),
     Stopped,
 }

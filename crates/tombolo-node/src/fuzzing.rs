@@ -1,4 +1,5 @@
-//! Decoders of this crate, for `fuzz/`. They exist only in builds of cargo-fuzz.
+//! The entry points for the fuzz targets in `fuzz/`. Each feeds arbitrary bytes to a decoder of
+//! this crate, which must not panic. The module exists only in builds by cargo-fuzz.
 
 use crate::backup::RestoreOptions;
 use crate::encoding::field::Path;
@@ -100,8 +101,8 @@ pub fn field(value: &[u8]) {
     }
 }
 
-/// Runs both sides of the handshake against a stranger that sends `input`. Neither side may link
-/// without the secret.
+/// Runs both sides of the handshake against an attacker that sends `input`. Neither side may
+/// succeed, because the attacker lacks the secret.
 pub fn handshake(input: &[u8]) {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     let local = HandshakeConfig {

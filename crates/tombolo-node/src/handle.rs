@@ -1,4 +1,8 @@
-//! Ownership of a running engine.
+//! Ties the life of a node to the values that the application keeps.
+//!
+//! A `Node` and its tables share one [`Handle`], and the node stops when the application drops the
+//! last of them. A background task that kept that handle would keep the node running forever. Such
+//! a task uses a [non-owning](Handle::non_owning) handle instead.
 
 use crate::callback::events::CleanupGuard;
 use crate::engine::Engine;
@@ -9,17 +13,17 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Keeps an engine running. The node and its tables share one handle, and the engine stops when the
-/// last of them is dropped. A task may hold it only to finish a call of the program.
+/// Keeps an engine running. A task may keep an owning handle only to finish a call of the
+/// application.
 pub(crate) struct Handle {
     pub(crate) engine: Arc<Engine>,
     pub(crate) strict: Arc<Strict>,
     pub(crate) abandoned_takes: Arc<AbandonedTakes>,
     /// Set when the node begins to leave, and cancelled when that is complete.
     pub(crate) left: Arc<OnceLock<CancellationToken>>,
-    /// The guard of all writes, in the handle of a hook.
+    /// In the handle of a node-down hook: the condition that all writes of the hook must meet.
     pub(crate) guard: Option<Arc<CleanupGuard>>,
-    /// `None` in a handle that is [lent](Handle::non_owning).
+    /// `None` in a [non-owning](Handle::non_owning) handle.
     _owner: Option<Owner>,
 }
 
@@ -47,7 +51,8 @@ impl Handle {
         })
     }
 
-    /// Returns a handle that does not keep the engine running, so that its tasks may hold it.
+    /// Returns a handle that does not keep the engine running, so that the engine's own tasks may
+    /// keep it.
     pub(crate) fn non_owning(&self, guard: Option<Arc<CleanupGuard>>) -> Arc<Handle> {
         let engine = Arc::clone(&self.engine);
         Arc::new(Handle {

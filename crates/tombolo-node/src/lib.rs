@@ -14,6 +14,7 @@
 //!
 //! | Modules | Subject |
 //! |---|---|
+//! | `timeouts`, `clock`, `blocking` | time, and long waits on the threads of a runtime |
 //! | `encoding`, `memory`, `callback` | stored formats, memory limits, the application's hooks |
 //! | `transport` | encrypted connections to a peer, send queues, flow control |
 //! | `table` | [`RawTable`]: reads, the write path, watches |

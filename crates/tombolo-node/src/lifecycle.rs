@@ -1,4 +1,9 @@
-//! The process of a node: its identity, its tasks and its end.
+//! The lifecycle of one node: its identity, its tasks, and its stop.
+//!
+//! A node stops in three steps. [`Lifecycle::note_stop`] records the reason. [`Lifecycle::end`]
+//! cancels every task that was started with [`Lifecycle::spawn`]. Finally the task that accepts
+//! peers drops its listener, and [`Lifecycle::port_freed`] resolves, so that a new node can use the
+//! port.
 
 use crate::clock::monotonic;
 use crate::error::StopReason;
@@ -7,12 +12,14 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo_core::{Millis, NodeId};
 use tombolo_platform::task::Runtime;
 
-/// One process of a node, from its start to its end.
+/// One incarnation of a node, from its start to its stop.
+///
+/// Invariant: `stopped` has a reason before `running` is cancelled, and that reason never changes.
 pub(crate) struct Lifecycle {
     me: NodeId,
-    /// Start of this node, by the steady clock.
+    /// The start of this node, by the monotonic clock.
     started: Millis,
-    /// The process of this name whose snapshots this one has loaded.
+    /// The earlier incarnation of this node whose snapshots were loaded at the start.
     predecessor: Option<NodeId>,
     runtime: Runtime,
     /// Cancelled when the node ends.
@@ -84,7 +91,7 @@ impl Lifecycle {
         self.running.run_until_cancelled(work).await
     }
 
-    /// Keeps and logs the reason for the stop, unless there is one already.
+    /// Records and logs the reason for the stop. Only the first call has an effect.
     pub(crate) fn note_stop(&self, reason: StopReason) {
         self.stopped.send_if_modified(|stopped| {
             let first = stopped.is_none();
@@ -101,7 +108,7 @@ impl Lifecycle {
         });
     }
 
-    /// Ends the tasks of the node.
+    /// Cancels the tasks of the node. Panics unless [`Lifecycle::note_stop`] was called before.
     pub(crate) fn end(&self) {
         assert!(self.stopped.borrow().is_some(), "a node ends only with a reason");
         self.running.cancel();
@@ -114,7 +121,7 @@ impl Lifecycle {
         reason.expect("the sender outlives this call")
     }
 
-    /// Returns a guard that is to be dropped once the port for other nodes is closed.
+    /// Returns a guard whose drop resolves [`Lifecycle::port_freed`]. Drop it after the listener.
     pub(crate) fn port_guard(&self) -> DropGuard {
         assert!(!self.port_freed.is_cancelled(), "a node opens its port once");
         self.port_freed.clone().drop_guard()

@@ -1,4 +1,14 @@
-//! The links that are up, and the traffic on them.
+//! The engine's interface to the links of a node.
+//!
+//! The [`Mesh`] only moves bytes, and the tables use it directly. [`Links`] adds what the engine
+//! needs on top: it adds and removes links, sends the messages of the node's state machine, paces
+//! syncs, and passes incoming frames to Pub/Sub and to the strict tables.
+//!
+//! One step of the state machine may produce several messages for one peer, for example gossip and
+//! a version vector report. The engine passes each to [`Links::send`], which only queues it and
+//! updates an [`Unflushed`]. [`Links::flush`] then writes them together at the end of the step.
+//!
+//! Invariant: a peer process has at most one link at a time, and each link is removed only once.
 
 use crate::lifecycle::Lifecycle;
 use crate::pubsub::Topics;
@@ -19,16 +29,17 @@ use tombolo_status::Latencies;
 /// Maximum number of refused tables that the status lists for each peer.
 const MAX_REFUSED_TABLES: usize = 32;
 
-/// The strict tables of a node, as its links see them.
+/// The receiver of the messages about strict tables. It is a trait, so that this module does not
+/// depend on the module `strict`.
 pub(crate) trait StrictEndpoint: Send + Sync {
     /// Queues the first messages of a new link.
     fn greet(&self, link: &Link);
 
-    /// Takes in a message. Returns false if it is malformed.
+    /// Handles a message from the peer. Returns false if the message is malformed.
     fn receive(&self, link: &Link, message: &[u8]) -> bool;
 }
 
-/// Every link that is up.
+/// The links that are up, with the state that all of them share.
 pub(crate) struct Links {
     mesh: Arc<Mesh>,
     /// Publish/subscribe state of this node and its peers.
@@ -37,9 +48,9 @@ pub(crate) struct Links {
     timeouts: LivenessTimeouts,
     /// Limit on the bandwidth of syncs, if there is one.
     throttle: Option<Throttle>,
-    /// Latencies from the arrival of remote writes until they are applied to the tables.
+    /// The times from the arrival of remote writes until they were applied, for the status.
     applied: Latencies,
-    /// The tables of linked peers that cannot be created here, by peer.
+    /// For each linked peer, the names of its tables that this node has refused to create.
     refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
     strict: OnceLock<Box<dyn StrictEndpoint>>,
 }
@@ -98,43 +109,46 @@ impl Links {
         &self.applied
     }
 
-    /// Returns the name of a peer, or the empty one if it is not linked.
+    /// Returns the name of a peer, or the empty string if the peer is not linked.
     pub(crate) fn name_of(&self, peer: Incarnation) -> String {
         self.mesh.link(peer).map(|link| link.peer().name.clone()).unwrap_or_default()
     }
 
-    /// Adds a link. The caller has the exclusive right to do so.
+    /// Adds a link. The caller must have locked `LinkGate::linking`.
     pub(crate) fn add(&self, link: &Arc<Link>) {
         assert!(self.mesh.link(link.incarnation()).is_none(), "a process has one link at a time");
         self.mesh.add(Arc::clone(link));
     }
 
-    /// Removes a link and closes it. The caller has the exclusive right to do so.
+    /// Removes a link, and closes its sockets. The caller must have locked `LinkGate::linking`.
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         assert!(self.mesh.has(link), "a link ends once");
         self.refused_tables.lock().remove(&link.peer().name);
         self.mesh.remove(link);
         link.close();
-        // Dropping the link would not close its sockets: a table that is still read after the node
-        // has ended holds its links.
+        // Dropping the link would not close its sockets. The application may keep a table after the
+        // node has stopped, and that table still refers to its links.
         link.shut();
     }
 
-    /// Notes that the messages of a link are late, because one of its nodes is busy.
+    /// Tolerates late messages on `link` for one node timeout, because one of its ends is busy.
     pub(crate) fn extend_grace(&self, link: &Link) {
         self.mesh.extend_grace(link, self.timeouts.node_timeout);
     }
 
-    /// Tells the subscribers that a process has ended, and publishes no more.
+    /// Tells Pub/Sub that a peer process has ended. Subscribers that have received its messages are
+    /// disconnected, because they may have missed the last ones. The exception is a process that
+    /// has `left` in an orderly way while it was reachable.
     pub(crate) fn end_source(&self, life: &Lifecycle, process: Incarnation, left: bool) {
         let may_have_lost = !(left && self.topics.reaches(process.0));
         let topics = Arc::clone(&self.topics);
-        // The caller has locked the node, and a subscriber's waker may run code of the program.
+        // Use a task, because the caller has locked the node, and waking a subscriber may run code
+        // of the application.
         life.runtime().spawn(async move { topics.end_source(process.0, may_have_lost) });
     }
 
-    /// Measures the memory of the node, with the bytes that wait in queues. Also has quiet links
-    /// free their spare buffers, which count as used memory.
+    /// Measures the memory usage of the node, including the bytes that wait in send queues. Also
+    /// makes quiet links free their spare buffers, which count as used memory.
     pub(crate) fn measure_memory(&self, tables: &TableRegistry) {
         let links = self.mesh.links();
         links.iter().for_each(|link| link.data().shrink_if_quiet());
@@ -142,8 +156,8 @@ impl Links {
         tables.memory().measure(queued as usize + self.topics.waiting());
     }
 
-    /// Keeps the name of a peer's table that cannot be created here, for the status. Returns true
-    /// if the name is new and the list had room for it.
+    /// Records for the status that a peer's table cannot be created here. Returns true if the name
+    /// is new, and was added; the list has at most [`MAX_REFUSED_TABLES`] names for each peer.
     pub(crate) fn refuse_table(&self, peer: &str, table: &str) -> bool {
         let mut refused = self.refused_tables.lock();
         let tables = refused.entry(peer.to_owned()).or_default();
@@ -157,7 +171,8 @@ impl Links {
 
     // Sending
 
-    /// Queues a message of the node machine, if the peer is linked.
+    /// Queues a message of the node's state machine, and notes the necessary flush in `unflushed`.
+    /// The message is dropped if the peer is not linked.
     pub(crate) fn send(
         &self,
         tables: &TableRegistry,
@@ -176,7 +191,8 @@ impl Links {
         }
     }
 
-    /// Flushes at the end of a step, so that all control messages to a peer share a packet.
+    /// Flushes at the end of a step of the state machine, so that all control messages to a peer
+    /// share a system call.
     pub(crate) fn flush(&self, unflushed: Unflushed) {
         if unflushed.control {
             self.mesh.flush_control();
@@ -188,7 +204,8 @@ impl Links {
         }
     }
 
-    /// Returns which pieces of syncs a link takes now, or `None` if it takes no piece at all.
+    /// Returns the flow-control window for the syncs on `link`, or `None` if no piece may be sent
+    /// now. Flushes first if the queue is long.
     pub(crate) fn sync_window(&self, link: &Link) -> Option<SyncWindow> {
         // The queue may only be full because no flush has come yet.
         if !link.data().has_capacity() {
@@ -207,12 +224,12 @@ impl Links {
         }
     }
 
-    /// Returns the pause before the next piece of a sync, if the bandwidth is used up.
+    /// Returns the time to wait before the next sync piece, if the bandwidth limit is used up.
     pub(crate) fn pause_of_syncs(&self) -> Option<Duration> {
         self.throttle.as_ref().and_then(Throttle::wait)
     }
 
-    /// Answers the peer's requests for dumps for as long as the link is up.
+    /// Serves the peer's dump requests. Never returns, so cancel it when the link closes.
     pub(crate) async fn serve_dumps(&self, tables: &TableRegistry, link: &Link) {
         loop {
             link.dumps().request_arrived().await;
@@ -229,19 +246,17 @@ impl Links {
     }
 }
 
-// MERGED: Sending on the links: messages of the node machine, pieces of syncs, and dumps.
-
-/// The flushes that are due after one step of the node machine.
+/// The flushes that are due after one step of the node's state machine.
 #[derive(Default)]
 pub(crate) struct Unflushed {
     data: bool,
     control: bool,
-    /// Links with a message that measures a clock.
+    /// The links with a queued clock request or reply, which must be flushed without delay.
     timed: Vec<Arc<Link>>,
 }
 
 impl Unflushed {
-    /// Notes that a table has queued something.
+    /// Records that a table has queued bytes on a data connection.
     pub(crate) fn note_data(&mut self) {
         self.data = true;
     }

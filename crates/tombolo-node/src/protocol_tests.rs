@@ -1,5 +1,5 @@
-//! Nodes beside an insider: a peer that knows the secret, and sends what no node sends.
-//! The insider also shows which frames a node sends to its peers.
+//! Tests of real nodes against an *insider*: a fake peer that passes the handshake, and then sends
+//! hand-made frames. The insider can break the protocol, and can show which frames a node sends.
 
 use crate::node::Node;
 use crate::receipt::Ack;
@@ -40,7 +40,7 @@ pub(crate) async fn pair() -> [Node; 2] {
     [a, b]
 }
 
-/// The lanes of the insider's link, which it writes to itself.
+/// A fake peer. A test reads and writes the connections of its link directly.
 struct Insider {
     id: NodeId,
     connections: Vec<(Connection, AuthenticatedPeer)>,
@@ -180,7 +180,8 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let friend = NodeId { name: "friend".to_owned(), started: now };
     let _friend = Insider::link_as(&a, friend, &[peer]).await.unwrap();
 
-    // The node dials the peer, which links by itself before the last lane is there.
+    // The node dials the peer. The peer sets up a link of its own before the node's last connection
+    // is complete.
     let admit = |_: &Hello| Ok(Vec::new());
     let mut connections = Vec::new();
     for _ in 1..ConnectionKind::ALL.len() {
@@ -200,7 +201,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     let mut insider = Insider::link(&a, "insider").await.unwrap();
     let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
-    // It speaks for itself, and for b.
+    // The insider claims that both it and `b` are linked with the rivals.
     let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer().clone()];
     let mut gossip: Vec<NodeInfo> = rivals.iter().cloned().map(node_info).collect();
     gossip.extend(peers.map(|id| NodeInfo {
@@ -211,8 +212,8 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     insider
         .send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(gossip)))
         .await;
-    // A lane keeps its order. So if a node refuses this frame, it has applied the members before
-    // it.
+    // A connection keeps its order. So once the node has refused this invalid frame, it has also
+    // handled the gossip before it.
     insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
     until("it is cut off", || !a.status().refusals.is_empty()).await;
     for (node, other) in [(&a, "b"), (&b, "a")] {
@@ -297,11 +298,12 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     Insider::link(&a, "c").await.unwrap();
 }
 
-// MERGED: The frames of ops that a node sends to its peers, as the insider receives them.
+// The frames of ops that a node sends, as the insider receives them
 
 type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
-/// Returns a frame of ops with its length. It announces `records` records, whatever `body` has.
+/// Returns a frame of ops with its length prefix. The header claims `records` records, whatever
+/// `body` contains.
 fn frame(table: TableId, records: u64, body: &[u8]) -> Vec<u8> {
     let header = [table.0, records, 1].map(u64::to_le_bytes).concat();
     let length = (1 + header.len() + body.len()) as u32;
@@ -340,8 +342,8 @@ impl Listener {
         listener
     }
 
-    /// Reads the next packet of the data lane, and returns its first frame. Ops share their packet
-    /// with no other frame.
+    /// Reads the next packet of the data connection, and returns its first frame. Ops share their
+    /// packet with no other frame.
     async fn next_frame(&mut self) -> Vec<u8> {
         let connections = &mut self.insider.connections;
         let ((stream, _), _) =
@@ -420,7 +422,8 @@ async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
     assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![1] });
 }
 
-/// `tombolo-wire` cannot use `PartKey`, and knows its shape by itself.
+/// `tombolo-wire` cannot depend on `PartKey`, and so duplicates its layout. This test checks that
+/// the two agree.
 #[test]
 fn all_records_of_a_key_share_an_op_whatever_their_role() {
     for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {

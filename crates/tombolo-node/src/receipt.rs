@@ -1,4 +1,8 @@
-//! Acknowledgement of writes: the nodes that are waited for, and receipts.
+//! The types with which a caller waits for a write to reach other nodes.
+//!
+//! A write commits on one node first, and returns a [`Receipt`]. The [`Ack`] mode says which other
+//! nodes must have the write before the caller continues. That wait ends with [`Acked`] or with
+//! [`AckTimeout`]. A timeout never undoes the write.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -52,7 +56,8 @@ pub struct Receipt {
     pub(crate) seq: u64,
 }
 
-/// Writes 16 hexadecimal digits: many readers parse a JSON number as a double, which has 53 bits.
+/// Serializes the origin as 16 hexadecimal digits, because many readers parse a JSON number as a
+/// double, which has only 53 bits.
 fn to_hex<S: Serializer>(origin: &Incarnation, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(&format_args!("{:016x}", origin.0))
 }

@@ -1,291 +1,367 @@
-//! The timeouts and intervals of the node.
+//! The fixed timeouts and intervals of the node, and how they depend on each other.
+//!
+//! The timeouts that an operator can set are in [`NodeBuilder`](crate::NodeBuilder). By default,
+//! `ping_interval` is 1 s, `node_timeout` is 3 s and `ack_timeout` is 5 s. `tombolo-core` derives
+//! the timeouts of failure detection and leadership from those settings. The parameters of the
+//! congestion control are in `transport::flow_control`, beside their algorithm.
+//!
+//! A name that ends in `_POLL_INTERVAL` is the sleep of a loop that tests a condition. Such an
+//! interval mostly trades latency against CPU time. Check these relations before you change any
+//! other value:
+//!
+//! - **Connecting.** When node A dials node B, each of the link's connections has
+//!   [`CONNECT_TIMEOUT`] for TCP, [`FIRST_BYTE_TIMEOUT`] for A's first byte, and
+//!   [`HANDSHAKE_TIMEOUT`] for the handshake. B drops a link that still lacks a connection after
+//!   [`LINK_COMPLETION_TIMEOUT`]. [`SLOW_HANDSHAKE_THRESHOLD`] is shorter than the handshake's
+//!   timeout, so that frozen peers delay the dials of other peers only briefly.
+//! - **A name that is taken.** [`NAME_REFUSAL_EXPIRY`] must be longer than the gap between two
+//!   refusals, which is [`NAME_TAKEN_RETRY_DELAY`] plus the time of a dial. Otherwise the node
+//!   would forget a refusal that still applies.
+//! - **Busy nodes.** A node that applies a large transaction extends the timeouts of those who wait
+//!   for it, by at most [`MAX_BUSY_TIME`].
+//! - **Locks.** A wait for a lock blocks a thread of the runtime for at most
+//!   [`BLOCK_IN_PLACE_THRESHOLD`]. The minimum time slices of background tasks are shorter than
+//!   that threshold, so an ordinary step of such a task does not make a waiting writer give up its
+//!   thread.
+//! - **Nodes that are down.** The cleanup after a node (`node::orphans` and `node::down_hooks`)
+//!   counts its grace periods in polls, so they scale with [`MEMBERSHIP_POLL_INTERVAL`].
+//! - **Publish and subscribe.** [`SUBSCRIBE_TIMEOUT`] is longer than the default `node_timeout`, so
+//!   the link to a frozen peer normally closes before a subscription times out.
+//! - **Shutdown.** [`HANDOVER_TIMEOUT`] limits several steps of [`Node::leave`](crate::Node::leave)
+//!   separately, so a shutdown in a broken cluster can take a multiple of it.
+//! - **Removing a node.** [`Admin::remove`](crate::admin::Admin::remove) promises to return within
+//!   25 s: twice `VOTER_REMOVAL_TIMEOUT`, plus [`REMOVAL_TIMEOUT`].
+//! - **Strict tables.** `STRICT_TICK` < `STRICT_LEADER_CONTACT_WINDOW` < `STRICT_OUTAGE_THRESHOLD`,
+//!   and a Raft election must fit into the last. `RESERVATION_TTL` must be longer than
+//!   `RESERVATION_CONFIRM_TIMEOUT` plus the write that uses the reservation.
 
 use std::time::Duration;
 
 // Connecting to a peer
 
-/// The time limit for the lookup of a name, and for a connection to each of its addresses.
+/// Timeout of the DNS lookup of a peer's address, and of the TCP connection to each of its results.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time limit for the first byte of a connection.
+/// Time within which an incoming connection must send its first byte.
 pub(crate) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time limit of a handshake.
+/// Timeout of the handshake on a new connection. A TLS handshake before it has the same timeout.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time after which a handshake no longer counts as under way: the peer may be frozen.
+/// Time after which an outgoing handshake no longer counts against the limit on concurrent dials.
+/// The peer may be frozen, and must not keep this node from dialling others.
 pub(crate) const SLOW_HANDSHAKE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Time for which the other side may read a refusal before the connection is closed.
+/// Time that a refused peer gets to read the reason, before its connection is closed.
 pub(crate) const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
-/// Time after a link's first lane within which its last lane must connect.
+/// Time after the first connection of an incoming link within which all its connections must
+/// arrive.
 pub(crate) const LINK_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause between two attempts while the other side refuses this node's name.
+/// Delay between two dials while the peer replies that another process has this node's name.
 pub(crate) const NAME_TAKEN_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Time without another refusal after which the node's name counts as free. The peer that refused
-/// it is gone then.
+/// Time after which the node forgets that a peer refused its name, unless the refusal is repeated.
+/// The peer that refused the name is presumed gone by then.
 pub(crate) const NAME_REFUSAL_EXPIRY: Duration = Duration::from_secs(6);
 
-/// Duration of a ban. Without a ban, the peer would link again at once, and each attempt would add
-/// lines to the log.
+/// Time for which a banned peer cannot link. Without a ban, the peer would reconnect at once, and
+/// each attempt would add lines to the log.
 pub(crate) const PEER_BAN_DURATION: Duration = Duration::from_secs(60);
 
 // Discovery and membership
 
-/// Time after which a back-end that has not answered is reported. The node keeps waiting for it.
+/// Time after which a discovery backend is reported for not replying. The node keeps waiting for
+/// the reply.
 pub(crate) const SLOW_DISCOVERY_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Pause between two queries to a back-end. The first value applies after an error and while the
-/// back-end has found no other node, the second one otherwise.
+/// Delay between two queries to a discovery backend. The first value applies after an error, and
+/// while the backend has found no other node. The second value applies otherwise.
 pub(crate) const DISCOVERY_INTERVALS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(5));
 
-/// Shortest pause before a back-end is queried again because a node came up or went down.
+/// Minimum delay before a discovery backend is queried again because a node came up or went down.
 pub(crate) const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Longest pause after repeated panics of a back-end.
+/// Upper limit of the exponential backoff after a discovery backend has panicked.
 pub(crate) const MAX_DISCOVERY_BACKOFF: Duration = Duration::from_secs(32);
 
-/// Pause before a name is looked up again. The first value applies until the name was found
-/// `EMPTY_ANSWERS` times in a row, the second one afterwards.
+/// Delay between two DNS lookups of a host name. The first value applies until several lookups in a
+/// row have succeeded, and the second value afterwards.
 pub(crate) const DNS_LOOKUP_INTERVALS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(5));
 
-/// Time between two looks at the members. News of a process reach every linked node within it.
+/// Interval at which the cleanup tasks check which nodes are down. The news that a process has
+/// started or ended is expected to reach every linked node within one interval.
 pub(crate) const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for which a refusal must last that no retry can end. Another address may still admit the
-/// node.
+/// Time after which opening a table fails if a peer refuses this node permanently, for example for
+/// a wrong secret. Until then, another address may still admit the node.
 pub(crate) const JOIN_REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which any other failure must last, if the node never begins a cluster by itself.
+/// Time after which opening a table fails if the node cannot join for any other reason. Applies
+/// only if the node has no `bootstrap_timeout`, which is used otherwise.
 pub(crate) const JOIN_FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval at which `shut_out` looks at the obstacles.
+/// Interval at which a call that opens a table checks why the node has not joined its cluster.
 pub(crate) const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 // Failure detection
 
-/// Longest time for which a node counts as busy with one step, and by which a timeout is extended.
-/// A node that needs longer may hang, and is treated as frozen.
+/// Longest time for which a node may report itself busy with one step, such as a large transaction.
+/// Timeouts are extended by at most this time. A node that needs longer is treated as frozen.
 pub(crate) const MAX_BUSY_TIME: Duration = Duration::from_secs(120);
 
-/// Interval of the pings after a stall.
+/// Interval at which the heartbeat thread pings the peers after a pause of the process, until they
+/// have replied. The node does not act as leader meanwhile.
 pub(crate) const STALL_PING_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval at which a node that catches up pings its peers, and checks their answers.
+/// Interval at which a node that catches up after a pause pings its peers, and checks their
+/// replies.
 pub(crate) const CATCH_UP_PING_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval at which the tables are compared with their peers.
+/// Interval at which a table that defers its expiries after a pause checks if it has caught up.
 pub(crate) const DEFERRAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longest deferral. A link that is too thin for the writes of a table never lets it catch up.
+/// Longest time for which a table defers its expiries after a pause. Without a limit, a link that
+/// is too slow for the table's writes would defer them for ever.
 pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 
-/// Interval of additional pings on the data lane while the program asks how old the data is.
+/// Interval of the additional pings on the data connections while the application asks how stale
+/// this node's data is.
 pub(crate) const STALENESS_PING_INTERVAL: Duration = Duration::from_millis(200);
 
 // Writes
 
-/// Longest time for which a writer with `Ack::Local` is held up.
+/// Longest delay of a write with `Ack::Local` while the send queues to all peers are congested.
 pub(crate) const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_millis(5);
 
-/// Time after which the node does a job that the program has not done.
+/// Time after which the node's watchdog does the I/O, such as a flush, that it has left to a thread
+/// of the application.
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Interval at which the queue to a peer is checked while it has no room for a part.
+/// Interval at which a full send queue is checked while the next part of a sync waits for it.
 pub(crate) const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Timeout below which the timer is set at once.
+/// A wait for acknowledgements with a shorter timeout sets its timer at once. Longer waits set
+/// theirs only at the node's next tick, which most of them never reach.
 pub(crate) const SHORT_ACK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Upper limit of the time for which a proposal is repeated, whatever the caller's timeout.
+/// Longest time for which a transaction is proposed again to the leader, whatever the caller's
+/// timeout.
 pub(crate) const MAX_PROPOSAL_TIME: Duration = Duration::from_secs(300);
 
-/// Pause before a refused proposal is repeated, in which the conflicting write can reach this node.
+/// Delay before a refused transaction is proposed again, so that the conflicting write can reach
+/// this node first.
 pub(crate) const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Longest time for which a round waits for the callers of the one before.
+/// Longest time for which the leader delays a batch of requests, so that the callers of the
+/// previous batch can join it.
 pub(crate) const GROUP_COMMIT_WINDOW: Duration = Duration::from_millis(1);
 
-/// Interval at which the progress of a long job is checked.
+/// Interval at which the leader checks that a long request still makes progress.
 pub(crate) const LONG_JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time limit of one attempt to put a value back, and the pause before the next one.
+/// Timeout of one attempt to put back a value that a cancelled pop has removed.
 pub(crate) const PUT_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Delay between two attempts to put back a value that a cancelled pop has removed.
 pub(crate) const PUT_BACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Time for which delivered entries of a stream wait for the next call of their consumer.
+/// Time for which the stream entries that were delivered to a cancelled call are kept for the next
+/// call of the same consumer.
 pub(crate) const UNCLAIMED_ENTRIES_TTL: Duration = Duration::from_secs(60);
 
 // Locks and time slices
 
-/// Time for which a task waits for a lock before it hands the other tasks over.
+/// Time for which a task waits for a lock before it calls
+/// [`block_in_place`](crate::block_in_place), which moves the other tasks of its thread to another
+/// thread.
 pub(crate) const BLOCK_IN_PLACE_THRESHOLD: Duration = Duration::from_millis(2);
 
-/// Time for which the locks of some tables are held while another one is busy.
+/// Longest wait for a table's lock while a snapshot of several tables holds the locks of others.
+/// After a timeout, the snapshot releases all its locks and starts again.
 pub(crate) const MULTI_TABLE_LOCK_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Longest wait for the lock of a table that has victims. This thread may hold that lock itself, if
-/// a program writes to one table during a transaction of another.
+/// Longest wait for the lock of another table in order to evict its keys. The wait needs a limit,
+/// because this thread may itself hold that lock: an application can write to one table during a
+/// transaction on another.
 pub(crate) const EVICTION_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Time for which syncs are advanced without yielding. A step on a small table takes less time than
-/// yielding does.
+/// Time for which the sync task works before it yields. Yielding after each step would cost more
+/// than the step itself on a small table.
 pub(crate) const SYNC_TIME_SLICE: Duration = Duration::from_micros(100);
 
-/// Least time for which a compaction works before it yields.
+/// Minimum time for which the compaction of the heap works before it yields.
 pub(crate) const COMPACTION_TIME_SLICE: Duration = Duration::from_micros(200);
 
-/// Least time for which the upkeep task works on tables before it yields.
+/// Minimum time for which the garbage collection of the tables works before it yields.
 pub(crate) const GC_TIME_SLICE: Duration = Duration::from_micros(500);
 
-/// Time after which a round takes no further job, so that its thread can serve others.
+/// Time after which the leader adds no further request to a batch, so that its thread can run other
+/// tasks.
 pub(crate) const LEADER_TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// Longest turn of a background task.
+/// Upper limit of the time slice of a background task. On a busy thread, a slice grows to the time
+/// that the task had to wait for it.
 pub(crate) const MAX_TIME_SLICE: Duration = Duration::from_millis(10);
 
 // Background tasks
 
-/// Interval between the starts of two rounds of upkeep.
+/// Interval between the starts of two garbage collection passes over the tables.
 pub(crate) const GC_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time between two rounds.
+/// Delay before each garbage collection pass over the collections; see `node::garbage_collection`.
 pub(crate) const NODE_GC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval at which memory usage is measured.
 pub(crate) const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while the node joins. A sync can then fill a small container between two usual looks.
+/// Replaces [`MEMORY_POLL_INTERVAL`] while the node joins, because an initial sync can use up the
+/// memory of a small container between two ordinary measurements.
 pub(crate) const JOINING_MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time for which uses of keys are collected for one report.
+/// Time for which the node collects the uses of keys before it reports them to its peers, which
+/// need them for eviction.
 pub(crate) const KEY_USE_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Interval at which the node looks for the conflict functions of its tables.
+/// Interval at which the node checks that the conflict functions of its tables are available.
 pub(crate) const CONFLICT_FUNCTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 // Watches and publish/subscribe
 
-/// Time between two looks for expiries.
+/// Interval at which a table is checked for keys that have expired, in order to publish their
+/// expiry.
 pub(crate) const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time that such a look waits for the time of a strict table's leader.
+/// Timeout of the request by which such a check makes the leader of a strict table advance the
+/// table's time.
 pub(crate) const EXPIRY_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
+/// Longest sleep of a watch that waits for an expiry. Expiries use the table's time, which may jump
+/// during the sleep.
 pub(crate) const MAX_EXPIRY_SLEEP: Duration = Duration::from_secs(1);
 
-/// Interval at which a due expiry checks if the node has caught up after a pause.
+/// Interval at which a watch with a due expiry checks if the node has caught up after a pause.
 pub(crate) const EXPIRY_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time without a change after which the feed is trimmed.
+/// Time without a change after which a table's change feed is trimmed.
 pub(crate) const FEED_TRIM_DELAY: Duration = Duration::from_secs(3);
 
-/// The first and the longest pause before another attempt to get an element that this node has.
+/// First delay before a blocking pop is retried, if it got nothing although this node's copy has an
+/// element. The leader may not have that element yet.
 pub(crate) const MIN_KEY_WATCH_BACKOFF: Duration = Duration::from_millis(5);
 
+/// Upper limit of the delay that starts at [`MIN_KEY_WATCH_BACKOFF`] and doubles with each retry.
 pub(crate) const MAX_KEY_WATCH_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Interval of the upkeep while there is any.
+/// Interval at which peers are asked to acknowledge published messages, while any are
+/// unacknowledged.
 pub(crate) const PUBSUB_TICK: Duration = Duration::from_millis(50);
 
-/// Longest wait of a node for the subscriptions of its peers, after its start or a pause.
+/// Longest time for which a node waits to learn the subscriptions of its peers, after its start or
+/// a pause.
 pub(crate) const SUBSCRIPTION_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time limit of `Subscriber::settled` for a peer that does not answer.
+/// Longest time for which [`Subscriber::settled`](crate::Subscriber::settled) waits for a peer's
+/// reply.
 pub(crate) const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time after which a process that is out of reach is forgotten.
+/// Time after which the subscriptions and undelivered messages of an unreachable peer are
+/// discarded.
 pub(crate) const PUBSUB_PEER_EXPIRY: Duration = Duration::from_secs(60);
 
 // Snapshots and restores
 
-/// Time limit for the previous process of the node to release the directory.
+/// Time that the node's previous process gets to release the lock on the data directory.
 pub(crate) const DATA_DIR_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Limits of the interval between snapshots. Timers accept neither zero nor more than a few
-/// centuries.
+/// Lower limit of the interval between snapshots, because a timer does not accept zero.
 pub(crate) const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Upper limit of the interval between snapshots, because a timer overflows after a few centuries.
 pub(crate) const MAX_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
-/// Time limit for this node to catch up with a table.
+/// Longest time for which a restore waits for a table to catch up on this node.
 pub(crate) const RESTORE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time limit for one transaction to find its leader, and to be acknowledged.
+/// Timeout of one transaction of a restore, including the waits for a leader and for
+/// acknowledgements.
 pub(crate) const RESTORE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time limit for the peers to confirm a restore, after its last write.
+/// Time after the last write of a restore within which the peers must acknowledge all its writes.
 pub(crate) const RESTORE_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time between two looks at what the peers have confirmed.
+/// Interval at which a restore checks which writes the peers have acknowledged.
 pub(crate) const RESTORE_ACK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 // Startup and shutdown
 
-/// Time that a start which has failed waits at most until its port is free.
+/// Longest time for which a failed start waits until the node's port is free again.
 pub(crate) const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval at which a table that waits for the node or for a log is tried again.
+/// Interval at which opening a table, or removing a node, checks if it can continue.
 pub(crate) const NODE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval at which the waiting methods test their condition.
+/// Interval at which methods such as [`Node::wait_for_ready`](crate::Node::wait_for_ready) test
+/// their condition.
 pub(crate) const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time that a leaving node spends at most on handing over writes that no other node has.
+/// Timeout of each step of a shutdown that protects data, such as sending the writes that no other
+/// node has.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
+/// Timeout of the shorter steps of a shutdown: waiting until *all* peers have this node's writes,
+/// until they have released the node, and until its port is free.
 pub(crate) const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time in which a node must have left, once it has lost its vote.
+/// Time within which a removed node must have left the cluster, once it is no longer a voter.
 pub(crate) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Strict tables
 
-/// Interval of the looks for a leader, and of the other duties.
+/// Interval of the periodic work for strict tables, such as checking that there is a Raft leader.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_TICK: Duration = Duration::from_millis(250);
 
-/// Interval at which a waiting caller checks that its node still has a leader.
+/// Interval at which a waiting request checks that this node still has a Raft leader.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time within which a node must have kept up with a leader to count as led.
+/// This node counts as having a Raft leader if it has kept up with one within this time.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(1);
 
-/// Time without a leader from which a node does not serve. An election takes less.
+/// Time without a Raft leader after which the node reports its strict tables as unavailable. An
+/// ordinary election takes less.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_OUTAGE_THRESHOLD: Duration = Duration::from_millis(2_500);
 
-/// Time for which a node serves before it announces that. After a new leader is elected, the other
-/// nodes have this long to follow it, before their clients are sent to the fastest node.
+/// Time for which a node serves the strict tables before it announces that to its peers. After an
+/// election, the other nodes have this long to follow the new leader. Otherwise their clients would
+/// be sent to whichever node followed first.
 #[cfg(feature = "strict")]
 pub(crate) const SERVING_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
-/// Interval at which the leader looks for keys that have expired.
+/// Interval at which the Raft leader checks for keys that have expired.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time in which every member must confirm a reservation.
+/// Time within which every node must confirm the reservation of a database number.
 #[cfg(feature = "strict")]
 pub(crate) const RESERVATION_CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time after which the leader ends a reservation. Its asker is gone then.
+/// Time after which the leader releases the reservation of a database number. Its requester is
+/// presumed gone by then.
 #[cfg(feature = "strict")]
 pub(crate) const RESERVATION_TTL: Duration = Duration::from_secs(15);
 
-/// Time for which the answer to any other change waits until the linked nodes show it.
+/// Longest time for which the reply to a change of the catalog waits until the linked nodes have
+/// applied the change.
 #[cfg(feature = "strict")]
 pub(crate) const CATALOG_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time in which a removal must be logged, and the time in which it must take effect.
+/// Timeout for committing the removal of a voter, and again for the removal to take effect.
 #[cfg(feature = "strict")]
 pub(crate) const VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(7);

@@ -1,8 +1,8 @@
 //! Definitions of tables, and the one call that opens them.
 //!
 //! A table is shared with other programs, with Redis clients and with the configuration file, and
-//! any of them may have created it. So a [`Definition`] remembers which settings the program has
-//! named. A new table gets the defaults for the rest, and an existing table keeps its own.
+//! any of them may have created it. So a [`Definition`] remembers which settings the application
+//! has named. A new table gets the defaults for the rest, and an existing table keeps its own.
 //!
 //! For example, after `TOMBOLO CREATE carts POLICY merge_only`, the call
 //! `node.open::<Table<String, String>>("carts")` opens that table with `merge_only`, and stores
@@ -28,7 +28,7 @@ use tracing::Instrument;
 /// Number of records by which the types of a table are checked.
 const TYPE_CHECK_SAMPLE: usize = 64;
 
-/// The usual declaration of a table of Rust types.
+/// Returns the default configuration of a typed table.
 const fn typed(kind: Kind) -> TableConfig {
     TableConfig {
         kind,
@@ -84,10 +84,10 @@ pub struct Definition<'a, H: Handle> {
     function: Option<(&'a str, FunctionOf<H>)>,
 }
 
-/// The settings that a program has chosen, although it may have chosen their default values.
+/// The settings that an application has chosen, although it may have chosen their default values.
 #[derive(Clone, Copy)]
 struct NamedSettings {
-    /// True if the definition was made of a complete declaration.
+    /// True if the definition was made from a complete configuration.
     all: bool,
     policy: bool,
     owner_down: bool,
@@ -126,10 +126,12 @@ impl NamedSettings {
         }
     }
 
-    /// Returns the declarations with which to open a table that differs from `ours`, the best last.
+    /// Returns the configurations to try if the existing table, `theirs`, differs from `ours`. The
+    /// best one comes last.
     ///
-    /// A table also opens with a declaration that it had before it was altered. Releases before
-    /// 0.4.0 made `last_writer_wins` of a definition that names no policy, so that is tried too.
+    /// A table also opens with a configuration that it had before it was altered. Releases before
+    /// 0.4.0 used `last_writer_wins` for a definition that names no policy, so that policy is tried
+    /// too.
     fn alternatives(
         self,
         ours: &TableConfig,
@@ -287,7 +289,7 @@ impl<'a, H: Handle> Definition<'a, H> {
         self
     }
 
-    /// Gives the node the function, for this table.
+    /// Registers the definition's conflict function for this table, if it has one.
     fn register(&self, raw: &RawTable) {
         let codec = Codec::of(raw);
         match self.function {
@@ -301,7 +303,6 @@ impl<'a, H: Handle> Definition<'a, H> {
                 raw.add_resolver(name, of);
             }
         }
-        // The table may have come from a snapshot or a peer, with conflicts that waited for this.
     }
 }
 
@@ -313,7 +314,7 @@ fn resolved<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
 ) -> Resolution {
     let values = siblings.iter().map(|one| codec.decode_value(key, one.value));
     let (Ok(key), Ok(values)) = (codec.decode_key(key), values.collect()) else {
-        // A value of another type, perhaps of a newer version of the program, must not be lost.
+        // A value of another type, perhaps of a newer version of the application, must not be lost.
         return Resolution::KeepBoth;
     };
     match resolve(&key, values).map(|value| codec.value::<V, _>(&value)) {
@@ -328,21 +329,22 @@ pub trait Handle: Opens {}
 
 impl<H: Opens> Handle for H {}
 
-/// The part of [`Handle`] that programs cannot implement.
+/// The part of [`Handle`] that applications cannot implement.
 pub trait Opens: Sized {
     /// The type of the keys.
     type Key: Serialize + DeserializeOwned + 'static;
     /// The type of the values.
     type Value: Serialize + DeserializeOwned + 'static;
-    /// The declaration of a definition that has only a name.
+    /// The configuration of a definition that has only a name.
     const USUAL: TableConfig;
 
     /// Returns the handle of an open table, unless that has other types.
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError>;
 }
 
-/// Fails if there are records, and none of the first has the types. Single records may be those of
-/// another version of the program.
+/// Fails if the table has records, and none of the first [`TYPE_CHECK_SAMPLE`] can be decoded. Some
+/// failures are tolerated, because another version of the application may have written those
+/// records.
 fn check<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> Result<(), DecodeError> {
     let mut result = Ok(());
     for record in records.take(TYPE_CHECK_SAMPLE) {
@@ -365,7 +367,7 @@ fn wrong_types(raw: &RawTable, cause: &DecodeError) -> CreateError {
 
 /// Fails if this process has opened the table with types of other shapes than those of `H`.
 fn check_shapes<H: Handle>(raw: &RawTable) -> Result<(), CreateError> {
-    // The bytes of a plain table are text as well as a number.
+    // In a table of plain bytes, the same record can be read as text and as a number.
     if !raw.is_typed() {
         return Ok(());
     }
@@ -481,14 +483,15 @@ impl Node {
         let raw = self.open_raw(name, config, H::USUAL, named, sorts_as_bytes).await?;
         let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;
         check_shapes::<H>(&raw)?;
-        // Only now, because a function of other types would replace one that works.
+        // Register the function only after the type checks. A function for the wrong types would
+        // replace one that works.
         definition.register(&raw);
         Ok(handle)
     }
 
     /// Performs the steps of [`Node::open`] that do not depend on the types of keys and values.
-    /// `default_config` is the default declaration of the handle type. For `named` and `sorts_as_bytes`,
-    /// see [`NamedSettings::complete`].
+    /// `default_config` is the default configuration of the handle type. For `named` and
+    /// `sorts_as_bytes`, see [`NamedSettings::complete`].
     ///
     /// The function is not generic and returns a boxed future, so that it is compiled once, here.
     /// As a part of `open`, it would be compiled in the application for each type of table.
@@ -518,7 +521,8 @@ impl Node {
             while let Some(alternative) = untried.pop() {
                 match open(alternative).await {
                     Err(CreateError::Mismatch(found)) if found.theirs == refused.theirs => {}
-                    // The table was altered meanwhile, or a peer's declaration has replaced it.
+                    // The table was altered meanwhile, or a peer's configuration has replaced this
+                    // node's.
                     Err(CreateError::Mismatch(found)) => {
                         untried = named.alternatives(&config, &found.theirs, sorts_as_bytes);
                         refused.theirs = found.theirs;

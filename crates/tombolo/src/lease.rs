@@ -1,4 +1,13 @@
-//! Leases of Rust programs (rule 20).
+//! The leases of Rust applications (rule "Client leases"), and the task that renews leases and
+//! locks.
+//!
+//! Records that are written with a [`Lease`] disappear together when the lease ends, for example
+//! because its process has crashed. While the process runs, a [`LeaseTerm`] renews the lease in the
+//! background.
+//!
+//! Invariant: a holder measures each term from the moment at which it *sent* the request. The table
+//! starts the term later, when it executes the request. So the holder stops relying on a lease no
+//! later than the lease expires, provided that the clocks run at the same rate.
 
 use std::time::Duration;
 use tokio::sync::watch;
@@ -9,10 +18,10 @@ use tombolo_data::{Order, Transaction, TransactionError};
 use tombolo_node::{Ack, RawTable, WriteError, WriteRequest, debug_as};
 use tombolo_platform::timer::{sleep, timeout_at};
 
-/// Pause after a renewal that has failed.
+/// Delay before a failed renewal is retried.
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The user to whom the leases of programs belong.
+/// The user id that owns the leases of Rust applications.
 pub(crate) const USER: u64 = 0;
 
 /// Ties records to the lifetime of something in your application, such as a client connection. When
@@ -84,7 +93,8 @@ impl LeaseHolder {
 }
 
 impl Lease {
-    /// A lease whose caller has gone has no records, and ends with its term.
+    /// Requests a new lease, and starts to renew it. If the future is dropped, the lease may be
+    /// granted, but it has no records and expires after one term.
     pub(crate) async fn take(
         table: RawTable,
         length: Duration,
@@ -154,22 +164,22 @@ impl Drop for Lease {
     }
 }
 
-// MERGED: The term of a lock or a lease, as its holder knows it.
-
-/// A term that is renewed after each third, until this is dropped.
+/// The current term of a lease or lock, as its holder knows it. Until this value is dropped, a task
+/// renews the term whenever a third of it has passed.
 pub(crate) struct LeaseTerm {
-    /// The end of the term. The sender is dropped when a renewal has failed for good.
+    /// The end of the term. The sender is dropped when the lease is lost.
     until: watch::Receiver<Instant>,
     renewing: AbortHandle,
 }
 
 impl LeaseTerm {
-    /// Returns the nearest length that a term can have: 100 ms to a year.
+    /// Clamps the length of a term to the allowed range, from 100 ms to one year.
     pub(crate) fn clamp(length: Duration) -> Duration {
         length.clamp(Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600))
     }
 
-    /// Keeps a term that was `requested_at` for at that time. `renew` returns false if it has ended.
+    /// Starts to renew a term of `length` that was requested at `requested_at`. `renew` returns
+    /// false if the lease has already ended.
     pub(crate) fn keep_renewing<F>(
         table: &RawTable,
         requested_at: Instant,

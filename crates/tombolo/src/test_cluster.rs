@@ -1,4 +1,4 @@
-//! A cluster in one process, for the tests of programs.
+//! A cluster inside one process, for the tests of applications.
 
 use crate::{Node, NodeBuilder};
 use std::fmt;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tombolo_platform::timer::sleep;
 use tombolo_status::{NodeState, Status};
 
-/// Time after which a wait of the cluster fails the test.
+/// Time after which [`Cluster::settle`] panics, and so fails the test.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
@@ -42,7 +42,7 @@ type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
 pub struct Cluster {
     /// `None` for a node that has crashed.
     nodes: Vec<Option<Node>>,
-    /// For each node, the number of its side of the split.
+    /// For each node, the number of its side of the network partition.
     sides: Vec<usize>,
     configure: Configure,
 }

@@ -1,4 +1,7 @@
-//! Watching tables of Rust types.
+//! Watches: streams of the changes to a typed table, or to one key of a database.
+//!
+//! Both types wrap the [`Watch`] of `tombolo-node`. A [`TableWatch`] decodes its events, and a
+//! [`DatabaseWatch`] only reports that something has changed.
 
 use crate::codec::{Codec, DecodeError, EncodeError};
 use crate::database::Database;
@@ -166,9 +169,7 @@ where
     }
 }
 
-// MERGED: Watching a key of a database.
-
-/// Number of changes that one call takes at most.
+/// Maximum number of further changes that one call of [`DatabaseWatch::changed`] consumes.
 const MAX_DRAINED_CHANGES: usize = 4_096;
 
 /// The changes of one key of a [`Database`]; from [`Database::watch`]. It does not keep the node

@@ -1,6 +1,8 @@
-//! The content of a backup's blocks: a header, the declarations of its tables, then pieces of keys.
+//! The content of a backup file, inside the blocks of its container.
 //!
-//! The pieces of different tables alternate, so each begins with the number of its table. Within a
+//! A [`Header`] comes first, then the name and configuration of each table, and then the keys. A
+//! key is saved as one or more *pieces*: a string is one piece, and a large collection is many. The
+//! pieces of different tables alternate, so each begins with the number of its table. Within a
 //! table, the pieces of one key follow each other. No piece spans two blocks.
 
 use crate::debug_as;
@@ -27,17 +29,17 @@ pub(super) struct Header {
 pub(super) enum Item<'a> {
     /// A table. Tables are numbered in their order, from 0.
     Table(tombolo_wire::BackupTable),
-    /// A piece of a key in the table with this number, decoded and encoded.
+    /// A piece of a key: the number of its table, the decoded piece, and its encoded bytes.
     Piece(usize, Piece<'a>, &'a [u8]),
 }
 
-/// Appends a table.
+/// Appends the name and configuration of a table.
 pub(super) fn write_table(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     out.push(TABLE);
     tombolo_wire::encode_backup_config(out, name, config);
 }
 
-/// Appends what precedes a piece of the table with this number.
+/// Appends the tag and the table number that precede a piece.
 pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
     out.push(PIECE);
     out.extend_from_slice(&table.to_le_bytes());
@@ -69,9 +71,8 @@ fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {
     Some((Item::Piece(u32::from_le_bytes(*table) as usize, piece, encoded), rest))
 }
 
-// MERGED: Counting the records of a backup while it is transferred.
-
-/// Counts the records in the bytes of a backup: strings, and the members of collections.
+/// Counts the records of a backup while its bytes are transferred, for example to show progress.
+/// Each string and each element of a collection is one record.
 pub struct BackupRecordCounter {
     reader: ContainerReader,
     has_header: bool,
@@ -89,11 +90,12 @@ impl Default for BackupRecordCounter {
 }
 
 impl BackupRecordCounter {
-    /// Takes the next bytes of the file. Returns the number of records in the blocks that they end.
+    /// Takes the next bytes of the file. Returns the number of records in the blocks that these
+    /// bytes complete.
     ///
     /// # Errors
     ///
-    /// If the bytes are no backup that this release reads.
+    /// If the bytes are damaged, or are not a backup that this release can read.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<u64, Damage> {
         self.reader.push(bytes);
         let mut records = 0;

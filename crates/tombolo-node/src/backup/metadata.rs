@@ -1,13 +1,30 @@
-//! Carries the database number of a table along with that table.
+//! Saves and restores the records of system tables that a single table depends on.
+//!
+//! # Database numbers
 //!
 //! Most Redis clients select a table by a number. If `rooms` were restored without its number 4,
-//! `SELECT 4` would give them an empty table with other settings. The daemons keep the numbers in
+//! `SELECT 4` would give them an empty table with other settings. The servers keep the numbers in
 //! the table [`DATABASE_NUMBERS`], which a backup of all tables saves like any other.
 //!
 //! A backup of one table has only that table's records of [`DATABASE_NUMBERS`]. A restore of one
 //! table does not write these records, because another table may have the number by now. It reports
-//! them in [`RestoredTable::numbers`](crate::backup::RestoredTable::numbers), and the daemon then
+//! them in [`RestoredTable::numbers`](crate::backup::RestoredTable::numbers), and the server then
 //! assigns the numbers that are free.
+//!
+//! # Lua conflict functions
+//!
+//! A table's policy `lua(union@0271…)` names its function only by the digest of a library's text.
+//! The servers keep each such text in the table [`FUNCTION_TEXTS`], under that digest. A table that
+//! is restored without its text cannot resolve conflicts. Three rules prevent that:
+//!
+//! 1. A backup of one table also has the text that the table names, as a second table with one key.
+//! 2. A restore of one table also restores the text that the table names.
+//! 3. A restore never deletes a text, not even an exact restore. A table that is newer than the
+//!    backup may need the text. An unused text does no harm, because the text of a digest never
+//!    changes.
+//!
+//! A configuration file can define a table with `lua(union)` before any library is loaded. That
+//! policy names no text yet, so a restore completes it with the digest from the backup.
 
 use crate::node::Node;
 use std::collections::BTreeSet;
@@ -22,22 +39,8 @@ pub const DATABASE_NUMBERS: &str = "tombolo:databases";
 /// Name of the table that has the text of each library that a policy has named, by its digest.
 pub const FUNCTION_TEXTS: &str = "tombolo:policies";
 
-// MERGED: Carries the text of a Lua conflict function along with its table.
-//
-// A table's policy `lua(union@0271…)` names its function only by the digest of a library's text.
-// The daemons keep each such text in the table [`FUNCTION_TEXTS`], under that digest. A table that
-// is restored without its text cannot decide conflicts. Three rules prevent that:
-//
-// 1. A backup of one table also has the text that the table names, as a second table with one key.
-// 2. A restore of one table also restores the text that the table names.
-// 3. A restore never deletes a text, not even an exact one. A table that is newer than the backup
-//    may need it. An unused text does no harm, because the text of a digest never changes.
-//
-// A configuration file can declare a table with `lua(union)` before any library is loaded. That
-// policy names no text yet, so a restore completes it with the digest from the backup.
-
-/// Returns the declaration of [`DATABASE_NUMBERS`], and the saved form of each number that `table`
-/// has. `None` if it has no number.
+/// Returns the configuration of [`DATABASE_NUMBERS`], and an encoded piece for each database number
+/// of `table`. `None` if the table has no number.
 pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
     let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
     let mut keys = Vec::new();
@@ -63,8 +66,8 @@ pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
     Some((str::from_utf8(piece.key).ok()?.parse().ok()?, piece.string()?))
 }
 
-/// Returns the declaration of [`FUNCTION_TEXTS`], and the saved form of the text that `policy`
-/// names. `None` if the policy names no text, or if this node lacks the text.
+/// Returns the configuration of [`FUNCTION_TEXTS`], and an encoded piece with the text that
+/// `policy` names. `None` if the policy names no text, or if this node lacks the text.
 pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, Vec<u8>)> {
     let digest = policy.lua_digest()?.as_bytes();
     let texts = node.raw_table(FUNCTION_TEXTS)?;
@@ -85,11 +88,12 @@ pub(super) fn completes(saved: &Policy, known: &Policy) -> bool {
     saved.split_once('@').is_some_and(|(name, _)| name == known)
 }
 
-/// The state of a restore about the texts of functions.
+/// Tracks which Lua texts a restore needs, and which of them the backup has.
 #[derive(Default)]
 pub(super) struct RestoredTexts {
-    /// The table [`FUNCTION_TEXTS`] of the backup, with its number, until the restore opens it. It
-    /// waits for the declarations of all other tables, which tell the texts that are needed.
+    /// The backup's table [`FUNCTION_TEXTS`] with its number, until the restore opens it. That
+    /// happens after all other tables are known, because their policies decide which texts are
+    /// needed.
     pub(super) unopened: Option<(usize, BackupTable)>,
     /// The digests that the restored tables name.
     needed: BTreeSet<Vec<u8>>,

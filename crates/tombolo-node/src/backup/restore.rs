@@ -1,16 +1,16 @@
 //! Restores a backup while its bytes arrive.
 //!
-//! A backup has the declarations of its tables first, and then pieces of their keys. For each
-//! declaration, [`Restore`] opens or creates the table, and makes a `TableRestore` of it. The target
-//! compares each saved key with the table, and writes the keys that differ. Deletes wait until the
-//! whole file has arrived, so that a truncated file deletes nothing.
+//! A backup has the configurations of its tables first, and then the pieces of their keys. For each
+//! table, [`Restore`] opens or creates the table, and starts a [`TableRestore`]. That compares each
+//! saved key with the table, and writes the keys that differ. Deletes wait until the entire file
+//! has arrived, so that a truncated file deletes nothing.
 //!
 //! Three kinds of tables are special:
 //!
-//! - The records of a table with `owner_down=hide` are left alone: see
+//! - The records of a table with `owner_down=hide` are left alone; see
 //!   [`RestoreOptions::adopt_owned`].
-//! - The texts of Lua functions go with the tables that name them: see `function_texts`.
-//! - The database numbers go with their tables too: see `database_numbers`.
+//! - The texts of Lua functions go with the tables that name them; see `metadata.rs`.
+//! - The database numbers go with their tables too; see `metadata.rs`.
 
 use super::format::{self, Header, Item};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
@@ -79,7 +79,7 @@ pub struct Restore {
     options: RestoreOptions,
     reader: ContainerReader,
     header: Option<Header>,
-    /// The tables of the backup by their numbers. `None` for those that were not asked for.
+    /// The tables of the backup by their numbers. `None` for those that are not being restored.
     targets: Vec<Option<TableRestore>>,
     texts: RestoredTexts,
     /// The position of [`DATABASE_NUMBERS`] in the backup, if its records are only reported.
@@ -88,7 +88,8 @@ pub struct Restore {
     protected_keys: Vec<(String, Vec<u8>)>,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
-    /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
+    /// True from the start of a call of `feed` until it succeeds. If it is true at the next call,
+    /// some bytes may have been skipped.
     is_feeding: bool,
 }
 
@@ -114,7 +115,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the number of bytes that the restore keeps until their block or key is complete.
+    /// Returns the number of bytes that the restore buffers, because their block or key is not
+    /// complete yet.
     pub fn buffered_bytes(&self) -> usize {
         self.reader.buffered_bytes()
             + self.targets.iter().flatten().map(TableRestore::partial_key_bytes).sum::<usize>()
@@ -181,6 +183,7 @@ impl Restore {
         Ok(Restored { tables: targets.into_iter().map(|target| target.report).collect(), down })
     }
 
+    /// Returns true if the options select this table.
     fn wants(&self, table: &str) -> bool {
         let RestoreOptions { only, protected, .. } = &self.options;
         only.as_ref().map_or_else(|| protected.iter().all(|it| it != table), |only| only == table)
@@ -196,6 +199,7 @@ impl Restore {
         }
     }
 
+    /// Restores the items of one block, and writes the keys that the block completes.
     async fn restore_block(&mut self, block: &[u8]) -> Result<(), RestoreError> {
         let mut rest = block;
         if self.header.is_none() {
@@ -246,7 +250,7 @@ impl Restore {
     }
 
     /// Returns true if the restore or the backup is of one table, and that table is not
-    /// [`DATABASE_NUMBERS`]. Call this when the declaration of [`DATABASE_NUMBERS`] arrives.
+    /// [`DATABASE_NUMBERS`]. Call this when the configuration of [`DATABASE_NUMBERS`] arrives.
     fn is_of_other_table(&self) -> bool {
         let has_one_table = self.header.as_ref().is_some_and(|header| !header.has_all_tables);
         has_one_table && !self.targets.is_empty()
@@ -286,8 +290,8 @@ impl Restore {
         target.take(piece, encoded).await
     }
 
-    /// Opens the backup's table of Lua texts, if it has one that is wanted or needed. Call this
-    /// after the declarations of all tables. Further calls do nothing.
+    /// Opens the backup's table of Lua texts, if it has one that is selected or needed. Call this
+    /// after the configurations of all tables have arrived. Further calls do nothing.
     async fn open_texts(&mut self) -> Result<(), RestoreError> {
         let Some((number, table)) = self.texts.unopened.take() else { return Ok(()) };
         if self.wants(FUNCTION_TEXTS) || self.texts.needs_any() {
@@ -299,7 +303,8 @@ impl Restore {
     /// Opens a table of the backup, or creates it.
     async fn open(&mut self, table: BackupTable) -> Result<TableRestore, RestoreError> {
         let BackupTable { name, config: saved, had_fragments } = table;
-        // Any other run finds a table of the cluster when it tries to create it.
+        // This node may not know all tables yet. A real restore finds that out when it creates the
+        // table, but a dry run creates nothing.
         if self.options.dry_run {
             self.node
                 .wait_until_table_known(Some(&name))
@@ -336,13 +341,14 @@ impl Restore {
         Ok(target)
     }
 
-    /// Gives the saved digest to a table whose Lua policy has none, if that text is there now.
+    /// Changes a table's policy `lua(NAME)` to the saved `lua(NAME@DIGEST)`, if that text is
+    /// available now.
     async fn complete_policy(&self, target: &mut TableRestore) {
         let completed = target.completed_policy.take();
         let Some(saved) = completed.filter(|it| self.texts.has_text(&self.node, it)) else {
             return;
         };
-        // A daemon may have completed the policy meanwhile, from a library that was loaded.
+        // A server may have completed the policy meanwhile, from a library that was loaded.
         let complete = |mut config: TableConfig| {
             if completes(&saved, &config.policy) {
                 config.policy = saved.clone();
@@ -383,8 +389,9 @@ impl Restore {
         }
     }
 
-    /// Waits until the nodes that are up have all that this node has of the tables. That includes
-    /// keys which an earlier restore wrote. Returns the other members that lack some.
+    /// Waits until the nodes that are up have every write that this node has of the restored
+    /// tables. That includes the writes of an earlier restore. Returns the nodes that are down and
+    /// lack some.
     async fn confirm(&self, targets: &[TableRestore]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
@@ -424,8 +431,8 @@ impl Restore {
     }
 }
 
-/// Returns true if the keys of a table that was declared as `saved` mean the same in a table that
-/// is declared as `known`.
+/// Returns true if keys from a table with the configuration `saved` mean the same in a table with
+/// the configuration `known`.
 ///
 /// A backup has no siblings, so the policy hardly matters. For example, a table whose Lua library
 /// was edited after the backup has another digest, and must still be restored. Only two effects of
@@ -436,7 +443,7 @@ fn takes_keys_of(known: &TableConfig, saved: &TableConfig, had_fragments: bool) 
     expected.max_memory = known.max_memory;
     expected.merge = known.merge;
     expected.policy = known.policy.clone();
-    // A table with fragments had only strings.
+    // Releases up to 0.3.0 could split a table into fragments. Such a table had only strings.
     let may_have_collections = saved.takes_collections() && !had_fragments;
     *known == expected
         && known.policy.per() == saved.policy.per()

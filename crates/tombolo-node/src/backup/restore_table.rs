@@ -1,4 +1,10 @@
-//! The restore of one table.
+//! Restores the keys of one table, and defines the results and errors of a restore.
+//!
+//! Suppose that the backup has `a = 1` and `b = 2`, and the table has `a = 1` and `c = 3`.
+//! [`TableRestore`] skips `a`, because it is equal, and writes `b`. An exact restore also remembers
+//! the hashes of `a` and `b`, and deletes `c` at the end. So repeating a restore is safe and cheap.
+//!
+//! The writes are ordinary transactions, of limited size. A large collection spans several.
 
 use crate::blocking::yield_cpu;
 use crate::clock::now;
@@ -17,10 +23,11 @@ use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
 use tombolo_platform::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// Number of writes at which a transaction ends. It holds the table's lock on every node.
+/// The number of writes at which a transaction is committed. A transaction locks the table on every
+/// node, so it must stay short.
 const MAX_TRANSACTION_WRITES: usize = 1_024;
 
-/// Bytes of pieces at which a transaction ends.
+/// The size of the pieces at which a transaction is committed.
 const MAX_TRANSACTION_BYTES: usize = 256 << 10;
 
 /// What a restore does to the records of one table.
@@ -34,7 +41,7 @@ pub(super) enum RestoreMode {
     Exact,
 }
 
-/// A table that keys are restored to.
+/// The restore of one table.
 pub(super) struct TableRestore {
     pub(super) report: RestoredTable,
     /// The policy that the table has after the restore.
@@ -55,6 +62,7 @@ pub(super) struct TableRestore {
     ack: Ack,
 }
 
+/// A key whose last piece has not arrived yet.
 struct PartialKey {
     comparison: Comparison,
     pieces: Vec<Pieces>,
@@ -90,7 +98,7 @@ impl TableRestore {
         }
     }
 
-    /// Bytes of the key that is not complete yet.
+    /// Returns the size of the buffered pieces of the key that is not complete yet.
     pub(super) fn partial_key_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |open| open.bytes)
     }
@@ -101,7 +109,8 @@ impl TableRestore {
         piece: &Piece<'_>,
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
-        // An earlier release could save the grant of a lease while the table was being altered.
+        // Skip the internal records of client leases. An earlier release could save one while the
+        // table was being altered.
         if piece.key.starts_with(&LeaseId::RECORDS) {
             return Ok(());
         }
@@ -173,7 +182,8 @@ impl TableRestore {
         })
     }
 
-    /// Keeps [`TableRestore::delete_others`] from deleting those of `keys` that belong to this table.
+    /// Keeps [`TableRestore::delete_others`] from deleting those of `keys` that belong to this
+    /// table.
     pub(super) fn protect_keys(&mut self, keys: &[(String, Vec<u8>)]) {
         let Some(saved) = &mut self.saved else { return };
         let own = keys.iter().filter(|(table, _)| *table == self.report.name);
@@ -254,8 +264,6 @@ fn some_keys(table: &RawTable, cursor: u64) -> (Vec<Box<[u8]>>, u64) {
     };
     (keys, next)
 }
-
-// MERGED: The results of a restore.
 
 /// Result of a restore, or of its dry run.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,4 +1,11 @@
-//! Making a backup.
+//! Makes a backup while writers go on.
+//!
+//! A backup must show all its tables at one moment, but reading them can take minutes. So
+//! [`Node::snapshot_tables`] begins a copy-on-write snapshot of each table. If a client then
+//! overwrites `x` before the backup has read it, the old value stays in memory until it is saved.
+//! [`Backup`] reads the snapshots in small steps, and encodes their keys as `format.rs` describes.
+//!
+//! [`TableExport`] reads the same kind of snapshot as the keys of a Redis database.
 
 use super::format::{self, Header};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text};
@@ -15,10 +22,8 @@ use tombolo_data::saved::CollectionSaver;
 use tombolo_store::CowSnapshot;
 use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
-/// Number of keys after which the next table has its turn.
+/// The number of snapshot steps after which the backup goes on with the next table.
 const KEYS_PER_TURN: usize = 512;
-
-// MERGED: Tables as they were at one moment, read while writers go on.
 
 /// A backup in progress, from [`Node::backup`]. Iterate over it to get the bytes of the backup
 /// file, in chunks.
@@ -55,7 +60,8 @@ impl Node {
         self.wait_until_table_known(only).await.map_err(BackupError::TablesUnknown)?;
         let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
         if let Some(table) = strict.filter(|_| only.is_none()) {
-            // The log may bring further tables.
+            // Catching up with the Raft log may reveal further strict tables, so do that before
+            // listing them.
             self.confirm(&table).await?;
         }
         let mut tables = self.raw_tables();
@@ -97,10 +103,10 @@ impl Node {
         Ok(Backup { writer: Some(writer), sources, out })
     }
 
-    /// Begins a capture of each of `tables`, in their order and all at one moment. The
-    /// call waits until no transaction holds one of the tables.
+    /// Begins a copy-on-write snapshot of each of `tables`, all at the same moment, and returns
+    /// them in the same order. The call waits until no transaction has locked one of the tables.
     ///
-    /// The captures have every write to a strict table that was acknowledged before the call.
+    /// The snapshots have every write to a strict table that was acknowledged before the call.
     ///
     /// # Errors
     ///
@@ -112,7 +118,7 @@ impl Node {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call changes nothing.
+    /// Dropping the future has no effect.
     pub async fn snapshot_tables(
         &self,
         tables: &[RawTable],
@@ -258,14 +264,14 @@ pub enum BackupError {
     },
 }
 
-/// The keys of a table at one moment; from [`Node::snapshot_tables`].
+/// A copy-on-write snapshot of a table's keys, from [`Node::snapshot_tables`].
 ///
-/// Writers do not wait. The values that they replace stay in memory until they are read, within the
-/// limits of a [`Backup`](crate::backup::Backup).
+/// Writers do not wait for it. The values that they replace stay in memory until they are read,
+/// within the limits of a [`Backup`].
 pub struct TableSnapshotReader {
     name: String,
     snapshot: CowSnapshot,
-    /// The time of the table when the capture began.
+    /// The table's time when the snapshot began. Keys that had expired by then are left out.
     at: Millis,
     offset: ClockOffset,
 }
@@ -273,11 +279,12 @@ pub struct TableSnapshotReader {
 debug_as!(TableSnapshotReader, snapshot, table: snapshot.name);
 
 impl TableSnapshotReader {
-    /// Passes the next few keys to `see`, or none, in no order. Returns false at the end.
+    /// Passes the next few keys to `visit`, in no particular order. A step may pass no key. Returns
+    /// false at the end of the table.
     ///
     /// # Errors
     ///
-    /// [`BackupError::TooSlow`].
+    /// [`BackupError::TooSlow`], if the replaced values have taken too much memory.
     pub fn step(&mut self, visit: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
         let Some(batch) = self.snapshot.next() else { return Ok(false) };
         let batch = batch.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
@@ -291,7 +298,8 @@ impl TableSnapshotReader {
     }
 }
 
-/// The keys of a table at one moment, as Redis can store them; from [`TableSnapshotReader::into_export`].
+/// The keys of a table at one moment, as Redis can store them; from
+/// [`TableSnapshotReader::into_export`].
 ///
 /// Each key of a bag is a set, and a record with a lease expires at the end of the lease's term.
 pub struct TableExport {
@@ -307,12 +315,14 @@ impl TableExport {
         &self.name
     }
 
-    /// Passes the next few keys to `see`, or none, each with its value and expiry. Returns false at
-    /// the end. One step of a bag sorts all its objects, so call this on a thread that may block.
+    /// Passes the next few keys to `visit`, each with its value and expiry time. A step may pass no
+    /// key. Returns false at the end of the table.
+    ///
+    /// For a bag, one step sorts all its values, so call this on a thread that may block.
     ///
     /// # Errors
     ///
-    /// [`BackupError::TooSlow`].
+    /// [`BackupError::TooSlow`], if the replaced values have taken too much memory.
     pub fn step(
         &mut self,
         visit: impl FnMut(&[u8], ExportedValue<'_>, Option<std::time::SystemTime>),
@@ -320,7 +330,7 @@ impl TableExport {
         self.reader.step(visit).map_err(|_| BackupError::TooSlow { table: self.name.clone() })
     }
 
-    /// Returns what the keys so far do not express.
+    /// Returns what the export has lost so far, because Redis cannot represent it.
     pub fn losses(&self) -> ExportLosses {
         self.reader.losses()
     }

@@ -1,4 +1,10 @@
-//! Events of a node, and the hooks that are called with them.
+//! The events of a node, and the hooks that are called with them.
+//!
+//! The engine must never wait for the application. So it sends each [`NodeEvent`] into a bounded
+//! broadcast channel, and each [`EventStream`] or [`Hook`] reads at its own pace. A listener that
+//! falls too far behind gets [`NodeEvent::Missed`] in place of the oldest events.
+//!
+//! The hooks for nodes that go down have a second channel, which carries a [`CleanupGuard`].
 
 use super::functions::CallbackRunner;
 use crate::clock::ClockOffset;
@@ -126,7 +132,7 @@ pub enum NodeEvent {
     },
 }
 
-/// The events of one node.
+/// The sending ends of a node's event channels.
 #[derive(Clone)]
 pub(crate) struct Events {
     sender: broadcast::Sender<NodeEvent>,
@@ -148,7 +154,8 @@ impl Events {
         let _ = self.sender.send(event);
     }
 
-    /// Tells of a member that went down. `make_guard` is called only if there is a listener.
+    /// Notifies the `on_node_down` hooks that a node went down. `make_guard` is called only if
+    /// there is such a hook.
     pub(crate) fn emit_node_down(&self, make_guard: impl FnOnce() -> CleanupGuard) {
         if self.node_downs.receiver_count() > 0 {
             let _ = self.node_downs.send(Arc::new(make_guard()));
@@ -279,27 +286,28 @@ pub(crate) async fn run_hook(
     }
 }
 
-// MERGED: The moment at which a member went down, and the records that a clean-up after it must
-// spare.
-//
-// A hook may run for any time. The member may return meanwhile, and its new records may arrive
-// through any peer. So no link waits for the hook. Instead, the hook gets handles whose
-// writes leave the records as they are that the member wrote after it went down.
-
-/// The knowledge of this node at the moment at which it found a member down.
+/// Protects the new records of a node from a hook that cleans up after that node.
+///
+/// Suppose that node B goes down, and a hook on node A starts to delete B's sessions. The hook may
+/// run for any length of time. Meanwhile B restarts and writes a new session, which can reach A
+/// through any peer. The hook must not delete that session, and replication cannot wait for the
+/// hook.
+///
+/// So A records what it knew at the moment when B went down. The hook gets table handles with this
+/// guard, and their writes leave alone every record that B may have written since.
 pub(crate) struct CleanupGuard {
     /// The process that went down.
     pub(crate) node: NodeId,
-    /// The next process of that name, if it was known already.
+    /// The next process with the same node name, if it was already known.
     pub(crate) successor: Option<NodeId>,
-    /// The members with other names. This node is one, unless it is the successor.
+    /// The processes with other node names. They include this process, unless it is the successor.
     pub(crate) others: BTreeSet<Incarnation>,
-    /// The writes that each table had.
+    /// The version vector of each table at that moment.
     pub(crate) seen: BTreeMap<TableId, VersionVector>,
 }
 
 impl CleanupGuard {
-    /// Returns true if the member may have written `entry` after it went down.
+    /// Returns true if the node may have written `entry` after it went down.
     pub(crate) fn protects(
         &self,
         table: TableId,
@@ -307,17 +315,20 @@ impl CleanupGuard {
         entry: &EntryRef<'_>,
     ) -> bool {
         let owner = entry.owner();
-        // A renewal keeps the owner of its value, and the log of a strict table names no owner.
+        // The owner does not identify the writer of a TTL update, which keeps the owner of its
+        // value, nor that of a record in a strict table, whose owner is the Raft log.
         let is_anonymous = entry.meta.original.is_some() || owner == Incarnation::LOG;
         let is_of_successor = self.successor.as_ref().is_some_and(|next| {
             let is_later = offset.to_cluster(entry.timestamp.millis()).0 >= next.started / 1_000;
             owner == next.incarnation() || is_anonymous && is_later && !self.others.contains(&owner)
         });
         let is_old = self.seen.get(&table).is_some_and(|seen| seen.covers(entry.dot));
-        // An id does not tell its name, so every unknown process counts as a successor.
+        // An incarnation does not reveal its node name, so every unknown process counts as a
+        // successor.
         let is_of_others = self.others.contains(&owner)
             && (!is_anonymous || self.others.contains(&entry.dot.origin));
-        // An outcome belongs to the node that wrote it, whoever has written the merged values.
+        // A conflict resolution is owned by the node that resolved the conflict, but may contain a
+        // new value of the node that went down.
         is_of_successor || !is_old && (!is_of_others || entry.meta.is_resolution)
     }
 }

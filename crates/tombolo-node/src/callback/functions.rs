@@ -1,5 +1,12 @@
-//! Functions of the program that settle conflicts: resolvers, and functions that find the version
-//! of a value.
+//! The conflict functions that the application has registered, and the runner that calls its code.
+//!
+//! A table's configuration only names its conflict function, as in `resolve(merge_carts)`, because
+//! the configuration is replicated and code is not. Each node looks the name up in its own
+//! [`Functions`].
+//!
+//! Hooks, resolvers and discovery backends may block, panic or take long. The [`CallbackRunner`]
+//! therefore lists each call while it runs, so that the status can name the long ones. It also
+//! catches panics, and reports each faulty callback once, however often the fault repeats.
 
 pub use crate::encoding::field::Scalar as Version;
 pub use tombolo_store::{Resolution, Resolver, Sibling};
@@ -23,7 +30,7 @@ const MAX_FAULTS: usize = 64;
 /// Returns the version of a value, or `None` if it has none.
 pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
 
-/// The name of a function, and the table whose definition has brought it.
+/// The name of a function, and the table that it is registered for. `None` stands for all tables.
 type FunctionKey = (String, Option<String>);
 
 /// Returns the table's own function of that name, or else the one for all tables.
@@ -33,7 +40,7 @@ fn find<F: Clone>(all: &RwLock<BTreeMap<FunctionKey, F>>, name: &str, table: &st
     get(Some(table)).or_else(|| get(None)).cloned()
 }
 
-/// The functions that the program registered, by name.
+/// The conflict functions that the application has registered, by name.
 #[derive(Default)]
 pub(crate) struct Functions {
     /// Running calls of these functions, and their faults.
@@ -74,9 +81,9 @@ impl Functions {
     }
 }
 
-/// Runs a function of the program. Catches a panic, and returns it as text.
+/// Runs a function of the application. Catches a panic, and returns its message.
 fn catch_panic<R>(run: impl FnOnce() -> R) -> Result<R, String> {
-    // Unwind safety: the panic can leave only the user program's own state inconsistent.
+    // Unwind safety: the panic can leave only the application's own state inconsistent.
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         // `panic!` with a literal carries a `&str`, and with arguments a `String`.
         let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
@@ -84,14 +91,7 @@ fn catch_panic<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     })
 }
 
-// MERGED: Calls of the program's functions: those that are running, and the faults of those that
-// failed.
-//
-// Hooks, resolvers and discovery back-ends may block, panic or take long. Every call is
-// listed while it runs, so that the node's status can name long calls. A panic is reported once,
-// however often it repeats.
-
-/// Running calls of the program's functions, and the faults of those that failed.
+/// Calls the application's functions, and tracks the running calls and the faults.
 #[derive(Default)]
 pub(crate) struct CallbackRunner {
     /// Receives an event for each new fault.
@@ -128,7 +128,8 @@ impl CallbackRunner {
         called
     }
 
-    /// Does the same as [`CallbackRunner::call`] for a callback that cannot take long, and so is not listed.
+    /// Like [`CallbackRunner::call`], for a callback that cannot take long. The call is not listed
+    /// in the status.
     pub(crate) fn call_short<R>(
         &self,
         what: &str,
@@ -160,8 +161,8 @@ impl CallbackRunner {
         self.running.lock().1.values().filter(|task| task.is(what, table)).count()
     }
 
-    /// Records a fault of the program's function `what`. The first fault of a function and table is
-    /// logged and sent as an event; later ones are only counted.
+    /// Records a fault of the application's function `what`. The first fault of each function and
+    /// table is logged and emitted as an event. Later faults are only counted.
     pub(crate) fn fault(&self, what: &str, table: Option<&str>, cause: &str) {
         let now = monotonic_system_time();
         let mut faults = self.faults.lock();

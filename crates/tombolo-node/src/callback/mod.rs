@@ -1,4 +1,13 @@
-//! Functions of the program that the node calls: hooks, resolvers and version functions.
+//! Calls into the application's code: event hooks, conflict resolvers and version functions.
+//!
+//! That code may block, hang or panic, and the node must keep running. So every call goes through
+//! the [`CallbackRunner`], which catches panics and lists long calls in the status.
+//!
+//! - `events` broadcasts [`NodeEvent`]s to streams and hooks.
+//! - `functions` has the functions that the application has registered, and the runner.
+//! - `policy` applies a table's conflict policy to the siblings of a key.
+//!
+//! [`Callbacks`] is the engine's interface to the events and the runner.
 
 pub(crate) mod events;
 pub(crate) mod functions;
@@ -9,14 +18,12 @@ use events::{CleanupGuard, EventStream, Hook, Listener, NodeEvent, run_hook};
 use functions::{CallbackRunner, Resolver};
 use std::sync::Arc;
 
-// MERGED: The program's side of a node: the events that it is told, and the calls of its functions.
-
-/// Name of the calls that tell a resolver when a sync begins and ends. At most `MAX_SYNC_CALLBACKS` such
-/// calls run at once for each table.
+/// The name in the status of the calls that tell a resolver when a sync begins and ends.
 const SYNC_CALLBACK_NAME: &str = "resolver, around a sync";
+/// Maximum number of such calls that may run at once for one table.
 const MAX_SYNC_CALLBACKS: usize = 8;
 
-/// The listeners of the program, and its functions that are running.
+/// Emits the node's events, and starts calls of the application's hooks. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Callbacks {
     tasks: Arc<CallbackRunner>,
@@ -27,7 +34,7 @@ impl Callbacks {
         Callbacks { tasks }
     }
 
-    /// Returns the list through which every function of the program is called.
+    /// Returns the runner through which every function of the application is called.
     pub(crate) fn tasks(&self) -> &Arc<CallbackRunner> {
         &self.tasks
     }
@@ -36,7 +43,8 @@ impl Callbacks {
         self.tasks.events.emit(event);
     }
 
-    /// Tells of a member that went down. `make_guard` is called only if there is a listener.
+    /// Notifies the `on_node_down` hooks that a node went down. `make_guard` is called only if
+    /// there is such a hook.
     pub(crate) fn emit_node_down(&self, make_guard: impl FnOnce() -> CleanupGuard) {
         self.tasks.events.emit_node_down(make_guard);
     }
@@ -46,7 +54,8 @@ impl Callbacks {
         self.tasks.events.listen(life.running())
     }
 
-    /// Returns the departures from now until the node ends.
+    /// Returns a listener that gets a guard for each node that goes down, from now until this node
+    /// stops.
     pub(crate) fn node_downs(&self, life: &Lifecycle) -> Listener<Arc<CleanupGuard>> {
         self.tasks.events.node_downs(life.running())
     }

@@ -1,5 +1,18 @@
-//! Application of a table's policy: the value that readers see while a key has siblings, and the
-//! value that replaces them.
+//! Applies a table's conflict policy to the siblings of a key.
+//!
+//! Suppose that nodes A and B write different values to `cart:1` on two sides of a network
+//! partition. After the merge, the key has both values as siblings (rule "Siblings"). The table's
+//! [`ConflictResolver`] turns them into a [`PolicyDecision`], which is used twice:
+//!
+//! - At once, each read gets the decided value, through [`SiblingView`]. This writes nothing.
+//! - Once every node has the siblings, a background pass replaces them by the decided value.
+//!
+//! All nodes must reach the same decision. So they see the siblings in the same order, and an
+//! application's resolver is called twice, to detect one that is not deterministic.
+//!
+//! The application's function may also hang or panic for some key. The [`CallMonitor`] remembers
+//! such keys, so that readers treat them as unresolved for a while. The function keeps deciding all
+//! other keys.
 
 use super::functions::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::clock::{moment, monotonic};
@@ -15,24 +28,25 @@ use tombolo_store::{SiblingView, ViewResult};
 /// Longest time for which readers skip a key after the function panicked, in milliseconds.
 const PANIC_PAUSE_MILLIS: u64 = 1_000;
 
-/// Age in milliseconds at which a call counts as stuck.
+/// Age in milliseconds at which a running call counts as stuck.
 const STUCK_CALL_MILLIS: u64 = 100;
 
-/// Number of stuck calls at which the function is asked about no key, because each takes a thread.
+/// Number of stuck calls at which the function is not called for any key, because each stuck call
+/// occupies a thread.
 const MAX_STUCK_CALLS: usize = 16;
 
-/// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
-/// that never decides.
+/// Returns true if the policy can leave a conflict unresolved: either it calls a function, which
+/// may fail, or it is `merge_only`, which never decides.
 pub(crate) fn has_function(policy: &Policy) -> bool {
     *policy == Policy::MergeOnly || calls_application(policy)
 }
 
-/// Returns true if the policy calls a function of the program: a resolver or a version function.
+/// Returns true if the policy calls a Lua function, a resolver or a version function.
 fn calls_application(policy: &Policy) -> bool {
     matches!(policy, Policy::Lua(_)) || registered_name(policy).is_some()
 }
 
-/// Returns the name under which a program must have registered the function of a policy.
+/// Returns the name under which the application must register the policy's function, if it has one.
 pub(crate) fn registered_name(policy: &Policy) -> Option<&str> {
     match policy {
         Policy::Resolve(name) => Some(name),
@@ -53,14 +67,14 @@ pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String 
     format!("the function of policy={policy} is missing, so conflicts stay unresolved; {remedy}")
 }
 
-/// Policy of a table, with the functions that it needs to judge siblings.
+/// The conflict policy of one table, with access to the functions that the policy calls.
 pub(crate) struct ConflictResolver {
     table: String,
     policy: Policy,
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
     versions: Option<VersionSource>,
-    /// True if the policy calls a function of the program.
+    /// True if the policy calls a Lua function, a resolver or a version function.
     pub(crate) calls_application: bool,
     /// The form of the records if the table is a bag.
     pub(crate) objects: BagFormat,
@@ -68,6 +82,7 @@ pub(crate) struct ConflictResolver {
     monitor: CallMonitor,
 }
 
+/// Where the version of a value comes from: a field of the value, or a registered function.
 enum VersionSource {
     Path(Path),
     Named(String),
@@ -94,10 +109,10 @@ impl ConflictResolver {
         functions: &Arc<Functions>,
     ) -> ConflictResolver {
         let policy = &config.policy;
-        // The path is parsed only once, because each read of siblings asks the policy.
+        // Parse the path only once, because every read of a key with siblings applies the policy.
         let versions = policy.field().map(|field| match Path::parse(field) {
             Ok(path) => VersionSource::Path(path),
-            // Any other text is the name of a version function that the program registered.
+            // Any other text is the name of a version function that the application registered.
             Err(_) => VersionSource::Named(field.to_owned()),
         });
         let second = policy.per().and_then(|field| Path::parse(field).ok()).map(|path| {
@@ -115,7 +130,7 @@ impl ConflictResolver {
         }
     }
 
-    /// Returns the resolver, if the policy names one that the program registered.
+    /// Returns the resolver, if the policy names one that the application registered.
     pub(crate) fn resolver(&self) -> Option<Arc<dyn Resolver>> {
         match &self.policy {
             Policy::Resolve(name) => self.functions.resolver(name, &self.table),
@@ -135,8 +150,9 @@ impl ConflictResolver {
         }
         #[deny(clippy::wildcard_enum_match_arm)]
         match &self.policy {
-            // `newest` chooses the newest sibling. Under the other policies, siblings come only
-            // from before an alteration of the table, or from concurrent writers in one island.
+            // `newest` chooses the newest sibling. Under the other policies, siblings exist only if
+            // they predate an alteration of the table, or were written concurrently on one side of
+            // a partition.
             Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::LargerSideWins => {
                 PolicyDecision::Keep(siblings.len() - 1)
             }
@@ -156,7 +172,7 @@ impl ConflictResolver {
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         let found: Result<Vec<Option<Version>>, String> = match &self.versions {
             None => return PolicyDecision::Keep(siblings.len() - 1),
-            // Reading a field runs no code of the program, so it needs no guard.
+            // Reading a field runs no code of the application, so there is no panic to catch.
             Some(VersionSource::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
             Some(VersionSource::Named(name)) => match self.functions.versioner(name, &self.table) {
                 Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
@@ -169,8 +185,9 @@ impl ConflictResolver {
         };
         match found {
             Ok(found) => {
-                // The siblings are in the order of rule 8, the newest last. So all nodes break a
-                // tie between equal versions in the same way.
+                // All nodes have the siblings in the same order, with the newest last
+                // (rule "Siblings"). So they all break a tie between equal versions in the same
+                // way.
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
                 PolicyDecision::Keep(best.unwrap_or_default())
             }
@@ -199,18 +216,21 @@ impl ConflictResolver {
         }
     }
 
-    /// True if this node itself must have the function. That holds for Lua in a daemon, because
-    /// every daemon gets the text. Other nodes can leave a conflict to a peer that has one.
+    /// True if this node itself is expected to have the function. That applies to a Lua function on
+    /// a server, because every server receives its source. Other nodes can leave a conflict to a
+    /// peer that has the function.
     pub(crate) fn needs_own_function(&self) -> bool {
         matches!(self.policy, Policy::Lua(_)) && self.functions.interpreter().is_some()
     }
 
-    /// True if the function is missing, and may still come: its text travels in another table.
+    /// True if a Lua function is missing. Its source is replicated in another table, and may still
+    /// arrive.
     pub(crate) fn awaits_function(&self) -> bool {
         matches!(self.policy, Policy::Lua(_)) && self.lacks_function()
     }
 
-    /// Returns the decision of a function in Lua. It has a budget, so no clock watches it.
+    /// Returns the decision of a Lua function. The interpreter limits the function's work, so the
+    /// call needs no [`CallMonitor`].
     fn by_lua_function(
         &self,
         function: &str,
@@ -229,12 +249,13 @@ impl ConflictResolver {
         }
     }
 
-    /// Calls a function of the program about a key of the table.
+    /// Calls a function of the application for `key`. Catches a panic, and tracks whether the call
+    /// hangs.
     fn call<R>(&self, what: &str, key: &[u8], run: impl FnOnce() -> R) -> Result<R, String> {
         self.monitor.track(key, || self.functions.tasks.call(what, Some(&self.table), run))
     }
 
-    /// True if the function takes too long for `key`. Nobody must then wait for another call.
+    /// True if a call for `key` would probably hang. Callers must then not start another one.
     pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
         self.calls_application && self.monitor.is_stuck(key)
     }
@@ -244,8 +265,8 @@ impl ConflictResolver {
         self.monitor.stuck().len()
     }
 
-    /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
-    /// it is not deterministic, and the key stays unresolved.
+    /// Returns the decision of the application's resolver, which is called twice. If the two
+    /// results differ, the resolver is not deterministic, and the key stays unresolved.
     fn by_resolver(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> PolicyDecision {
         let Some(resolver) = self.functions.resolver(name, &self.table) else {
             return PolicyDecision::Unresolved(format!(
@@ -274,7 +295,7 @@ impl ConflictResolver {
 
 impl SiblingView for ConflictResolver {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
-        // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
+        // Never resolve resolutions again: two nodes whose resolvers disagree would loop for ever.
         if siblings.iter().all(|entry| entry.meta.is_resolution) {
             return ViewResult::Sibling(siblings.len() - 1);
         }
@@ -323,13 +344,10 @@ fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
     }
 }
 
-// MERGED: The keys for which a table's function hangs or has panicked. It is not asked about them
-// again meanwhile, and goes on deciding all other keys.
-
-/// The running and the failed calls of one table's function.
+/// Tracks the keys for which one table's conflict function is running, or has recently panicked.
 #[derive(Default)]
 struct CallMonitor {
-    /// The key and the beginning of each running call.
+    /// The key and the monotonic start time of each running call.
     running: Mutex<Vec<(Box<[u8]>, Millis)>>,
     panicked: Mutex<PanickedKeys>,
 }
@@ -342,7 +360,8 @@ struct PanickedKeys {
 }
 
 impl CallMonitor {
-    /// Makes a call about `key`. Its error is a panic that it has caught.
+    /// Runs `call`, and lists it under `key` meanwhile. An error from `call` stands for a caught
+    /// panic.
     fn track<R, E>(&self, key: &[u8], call: impl FnOnce() -> Result<R, E>) -> Result<R, E> {
         let listed = (Box::from(key), monotonic());
         self.running.lock().push(listed.clone());
@@ -372,13 +391,13 @@ impl CallMonitor {
         stuck.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns true if a call about `key` would probably hang.
+    /// Returns true if a call for `key` would probably hang.
     fn is_stuck(&self, key: &[u8]) -> bool {
         let stuck = self.stuck();
         stuck.iter().any(|it| **it == *key) || stuck.len() >= MAX_STUCK_CALLS
     }
 
-    /// Returns true if a call about `key` has just panicked.
+    /// Returns true if a call for `key` has panicked within about the last [`PANIC_PAUSE_MILLIS`].
     fn has_panicked(&self, key: &[u8]) -> bool {
         let panicked = self.panicked.lock();
         monotonic() < panicked.until && panicked.keys.contains(key)

@@ -1,7 +1,9 @@
 //! The keys and values of typed tables as JSON, for tools that do not know their types.
 //!
-//! JSON says less than the bytes: it has no sizes of numbers, no order of fields, and no numbers of
-//! variants. So JSON is written in the form of an *example*, a key or value that the table has.
+//! JSON carries less information than the stored bytes: it lacks the widths of numbers, the order
+//! of fields, and the numbers of variants. For example, the key `7` could be a `u8` or an `i64`. So
+//! the conversion from JSON copies these details from an *example*: a key or value that the table
+//! already has.
 
 use super::{key, msgpack};
 use serde_json::value::RawValue;
@@ -17,8 +19,8 @@ pub(crate) fn show_key(kind: Kind, key: &[u8]) -> Option<String> {
     }
 }
 
-/// Returns the bytes that the program writes for the key `json`. `None` if the example does not
-/// tell them.
+/// Returns the bytes that the application would write for the key `json`. Returns `None` if the
+/// example does not determine them.
 pub(crate) fn write_key(kind: Kind, json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     match kind {
         Kind::OrderedSet => key::json::write(json, example),

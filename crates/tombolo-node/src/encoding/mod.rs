@@ -1,5 +1,14 @@
-//! The formats in which typed tables store keys and values: MessagePack, the order-preserving key
-//! format, and their JSON form. The node reads them to show records and to compare their fields.
+//! The formats in which tables store Rust keys and values.
+//!
+//! | module | format | used for |
+//! |---|---|---|
+//! | [`msgpack`] | MessagePack with field names | typed values, and the keys of unsorted tables |
+//! | [`key`] | bytes that sort like the keys | the keys of sorted tables |
+//! | [`plain`] | text, bytes or JSON | tables that are shared with Redis clients |
+//!
+//! The typed API is in the crate `tombolo`, but the formats are here, because a node must read them
+//! without knowing the Rust types. [`json`] converts records to and from JSON for the tools, and
+//! `field` reads the field that a conflict policy compares.
 
 pub mod error;
 pub(crate) mod field;

@@ -40,7 +40,7 @@ pub fn form<'v, T: Deserialize<'v>>() -> Form {
     T::deserialize(Probe).err().unwrap_or(Form::Json)
 }
 
-/// Text or bytes, for a type that has asked [`Probe`] for these.
+/// A deserializer that passes text or bytes on unchanged.
 struct Verbatim<'v>(&'v [u8]);
 
 impl<'de> Deserializer<'de> for Verbatim<'de> {
@@ -76,7 +76,8 @@ impl<'de> Deserializer<'de> for Verbatim<'de> {
     }
 }
 
-/// A deserializer whose error tells what a type has asked for.
+/// A deserializer that always fails. Its error is the [`Form`] that the type's `Deserialize` asked
+/// for.
 struct Probe;
 
 impl de::Error for Form {
@@ -131,7 +132,8 @@ impl<'de> SeqAccess<'de> for Probe {
     }
 }
 
-/// The probe of a list's element. It does not look deeper, so a type that contains itself ends.
+/// Like [`Probe`], for the element type of a list. It does not descend further, so that probing a
+/// recursive type terminates.
 struct Element;
 
 impl<'de> Deserializer<'de> for Element {

@@ -1,4 +1,8 @@
-//! The outermost shape of a Rust type, which tells other types from other versions of a type.
+//! Classifies a Rust type as a number, text, a list and so on.
+//!
+//! Opening a table uses this to tell a wrong type from a newer version of the right one. For
+//! example, a struct that has gained a field keeps its shape, but a `String` in place of a `u64`
+//! does not.
 
 use serde::de::{self, DeserializeOwned, Deserializer, Visitor};
 use std::fmt::Display;

@@ -1,4 +1,20 @@
-//! Life of a link: coming up, its tasks, and its end.
+//! Dials and accepts links, runs their tasks, and ends them.
+//!
+//! A link consists of three TCP connections: data, control and topics. Suppose that node A dials B.
+//! A opens the connections one after the other, and sends the same random link number in each
+//! handshake. B collects them by that number in [`PendingLinks`]. When all three are there, each
+//! node calls [`Engine::link_up`], which tells the state machine and starts a reader for each
+//! connection. When any task of the link ends, the entire link ends.
+//!
+//! Invariant: there is at most one link to each process. Links come up and go down under one lock,
+//! so the state machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
+//!
+//! # Unauthenticated connections
+//!
+//! Anybody can connect to the port, so the number of connections that have not finished their
+//! handshake is limited. A new connection is never refused, because a flood would then lock real
+//! nodes out. It replaces the oldest connection instead; see [`UnauthenticatedTasks`]. A real node
+//! sends its hello at once, and so finishes before it becomes the oldest.
 
 use super::reader::input::ConnectionError;
 use super::{Engine, reader};
@@ -30,26 +46,18 @@ use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 /// Largest number of connections that have not sent a byte yet: in total, and from one address.
 const MAX_IDLE_CONNECTIONS: (usize, usize) = (256, 64);
 
-/// Largest number of handshakes under way: in total, and from one address.
+/// The maximum number of incoming handshakes in progress: in total, and from one IP address.
 const MAX_HANDSHAKES: (usize, usize) = (128, 64);
 
-// MERGED: Dialling of links to other nodes.
-
-// MERGED: Accepting links that other nodes dial.
-
-// MERGED: Limits on connections that have not proved yet that they belong to a node.
-//
-// No connection is refused. If there is no room, a new connection replaces the oldest, or the
-// oldest from its own address if that address has too many. A real node sends its hello as soon as
-// it is connected. So it finishes before it is replaced, however many connections stay silent.
-
 impl Engine {
-    /// Adds a link whose lanes are all connected.
+    /// Adds a link whose three connections have finished their handshakes, or drops it if another
+    /// link to the same process takes precedence.
     ///
-    /// If two processes dial each other at once, the lower incarnation decides which link stays, so
-    /// that both ends choose the same. The lower process accepts no link beside one that it has
-    /// dialled and confirmed. The higher process gives up its own link in that case. Neither
-    /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
+    /// If two processes dial each other at once, both ends must keep the same link: the one that
+    /// the lower incarnation has dialled. So the lower process accepts no link while it has dialled
+    /// and confirmed one, and the higher process replaces its own link by the lower one's. Neither
+    /// process confirms a link while one is up. So an established link is replaced only after one
+    /// end has lost it.
     fn link_up(self: &Arc<Self>, link: Link, incoming: ReadingEnds, peer: AuthenticatedPeer) {
         let AuthenticatedPeer { address, nodes, protocol, profile, .. } = peer;
         if link.peer().started > tombolo_core::latest_believed_start(crate::clock::now()) {
@@ -66,7 +74,7 @@ impl Engine {
             }
             self.end_link(&old, "a newer connection replaced it");
         }
-        // The handshake may have begun before a drill cut the link.
+        // The handshake may have begun before fault injection cut the link.
         if self.life.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
             return;
         }
@@ -79,7 +87,8 @@ impl Engine {
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.links.add(&link);
         self.upgrade.send_releases(&link);
-        // Before `Linked`, so that the peer knows the strict tables before it opens others.
+        // Send this before `Linked`, so that the peer knows the names of the strict tables before
+        // it opens other tables.
         self.links.greet_strict(&link);
         self.handle(Event::Linked { peer: link.peer().clone(), site, nodes });
         drop(linking);
@@ -87,7 +96,8 @@ impl Engine {
     }
 
     fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: ReadingEnds) {
-        // A task for each, because a reader may wait for a table or for the node machine.
+        // Each connection has its own task, because one reader may wait for a table or for the
+        // state machine, and the others must go on.
         self.spawn_for(link, move |engine, link| async move {
             engine.handle_read_error(&link, &reader::run_data(&engine, &link, incoming.data).await)
         });
@@ -115,7 +125,8 @@ impl Engine {
         });
     }
 
-    /// Runs a task for as long as the link is up. The link ends with the task, which returns why.
+    /// Runs a task for as long as the link is up. If the task returns, the link ends, and the
+    /// returned text is logged as the reason.
     fn spawn_for<F: Future<Output = String> + Send + 'static>(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -139,8 +150,8 @@ impl Engine {
         });
     }
 
-    /// Bans the peer for a while if it caused the link to end. Returns the reason why the link
-    /// ended.
+    /// Handles the error that ended a reader, and returns it as text. A peer that has sent invalid
+    /// data is banned for a while.
     fn handle_read_error(&self, link: &Link, error: &ConnectionError) -> String {
         let why = error.to_string();
         if error.is_fault() {
@@ -169,7 +180,8 @@ impl Engine {
         }
     }
 
-    /// Tells the node machine that its name is free, if the last refusal is at least `ago` old.
+    /// Tells the state machine that this node's name is free, if peers have refused the name as
+    /// taken, but not within the last `ago`.
     pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
         if self.admission.forget_name_refusals(ago) {
             self.handle(Event::NameTaken { taken: false });
@@ -180,7 +192,8 @@ impl Engine {
         let why = link.explain(why, self.links.timeouts().node_timeout);
         tracing::info!(peer = link.peer().name, why, "the link is down");
         self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
-        // The link may have made this node sure since the last tick.
+        // Update this while the link is still there: since the last tick, the link may have shown
+        // that this node knows all tables.
         self.membership.may_miss_tables(&self.driver);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
@@ -194,10 +207,11 @@ impl Engine {
     }
 }
 
-/// Result of an attempt: the node that answered, which may be this node itself, or the error.
+/// The result of dialling: the node that replied, which may be this node itself, or the error.
 type DialOutcome = Result<NodeId, HandshakeError>;
 
-/// Tries once to link with each address that the node machine asks for, and reports the results.
+/// Dials each address that the state machine requests once, and reports the result as
+/// `Event::Dialled`.
 pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
     while let Some(address) = addresses.recv().await {
         let dialler = Arc::clone(&engine);
@@ -209,8 +223,9 @@ pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: Unbounded
     }
 }
 
-/// Dials all addresses of a name at the same time. Returns the most informative result. From best
-/// to worst: another node, a refusal, silence, a closed port, this node itself.
+/// Resolves a host name, and dials all its addresses at the same time. Returns the most informative
+/// result. From best to worst: another node, a refusal, another error, no reply, a closed port,
+/// this node itself.
 async fn dial_name(engine: &Arc<Engine>, name: &str) -> DialOutcome {
     let late = || unreachable("the DNS lookup timed out".to_owned());
     let found = tokio::time::timeout(CONNECT_TIMEOUT, discovery::addresses(name)).await;
@@ -240,7 +255,7 @@ fn unreachable(cause: String) -> HandshakeError {
     HandshakeError::Unreachable(cause)
 }
 
-/// Translates the outcome of an attempt for the node machine.
+/// Translates the result of dialling for the state machine.
 fn dial_result_of(dialled: DialOutcome) -> DialResult {
     match dialled {
         Ok(peer) => DialResult::Node(peer),
@@ -264,8 +279,8 @@ fn is_refusal(error: &HandshakeError) -> bool {
     }
 }
 
-/// Dials an address, and retries while the refusal is temporary. That is the case if the other side
-/// still counts an earlier process of this node as alive.
+/// Dials an address. Retries while the peer refuses this node's name as taken, because the peer may
+/// still consider an earlier process of this node to be up.
 async fn dial_with_retries(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     loop {
         let offset = engine.driver.lock_for(None).clock().ahead();
@@ -289,7 +304,7 @@ async fn dial_with_retries(engine: &Arc<Engine>, address: SocketAddr) -> DialOut
     }
 }
 
-/// Logs why an attempt failed.
+/// Logs why dialling has failed, and handles a refusal by an authenticated peer.
 fn log_dial_error(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
     match (error.refusal(), error) {
         (_, HandshakeError::Tls(_) | HandshakeError::LargePackets) => {
@@ -345,14 +360,15 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, Handsha
     Ok(stream)
 }
 
-/// Dials a link as soon as few enough handshakes are under way.
+/// Dials a link. Waits for a permit first, because the number of outgoing handshakes is limited. A
+/// slow handshake returns its permit early, since its peer may be suspended.
 async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
-    // Connect first, so that silent addresses never hold up the others.
+    // Connect before taking a permit, so that addresses which do not reply never delay the others.
     let first = connect(engine, address).await?;
     let (first, permit) = match engine.admission.gate().try_permit() {
         Some(permit) => (first, permit),
         None => {
-            // The other side would close a connection that stays silent during the wait.
+            // The peer would close a connection that sends nothing during the wait.
             drop(first);
             let permit = engine.admission.gate().permit().await;
             if let Some(peer) = engine.driver.linked_at(address) {
@@ -370,9 +386,9 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     }
 }
 
-/// Makes all lanes of a link. `first` is the connection for the data lane.
+/// Opens the three connections of a link, and adds the link. `first` becomes the data connection.
 async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> DialOutcome {
-    // The number tells the other side which lanes make up one link.
+    // The number tells the peer which connections belong to one link.
     let number: u64 = random();
     let nodes = |kind| move || Ok(engine.driver.nodes_for_handshake(kind));
     let (data, peer) = security::dial(
@@ -414,8 +430,8 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
         last => last?,
     };
     if second.id != peer.id || third.id != peer.id {
-        // The process behind the address was replaced between two lanes. The next attempt meets
-        // only the new one.
+        // The process at the address was replaced between two connections. The next attempt will
+        // reach only the new process.
         return Err(HandshakeError::Timeout);
     }
     let connections = Connections { data, control, topics };
@@ -437,11 +453,13 @@ async fn dial_connection(
     security::dial(stream, engine.admission.local(), kind, number, confirm).await
 }
 
-/// Lanes that wait for the other lanes of their link, by peer and link number.
+/// Authenticated connections that wait for the other connections of their link, by the peer's
+/// incarnation and the link number.
 type PendingLinks =
     Mutex<BTreeMap<(Incarnation, u64), BTreeMap<ConnectionKind, (Connection, AuthenticatedPeer)>>>;
 
-/// The port for other nodes. Fields are dropped in their order, so it is free when that is told.
+/// The listener for other nodes. Fields are dropped in their order, so the listener is closed
+/// before `_freed` announces that the port is free.
 pub(crate) struct PeerPort {
     listener: Listener,
     _freed: DropGuard,
@@ -500,8 +518,8 @@ async fn handshake(
     address: SocketAddr,
 ) {
     let Err(error) = accept_connection(&engine, &pending, stream).await else { return };
-    // These cases are normal and not worth a warning: a node dialled itself, a drill cut the link,
-    // two dialled each other at once, or a port check closed the connection.
+    // These cases are normal and not worth a warning: a node dialled itself, fault injection cut
+    // the link, two nodes dialled each other at once, or a port check closed the connection.
     let is_normal = match error.refusal() {
         None => !matches!(error, HandshakeError::Tls(_)),
         Some(refusal) => {
@@ -515,7 +533,8 @@ async fn handshake(
     }
 }
 
-/// Does the handshake of one lane. The last lane of a link completes the link.
+/// Does the handshake of one incoming connection. The third connection of a link brings the link
+/// up.
 async fn accept_connection(
     engine: &Arc<Engine>,
     pending: &Arc<PendingLinks>,
@@ -526,8 +545,8 @@ async fn accept_connection(
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);
     let mut waiting = pending.lock();
-    // The lanes can complete in any order: the dialer does not wait for an answer to its
-    // confirmation, and a lost packet can delay the first lane.
+    // The connections can complete in any order: the dialler does not wait for a reply to its
+    // confirmation, and a lost packet can delay the first connection.
     let connections = waiting.entry(key).or_default();
     let is_first = connections.is_empty();
     connections.insert(peer.kind, (connection, peer));
@@ -547,7 +566,7 @@ async fn accept_connection(
     Ok(())
 }
 
-/// Assembles a link from its lanes.
+/// Makes a link of its three authenticated connections, and adds it.
 fn assemble_link(
     engine: &Arc<Engine>,
     dialled_by: Incarnation,
@@ -572,12 +591,13 @@ struct UnauthenticatedTasks {
 }
 
 impl UnauthenticatedTasks {
-    /// Creates room for `most` connections, of which `most_of_one` may come from one address.
+    /// Allows `max_total` connections, of which `max_per_address` may come from one IP address.
     fn new(max_total: usize, max_per_address: usize) -> UnauthenticatedTasks {
         UnauthenticatedTasks { max_total, max_per_address, tasks: Mutex::default() }
     }
 
-    /// Admits a connection from `source`. If there is no room, the task of an older one is aborted.
+    /// Adds the task of a connection from `source`. If a limit is reached, aborts the oldest task
+    /// from that address, or the oldest of all.
     fn admit(&self, source: IpAddr, task: AbortHandle) {
         let mut tasks = self.tasks.lock();
         // Finished tasks belong to connections that are authenticated or closed, and free their

@@ -1,14 +1,32 @@
-//! The driver of the failure detector, [`Liveness`](tombolo_core::Liveness).
+//! Does the I/O of the failure detector, and catches up after a pause of this process.
 //!
-//! The failure detector is a pure state machine, so this module does its I/O. It probes the peers,
-//! measures the links, and hands the measurements to the node machine. It keeps no state of a peer.
+//! # Failure detection
 //!
-//! It also catches up after a pause of this process (rule 13). Suppose that node B is suspended
-//! for two seconds. Node A marks B as `Unresponsive`, and acknowledges writes that B lacks. When B
-//! wakes, it must not serve clients until it has those writes. So B pings A on the data lane.
+//! The failure detector, [`Liveness`](tombolo_core::Liveness), is a pure state machine. At each
+//! tick, [`LinkMonitor`] measures the links, passes the samples to it, and probes the peers whose
+//! replies are urgent. A *probe* is a ping on the control connection.
 //!
-//! Invariant: A makes its writers wait for B again *before* it answers such a ping, and the answer
-//! follows A's ops. So after the answer, B lacks only ops that a sync has to bring.
+//! # Catching up after a pause
+//!
+//! Suppose that node B is suspended for two seconds. Node A marks B as `Unresponsive`, and
+//! acknowledges writes that B lacks (rule "Slow peers"). When B wakes, it must not serve clients
+//! until it has those writes. So B pings A on the data connection.
+//!
+//! Invariant: A makes its writers wait for B again *before* it replies to such a ping, and the
+//! reply follows A's ops. So after the reply, B lacks only ops that a sync has to bring.
+//!
+//! # Deferring expiries
+//!
+//! After a pause, clients wait for at most 15 s, and not for the zonal writes of other sites. But a
+//! table may lack TTL updates for longer. Suppose that `worker:1` has a TTL of 5 s, which a client
+//! in the site `us` keeps extending. Node B in the site `eu` wakes from a pause of 10 s, and serves
+//! its clients while the sync from `us` is still running. B must not announce `worker:1` as
+//! expired.
+//!
+//! So before the node serves again, [`MissedWrites::find`] marks the tables that lack writes. Each
+//! of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
+//! up with every responsive peer. The deferral ends earlier if memory is full, because expired keys
+//! are not freed meanwhile.
 
 use super::Engine;
 use crate::clock::{millis, monotonic};
@@ -22,20 +40,6 @@ use tombolo_core::{
 };
 use tombolo_data::MemoryPressure;
 
-// MERGED: Keeps the expiries of a table deferred after a pause, until that table has its missed
-// writes.
-//
-// After a pause, clients wait for at most 15 s, and not for the zonal writes of other sites. But a
-// table may lack renewals for longer. Suppose that `worker:1` has a TTL of 5 s, and is renewed in
-// the site `us`. Node B in the site `eu` wakes from a pause of 10 s, and serves its clients while
-// the sync from `us` is still running. B must not announce `worker:1` as expired.
-//
-// So before the node serves again, [`MissedWrites::find`] marks the tables that lack writes. Each
-// of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
-// up with every responsive peer, whatever the other tables do.
-//
-// The deferral ends earlier if memory is full, because expired keys are not freed meanwhile.
-
 /// The part of the ticker that measures and probes the links.
 pub(crate) struct LinkMonitor {
     /// Tables whose writers may be waiting for acknowledgements.
@@ -45,7 +49,7 @@ pub(crate) struct LinkMonitor {
     /// The time at which the previous tick ended. The node has read its links since.
     read_until: Millis,
     incoming: IncomingWrites,
-    /// True if a peer that still counts as responsive has a probe to answer.
+    /// True if a peer that still counts as responsive has not replied to a probe yet.
     awaits_pongs: bool,
 }
 
@@ -90,10 +94,11 @@ impl LinkMonitor {
         engine.submit_samples(samples, self.read_until);
     }
 
-    /// Probes the peers whose answers are urgent. Call this at the end of each tick.
+    /// Probes the peers whose replies are urgent. Call this at the end of each tick.
     ///
     /// `awaited` are the tables in which a writer has begun to wait since the previous call.
-    /// `awaits_peers` is true if a table waits for the peers' declarations, or for their routes.
+    /// `awaits_peers` is true if a table waits for the peers' table configurations, or for their
+    /// routes to the leader.
     pub(crate) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, awaits_peers: bool) {
         self.awaited.extend(awaited.into_iter().map(|table| (table.id(), table)));
         self.awaited.retain(|id, table| {
@@ -139,7 +144,7 @@ impl IncomingWrites {
         let has_new_ops = std::mem::replace(&mut self.ops, ops) != ops;
         // Of three nodes, the writer and this node are a majority.
         if has_new_ops && links > 2 {
-            // A peer that was heard within the last tick gets its probe only in the next tick.
+            // A peer that sent something within the last tick gets its probe only in the next tick.
             self.ticks_left = 2;
         }
         let is_due = self.ticks_left > 0;
@@ -160,9 +165,10 @@ impl Engine {
         !unseen.is_empty()
     }
 
-    /// Makes writers wait again for a peer whose ping has just arrived on the data lane. Returns
-    /// false if writers still skip the peer, because the data lane is stalled towards the peer. The
-    /// ping must then get no answer, and the peer repeats it.
+    /// Makes writers wait again for a peer whose ping has just arrived on the data connection.
+    ///
+    /// Returns false if writers still skip the peer, because the data connection towards the peer
+    /// is stalled. The ping must then get no reply, and the peer will repeat it.
     pub(crate) fn may_reply_to_ping(self: &Arc<Self>, link: &Arc<Link>) -> bool {
         let may_be_unresponsive = link.may_be_unresponsive();
         if !may_be_unresponsive {
@@ -183,16 +189,17 @@ impl Engine {
         awaited.map(|(_, bytes)| bytes as u64).sum()
     }
 
-    /// Completes the `samples` with the state of the probes, and hands them to the node machine.
-    /// This node must have read its links after `read_until`.
+    /// Adds the state of the probes and queues to `samples`, and passes them to the state machine.
+    /// This node must have read its links after `read_until`. Otherwise an unread reply would count
+    /// as missing.
     fn submit_samples(
         self: &Arc<Self>,
         mut samples: Vec<(Arc<Link>, LinkSample)>,
         read_until: Millis,
     ) {
         let mut node = self.driver.lock();
-        // The wait for the lock may have been long. A sample must not be applied to a newer link,
-        // and the probes are read only now.
+        // The wait for the lock may have been long. So drop the samples of links that were replaced
+        // meanwhile, and read the probes only now.
         samples.retain(|(link, _)| self.mesh().has(link));
         if samples.is_empty() {
             return;
@@ -258,21 +265,21 @@ pub(crate) async fn catch_up_after_pauses(engine: Arc<Engine>) {
 
 fn peers_before_pause(engine: &Engine) -> BTreeSet<Incarnation> {
     let mesh = engine.mesh();
-    // The links come first, because one that ends in between is then among the lost ones.
+    // Read the links first: a link that ends between the two reads is then among the lost ones.
     let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation()).collect();
     peers.extend(mesh.pauses().lost());
     peers
 }
 
-/// Waits until the node is current with each peer that it was linked with, or has stopped waiting
-/// for the peer. Returns the number of peers that were left when the time was over.
+/// Waits until this node has the writes of each peer that it was linked with before the pause, or
+/// no longer expects them. Returns the number of peers that were still awaited at the timeout.
 async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
     let mesh = engine.mesh();
     let mut peers = peers_before_pause(engine);
     loop {
         let links: Vec<Arc<Link>> = peers.iter().filter_map(|peer| mesh.link(*peer)).collect();
         for link in &links {
-            // The ping is repeated, because a queue that overflows drops the answer.
+            // The ping is repeated, because a send queue that overflows drops the reply.
             if !has_replied(link, woken) {
                 link.ping_data();
                 mesh.flush_data(link);
@@ -280,7 +287,8 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
             link.probe();
         }
         let probed_at = monotonic();
-        // The node also sleeps without peers: the runtime learns meanwhile which clients have left.
+        // Sleep even without peers, so that the runtime notices which clients have disconnected
+        // during the pause.
         tokio::time::sleep(CATCH_UP_PING_INTERVAL).await;
         // The states of the peers may date from before the pause, so the probes are sampled first.
         let samples = links.into_iter().map(|link| (link, LinkSample::default()));
@@ -303,16 +311,17 @@ type MissingPeers = BTreeMap<Incarnation, MissingPeer>;
 
 #[derive(Clone, Default)]
 struct MissingPeer {
-    /// For a peer in another site: its report, which the table has to reach.
+    /// For a peer in another site: the version vector that it has reported, which the table has to
+    /// reach.
     report: Option<VersionVector>,
-    /// The time until which a peer that has answered is awaited in any state. So a link that
+    /// Once the peer has replied, it is awaited until this time, whatever its state. So a link that
     /// stalls for a moment during a long sync does not end the deferral.
     awaited_until: Millis,
 }
 
 /// The tables that still lack writes which their peers made during a pause of this process.
 struct MissedWrites {
-    /// The end of the pause, by the steady clock.
+    /// The end of the pause, by the monotonic clock.
     woken: Millis,
     tables: BTreeMap<TableId, MissingPeers>,
 }
@@ -332,13 +341,14 @@ impl MissedWrites {
     /// Removes the mark of each table when the table has caught up. Returns when no mark is left.
     async fn wait(mut self, engine: &Engine) {
         while !self.tables.is_empty() {
-            // The ping is repeated, because a queue that overflows drops the answer.
+            // The ping is repeated, because a send queue that overflows drops the reply.
             for link in engine.mesh().links().iter().filter(|it| !has_replied(it, self.woken)) {
                 link.ping_data();
                 engine.mesh().flush_data(link);
             }
             tokio::time::sleep(DEFERRAL_POLL_INTERVAL).await;
-            // After a further pause the peers' answers prove nothing. The next `find` decides.
+            // After another pause, the peers' earlier replies prove nothing. The next `find`
+            // decides.
             if !engine.mesh().pauses().is_behind(monotonic()) {
                 self.update_marks(engine);
             }
@@ -357,7 +367,8 @@ impl MissedWrites {
     }
 }
 
-/// Removes the `peers` that the table has caught up with. Returns true if another one is awaited.
+/// Removes the `peers` that the table has caught up with. Returns true if a remaining peer is still
+/// awaited.
 fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: Millis) -> bool {
     let now = monotonic();
     let mut is_any_awaited = false;
@@ -376,23 +387,24 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
     is_any_awaited
 }
 
-/// Returns false if a longer deferral would keep memory from clients.
+/// Returns false if memory is full, so that the expired keys must be freed now.
 fn may_wait(table: &RawTable) -> bool {
     table.pressure() < MemoryPressure::Full
 }
 
-/// Returns true if the peer has answered a ping that was sent on the data lane after `woken`.
+/// Returns true if the peer has replied to a ping that was sent on the data connection after
+/// `woken`.
 fn has_replied(link: &Link, woken: Millis) -> bool {
     link.fresh_until() >= woken.0
 }
 
-/// Returns the same for the present link of `peer`, and false if there is none.
+/// Returns [`has_replied`] for the current link of `peer`, and false if there is no link.
 fn has_replied_since(engine: &Engine, peer: Incarnation, woken: Millis) -> bool {
     engine.mesh().link(peer).is_some_and(|link| has_replied(&link, woken))
 }
 
 /// Returns true if `peer` may have writes that this node lacks, and is likely to send them.
-/// `is_current` is true if the writes that have come over its present link are complete.
+/// `is_current` is true if this node has all writes that the peer has sent over its current link.
 fn is_awaited(
     engine: &Engine,
     peer: Incarnation,
@@ -404,7 +416,7 @@ fn is_awaited(
     let node = engine.driver.lock();
     match node.liveness().state(peer) {
         PeerState::Connected => !is_current,
-        // A link that is about to be replaced belongs to a peer that answers again.
+        // The link is being replaced, which shows that the peer responds again.
         PeerState::Unresponsive if link.is_none_or(|link| link.is_closing()) => true,
         // The peer may be suspended itself, and must not hold up the clients of this node.
         PeerState::Unresponsive => false,

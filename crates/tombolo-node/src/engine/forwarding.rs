@@ -1,5 +1,30 @@
-//! Callers' side of the requests to leaders (rule 12). The node machine has the rules, the limits
-//! and the timeouts, so a caller only waits for its answer.
+//! The requester's side of a request to the leader of a table that is not strict.
+//!
+//! Suppose that a client of follower B sends `INCR n`. [`Engine::request`] passes the call to the
+//! state machine, and waits for the reply. The state machine finds the leader, repeats the request
+//! when that is safe, and applies the timeouts (rule "Requests to the leader"). If the caller's
+//! future is dropped, the request is cancelled on this node and on the leader.
+//!
+//! # Shared requests
+//!
+//! A connection forwards the commands of a pipeline as one request. A Rust application has no
+//! pipeline: it has many tasks, each with one call. With a request for each call, a follower would
+//! spend most of its time on numbering and sending requests, and its threads would contend for the
+//! state machine's lock.
+//!
+//! For example, 64 tasks on B call `insert_new`. The first call finds no request in flight, and is
+//! sent at once by itself. The second call opens a [`SharedRequest`]. The next calls add their
+//! operations to that request, or to a new one when it is full. Once the application's ready tasks
+//! have run (see `transport/delegation.rs`), a [`SendTask`] sends the requests. So no call waits
+//! for an earlier reply, and requests grow with the load. [`SharedCall`] describes the leader's
+//! side.
+//!
+//! Invariant: calls reach the leader in their order. A [`SendTask`] is started for each shared
+//! request, and sends all unsent requests of the table. A call with a request of its own sends
+//! those first too, or joins their queue if it has to wait.
+//!
+//! Invariant: once a call has been dropped, this node does not send its operations again. The other
+//! calls of a shared request go on.
 
 use super::Engine;
 use crate::clock::monotonic;
@@ -19,34 +44,12 @@ use tombolo_core::{
 };
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
-/// Milliseconds for which the withdrawal of a request waits for a leader.
+/// Milliseconds for which the cancellation of a request waits for a leader.
 const CANCELLATION_TIMEOUT_MS: u32 = 5_000;
 
-// MERGED: Lets the concurrent calls of a follower share requests to the leader.
-//
-// A connection forwards the commands of a pipeline as one request. A Rust program has no pipeline:
-// it has many tasks, each with one call. With a request for each call, a follower spent most of
-// its time on numbering, sending and answering requests, and its threads fought for the lock of
-// the node machine.
-//
-// For example, 64 tasks on follower B call `insert_new`. The first call finds no request under
-// way, and is sent at once by itself. The second call opens a [`SharedRequest`]. The next calls
-// add their operations to that request, or to the next one when it is full. Once the ready tasks
-// of the program have run (`mesh/delegation.rs`), a [`SendTask`] on the node's runtime sends the
-// requests. So no call waits for an earlier reply, and requests grow with the load. [`SharedCall`]
-// describes the leader's side.
-//
-// Invariants:
-//
-// - A sender is started for each shared request, and sends all unsent requests of the table. A
-//   call with a request of its own sends them first too, or joins their queue if it has to wait.
-//   So calls reach the leader in their order.
-// - Once a call has been dropped, this node does not send its operations again, as for a request
-//   of its own. The other calls of the request go on.
-
 impl Engine {
-    /// Gives up a request whose caller has gone away: this node neither executes nor repeats it.
-    /// Another leader is told to drop it, but may have begun it by then.
+    /// Cancels a request whose caller has gone away, so that this node neither executes nor repeats
+    /// it. A remote leader is told to drop the request, but may have begun it by then.
     fn cancel_abandoned(self: &Arc<Self>, table: TableId, id: RequestId) {
         self.driver.lock_for(None).cancel_request(table, id);
         self.spawn(Arc::clone(self).cancel_on_leader(table, id, None));
@@ -58,8 +61,8 @@ impl Engine {
         let Some(table) = self.table(table) else { return };
         table.congestion().released().await;
         let mut node = self.driver.lock_for(Some(&table));
-        // A request outlasts a broken link. But it may wait behind others, and those behind the one
-        // to drop.
+        // Send the cancellation twice. As a request, it survives a broken link, but may be queued
+        // behind the very request that it cancels. So a direct message goes ahead of it.
         let call = Call::cancellation(id.number, part);
         let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
         let new_request = NewRequest {
@@ -73,12 +76,11 @@ impl Engine {
         self.mesh().schedule_flush();
     }
 
-    /// Has the leader of `table` execute an operation. When this returns, this node has the write
-    /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is
-    /// known.
+    /// Has the leader of `table` execute `call`. When this returns, this node has the write that
+    /// the reply names. [`Reply::Uncertain`] comes with the name of the leader, if that is known.
     ///
-    /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Again`], and the
-    /// wait for acknowledgements. It does not limit the leader's work.
+    /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Retry`], and the
+    /// wait for acknowledgements. It does not limit how long the leader works on the call.
     pub(crate) async fn request(
         self: &Arc<Self>,
         table: &RawTable,
@@ -93,7 +95,8 @@ impl Engine {
                 self.send_unsent_requests(&mut node, table);
                 self.send_request(&mut node, table, call, ack, timeout)
             } else {
-                // Later calls that share a request do not wait for the turn, and must not overtake.
+                // Join the queue of unsent requests. Later calls in a shared request do not wait
+                // for a turn, and would otherwise overtake this one.
                 let queued =
                     QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
                 let _turn = turn.await;
@@ -105,8 +108,9 @@ impl Engine {
         self.wait_for_reply(table, caller).await
     }
 
-    /// Hands a request to the node machine, which queues it for the leader. `None` if the node has
-    /// ended. The caller must go on to [`Engine::wait_for_reply`], or withdraw the request.
+    /// Passes a request to the state machine, which queues it for the leader. Returns `None` if the
+    /// node has stopped. The caller must go on to [`Engine::wait_for_reply`], or cancel the
+    /// request.
     fn send_request(
         self: &Arc<Self>,
         node: &mut Node<RegistryHost>,
@@ -133,7 +137,7 @@ impl Engine {
         Some(caller)
     }
 
-    /// Waits for the reply to a request. If the future is dropped, the request is withdrawn.
+    /// Waits for the reply to a request. Dropping the future cancels the request.
     async fn wait_for_reply(
         self: &Arc<Self>,
         table: &RawTable,
@@ -147,7 +151,7 @@ impl Engine {
         }
         let outcome =
             self.sequencer.callers().wait(caller, || self.cancel_abandoned(table.id(), id)).await;
-        // Without an answer the node has ended.
+        // There is no reply only if the node has stopped.
         let Some((reply, executor)) = outcome else { return (Reply::Uncertain, None) };
         let name = executor.filter(|_| reply == Reply::Uncertain).and_then(|executor| {
             self.driver.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
@@ -198,13 +202,14 @@ impl Engine {
         Some(part.reply().await)
     }
 
-    /// Hands the table's unsent requests to the node machine, oldest first.
+    /// Passes the table's unsent requests to the state machine, the oldest first.
     fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<RegistryHost>, table: &RawTable) {
         while let Some(request) = table.unsent_requests().pop() {
             match request {
                 UnsentRequest::Shared(request) => self.send_shared_request(node, table, request),
                 UnsentRequest::Single(request) => {
-                    // The lock is held, so that a call which goes away finds its request sent.
+                    // Keep the request locked while it is sent, so that a caller which is dropped
+                    // meanwhile sees it as sent, and cancels it.
                     let mut request = request.lock();
                     if let SingleRequest::Unsent { call, ack, timeout } = take(&mut *request)
                         && let Some(caller) = self.send_request(node, table, call, ack, timeout)
@@ -232,8 +237,8 @@ impl Engine {
     }
 }
 
-/// The request of a call that waits for its turn at the node machine. Another task may send the
-/// request meanwhile. Dropping this cancels the request in either case.
+/// A request whose caller waits for its turn to lock the state machine. Another task may send the
+/// request meanwhile. Dropping this value cancels the request, whether or not it was sent.
 struct QueuedRequest<'a> {
     engine: &'a Arc<Engine>,
     table: &'a RawTable,
@@ -247,7 +252,8 @@ impl<'a> QueuedRequest<'a> {
         QueuedRequest { engine, table, request }
     }
 
-    /// Returns the caller of the request, which was sent. `None` if the node has ended before.
+    /// Returns the registered caller once the request was sent. `None` if the node stopped before
+    /// that.
     fn into_caller(self) -> Option<Caller<Option<Incarnation>>> {
         let SingleRequest::Sent(caller) = take(&mut *self.request.lock()) else { return None };
         Some(caller)
@@ -256,7 +262,8 @@ impl<'a> QueuedRequest<'a> {
 
 impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        // Bound to a name, because the node machine must not be locked under the request's lock.
+        // A separate statement releases the request's lock, under which the state machine must not
+        // be locked.
         let request = take(&mut *self.request.lock());
         match request {
             SingleRequest::Unsent { .. } => {
@@ -281,7 +288,7 @@ struct SharedPart<'a> {
 }
 
 impl SharedPart<'_> {
-    /// Waits for the reply to the request, and returns the share of this part.
+    /// Waits for the reply to the shared request, and returns the result of this part.
     async fn reply(&self) -> (Reply, Option<String>) {
         let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
         self.table.mesh().delegation().wake_others();
@@ -327,7 +334,8 @@ impl Drop for SharedPart<'_> {
             return;
         }
         let table = self.table.id();
-        // The sender has held this lock from sealing the request until it has set the id.
+        // The `SendTask` keeps the state machine locked from freezing the request until it has set
+        // the id. So a request without an id here was not sent with this part.
         let mut node = self.engine.driver.lock_for(None);
         let Some(id) = self.request.id() else { return };
         node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
@@ -335,8 +343,8 @@ impl Drop for SharedPart<'_> {
     }
 }
 
-/// The duty to send a table's unsent requests. If the node stops, the sender is dropped, and
-/// answers their calls with an error.
+/// A task that sends a table's unsent requests. If it is dropped before that, because the node
+/// stops, it fails their calls.
 struct SendTask {
     engine: Arc<Engine>,
     table: RawTable,
@@ -354,7 +362,8 @@ impl SendTask {
 
     async fn run(mut self) {
         if !self.engine.mesh().delegation().is_enabled() {
-            // The node shares the program's runtime, whose ready tasks may still add their calls.
+            // The node shares the application's runtime, whose ready tasks may still add their
+            // calls.
             tokio::task::yield_now().await;
         }
         let SendTask { engine, table, has_sent } = &mut self;
@@ -377,7 +386,8 @@ impl Drop for SendTask {
     }
 }
 
-/// The duty to hand the reply to the calls of a request. Dropping it answers them with an error.
+/// A task that passes the reply of a shared request to its calls. If it is dropped before that, it
+/// fails them.
 struct ReplyTask {
     table: RawTable,
     request: Arc<SharedRequest>,

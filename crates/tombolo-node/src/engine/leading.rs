@@ -1,5 +1,13 @@
-//! The back end of the sequencer for ordered and eventual tables (rule 12). The leader holds the
-//! leases of its island, commits each job by itself, and remembers those that have written.
+//! The leader's side of a request to a table that is not strict (rule "Requests to the leader").
+//!
+//! Suppose that follower B forwards `INCR n` to the leader A. [`Engine::serve`] submits the request
+//! to the [`Sequencer`], which orders the requests of each table and calls back through
+//! [`Backend`]. A executes the request as one transaction, provided that it has the leader leases
+//! of its side. The write is replicated like any other.
+//!
+//! A reply without a write is sent at once. A reply with a write is deferred until enough nodes
+//! have acknowledged the write, or until the request's timeout. It then names the nodes that have
+//! the write, and those that are missing.
 
 use super::Engine;
 use crate::leader::{Backend, Job, JobBatch, Sequencer};
@@ -16,12 +24,12 @@ use tombolo_core::{
     ServeResult, TableId,
 };
 
-/// The only term. A commit checks the leases under the table's lock, so no job needs another.
+/// The sequencer's term for all jobs. Strict tables need terms to drop outdated jobs. Here each
+/// commit checks the leader leases under the table's lock instead.
 const TERM: u64 = 0;
 
-// MERGED: The replies of a leader with leases. Those to writes wait for acknowledgements (rule 12).
-
-/// A request, and the node that is to get the reply.
+/// A request, and the peer to which its reply is sent. For a relayed request, that peer is not the
+/// request's origin.
 #[derive(Clone)]
 pub(crate) struct ReplyAddress {
     requester: Incarnation,
@@ -29,8 +37,8 @@ pub(crate) struct ReplyAddress {
 }
 
 impl Engine {
-    /// Executes a request after the earlier ones of its table, and replies to the node `asker`. The
-    /// caller may hold the node's lock.
+    /// Executes a request after the earlier requests of its table, and replies to `requester`. The
+    /// caller may have locked the state machine.
     pub(crate) fn serve(self: &Arc<Self>, id: TableId, requester: Incarnation, request: Request) {
         let Some(table) = self.table(id) else { return };
         let call = Arc::clone(&request.call);
@@ -39,7 +47,8 @@ impl Engine {
         self.sequencer.submit(self, &table, job);
     }
 
-    /// Answers a request once enough nodes have acknowledged its write.
+    /// Replies to a request. If it has written, the reply waits until enough nodes have
+    /// acknowledged the write.
     fn reply_when_acked(
         self: &Arc<Self>,
         table: &RawTable,
@@ -86,15 +95,17 @@ impl Engine {
         });
     }
 
-    /// Answers the requests to a table as their writes are acknowledged. Ends when none is left.
+    /// Sends the deferred replies of a table in order, as all peers acknowledge their writes.
+    /// Returns when none is left.
     async fn reply_to_all(self: Arc<Self>, table: RawTable) {
         while let Some((receipt, deadline)) = table.acks().deferred_replies().first() {
             let (by, missing) = wait_for_acks(&table, receipt, Ack::All, deadline).await;
-            // After a timeout only the first request is due, and sequence number 0 matches no
-            // other.
+            // After a timeout, reply only to the first request. The sequence number 0 covers no
+            // other request.
             let acked_seq = if missing.is_empty() { table.acks().acked() } else { 0 };
             let (served, were_all) = table.acks().deferred_replies().take(acked_seq);
-            // A peer for which no writer waits may have the first write, and not the last.
+            // Writers do not wait for an unresponsive peer, so it may have the first write but not
+            // the last. Name only the peers that have the last write.
             let last = served.last().filter(|_| served.len() > 1);
             let by = last.map_or(by, |last| table.acked_by(last.receipt));
             self.reply_to_executed(&table, &served, &by, &missing);
@@ -104,7 +115,8 @@ impl Engine {
         }
     }
 
-    /// Replies to executed requests. `by` are the peers that have their writes.
+    /// Replies to executed requests. The peers `by` have their writes, and the peers `missing` have
+    /// not acknowledged them in time.
     fn reply_to_executed(
         self: &Arc<Self>,
         table: &RawTable,
@@ -114,7 +126,7 @@ impl Engine {
     ) {
         // Consecutive requests mostly come from one node, so they share one list of names.
         for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
-            // The list names the nodes other than the asker.
+            // The list names the nodes that have the write, except the request's origin.
             let origin = some[0].id.origin;
             let link = self.mesh().link(origin);
             let peers =
@@ -155,8 +167,8 @@ impl Engine {
         reply: Reply,
     ) {
         let Some(link) = self.mesh().link(requester) else {
-            // The node machine has the caller, or the way to an asker without a link. Use another
-            // task, because this thread may hold the node's lock.
+            // The requester is this node, or has no direct link, so the state machine delivers the
+            // reply. Use another task, because this thread may have locked the state machine.
             let engine = Arc::clone(self);
             let event = Event::Replied { table, id, attempt, reply };
             self.life.runtime().spawn(async move { engine.handle(event) });
@@ -208,8 +220,10 @@ impl Backend for Engine {
             ControlFlow::Continue(())
         });
         assert!(!batch.is_long() || served.len() <= 1, "a long job has a round of its own");
-        // A relayed request is repeated while it runs, and only a write is remembered. Without a
-        // write, the asker heeds only the reply to its latest attempt.
+        // The requester repeats a relayed request while it runs, and accepts a reply without a
+        // write only for its latest attempt. The leader remembers only requests that wrote, so it
+        // would execute each repeat again, and never be in time. Give the latest waiting repeat the
+        // same reply instead.
         if batch.is_long()
             && let [(ran, ServeResult::Reply(reply @ (Reply::Executed(_) | Reply::Refused(_))))] =
                 &served[..]
@@ -242,7 +256,8 @@ impl Backend for Engine {
         );
     }
 
-    /// The leader steps down while a job hangs, and other nodes execute the jobs that waited.
+    /// Steps down as the table's leader while a job hangs, so that another node executes the
+    /// waiting jobs.
     fn note_hanging(self: &Arc<Self>, table: &RawTable) {
         let Ok(()) = self.command::<Infallible>(|node, now| {
             Ok(node.set_overdue(now, table.id(), self.procedures().hanging_on(table.id()) > 0))
@@ -250,8 +265,8 @@ impl Backend for Engine {
     }
 }
 
-/// Waits for the acknowledgements of a write. Returns the peers that have it, and those that were
-/// waited for in vain.
+/// Waits for the acknowledgements of a write. Returns the peers that have the write, and those that
+/// have not acknowledged it by `deadline`.
 async fn wait_for_acks(
     table: &RawTable,
     receipt: Receipt,

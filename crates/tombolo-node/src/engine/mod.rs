@@ -1,8 +1,27 @@
-//! Driver of the node machine: hands it events and carries out its effects.
+//! The engine: feeds events to the node's state machine, and carries out its effects.
+//!
+//! The replication rules live in [`tombolo_core::Node`], the *state machine*, which does no I/O.
+//! Suppose that a report from peer B shows writes that this node lacks. The reader of B's link
+//! calls [`Engine::handle`] with `Event::Received`. The state machine returns `Effect::Send` with a
+//! sync request, and [`Engine::carry_out`] queues that request on the link. Plain reads and writes,
+//! and the ops of peers, go directly to their table and do not lock the state machine.
+//!
+//! Invariant: the state machine stays locked until the effects of a step are carried out. So the
+//! effects of two steps never interleave, and code that runs for an effect must not lock the state
+//! machine again.
 //!
 //! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `driver`, `links`
-//! and `membership`. Each of those may only use the ones before it, and none knows the engine. The
-//! modules here do the work that needs several of them.
+//! and `membership`. Each of those may use only the ones before it, and none knows the engine. The
+//! files here do the work that needs several of them:
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `tasks` | the background tasks: ticks, syncs, garbage collection |
+//! | `connections`, `reader` | dialling and accepting links; reading from them |
+//! | `failure_detection` | probing peers; catching up after a pause of this process |
+//! | `forwarding`, `leading` | the requester's and the leader's side of a request |
+//! | `notices` | log lines and events for the application |
+//! | `strict_tables` | changes that the catalog of the strict tables makes |
 
 pub(crate) mod connections;
 mod failure_detection;
@@ -43,15 +62,7 @@ use tombolo_core::{
 };
 use tombolo_platform::task::Runtime;
 
-// MERGED: Steps of the node machine: events and commands go in, and their effects reach the parts.
-
-// MERGED: Trace of what enters and leaves the node machine.
-//
-// Together with the messages, which links trace as they pass, it shows a sync as the dialogue of
-// `docs/internals/replication.md`. Keys and values are left out: a log is read by more people than
-// a table.
-
-/// One node, as a composition of parts. A part may only use those above it.
+/// The runtime state of one node. Each field may use only the fields above it.
 pub(crate) struct Engine {
     life: Lifecycle,
     callbacks: Callbacks,
@@ -79,13 +90,14 @@ pub(crate) struct EngineSetup {
     pub(crate) past: PriorKnowledge,
 }
 
-/// Work that an engine hands to its tasks.
+/// The receiving end of the engine's `Effect::Dial`s, which [`tasks::start`] passes to a task.
 pub(crate) struct DialRequests {
-    /// Addresses to dial. The node machine asks for one attempt at a time for each.
+    /// The addresses to dial. The state machine requests one attempt at a time for each address.
     addresses: UnboundedReceiver<String>,
 }
 
 impl Engine {
+    /// Creates an engine. It does nothing until the caller passes it to [`tasks::start`].
     pub(crate) fn new(setup: EngineSetup, runtime: Runtime) -> (Arc<Engine>, DialRequests) {
         let EngineSetup { local, common, node, .. } = setup;
         let me = local.id.clone();
@@ -174,8 +186,8 @@ impl Engine {
         self.life.spawn(task);
     }
 
-    /// Runs a task whose panic stops the node. Without the task, the node would keep its links and
-    /// its leases, and do no work.
+    /// Runs a task whose panic stops the node. Otherwise the node would keep its links and its
+    /// leader leases, but no longer do the task's work.
     pub(crate) fn spawn_vital(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let engine = Arc::clone(self);
         let mut task = Box::pin(task);
@@ -187,8 +199,8 @@ impl Engine {
         }));
     }
 
-    /// Stops the node if it has not joined its cluster and cannot hold the tables. Returns true if
-    /// it has stopped.
+    /// Stops the node if it is still joining its cluster, and the tables do not fit into its
+    /// memory. Returns true if the node has stopped, for this or any other reason.
     pub(crate) fn stop_if_out_of_memory(&self) -> bool {
         self.links.measure_memory(&self.tables);
         if let Some(reason) =
@@ -211,13 +223,13 @@ impl Engine {
         self.links.topics().end();
     }
 
-    /// Hands an event to the node machine, and carries out the effects in their order.
+    /// Passes an event to the state machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
         let mut node = self.driver.lock_to_handle(&self.tables, &event);
         self.handle_in(&mut node, event);
     }
 
-    /// Handles an event with the node machine that the caller has locked.
+    /// Does the same as [`Engine::handle`], for a caller that has already locked the state machine.
     pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<RegistryHost>, event: Event) {
         trace_event(&event);
         let effects = node.handle(monotonic(), event);
@@ -225,14 +237,17 @@ impl Engine {
         self.carry_out(node, effects);
     }
 
-    /// Declares a table, and returns it. `None` if only the log of the strict
-    /// tables can create it, or if a table of that log is still in its way.
+    /// Returns the table `name`, and creates it with `config` if it does not exist.
+    ///
+    /// Returns `None` if the table is strict, because only the Raft log can create it, or if a
+    /// strict table still has its id. Fails if the table exists and has never had `config`.
     pub(crate) fn create(
         self: &Arc<Self>,
         name: &str,
         config: TableConfig,
     ) -> Result<Option<RawTable>, CreateTableError> {
-        // The node machine may wait for a large transaction, and most tables are open already.
+        // Most tables are open already. Do not lock the state machine for them, because that may
+        // have to wait for a large transaction.
         let is_same = |table: &RawTable| table.config() == config;
         if let Some(table) = self.tables.named(name).filter(is_same) {
             return Ok(Some(table));
@@ -258,14 +273,15 @@ impl Engine {
         Ok(self.table(id))
     }
 
-    /// Returns the view of a table. `None` if the table is withdrawn.
+    /// Returns the replication state of a table, or `None` if the table was dropped.
     pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
         let node = self.driver.lock();
         let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_strict(table));
         (!table.is_dropped()).then(view)
     }
 
-    /// Returns the view of a strict table, which all nodes have by their log.
+    /// Returns the replication state of a strict table. It needs no syncs, because it comes from
+    /// the log.
     pub(crate) fn view_of_strict(&self, table: &RawTable) -> TableView {
         TableView {
             id: table.id(),
@@ -282,7 +298,8 @@ impl Engine {
         }
     }
 
-    /// Runs a command on the node machine, and carries out the effects.
+    /// Calls `command` with the locked state machine and the monotonic time, and carries out the
+    /// effects that it returns.
     pub(crate) fn command<E>(
         self: &Arc<Self>,
         command: impl FnOnce(&mut Node<RegistryHost>, Millis) -> Result<Vec<Effect>, E>,
@@ -293,8 +310,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Carries out effects of `node`, which stays locked, so that the effects of two events do not
-    /// mix.
+    /// Carries out the `effects` of one step, flushes the messages that they queued, and wakes the
+    /// tasks that now have work. `node` must have stayed locked since that step.
     pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<RegistryHost>, effects: Vec<Effect>) {
         let mut unflushed = Unflushed::default();
         for effect in effects {
@@ -317,8 +334,9 @@ impl Engine {
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
-                        // A site can restart during a partition only from snapshots. So it must
-                        // have them even if its power fails before the first interval has passed.
+                        // During a partition, a site can restart only from its snapshots. Save one
+                        // now, in case the power fails before the first snapshot interval has
+                        // passed.
                         if !self.admission.local().profile.site().is_empty() {
                             self.tables.save_soon(table.name());
                         }
@@ -356,11 +374,13 @@ impl Engine {
         self.driver.wake_tasks(node);
     }
 
-    /// Gives pub/sub the failure detector's paths, and the peers that subscriptions skip.
+    /// Tells pub/sub over which peers it can reach each node, and which peers a subscription need
+    /// not wait for.
     fn route_topics(&self, node: &Node<RegistryHost>) {
         let sites = self.membership.sites();
         let own = sites.get(&self.me().name).map_or("", String::as_str);
-        // The site of a member that this node has never been linked with is unknown.
+        // The site of a node is unknown until this node has linked with it. Treat such a node as
+        // remote if this node has a site.
         let is_remote = |name: &str| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let nodes = node.nodes().others().map(|known| &known.node.id);
         let remote = nodes.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
@@ -376,7 +396,10 @@ impl Engine {
     }
 }
 
-/// Traces an event.
+/// Logs an event at the level `trace`.
+///
+/// Together with the effects, and the messages that the links trace, this shows each step of a
+/// protocol. Keys and values are left out, because more people can read a log than a table.
 fn trace_event(event: &Event) {
     match event {
         // The link has already traced received messages, and the other events repeat many times
@@ -390,7 +413,7 @@ fn trace_event(event: &Event) {
     }
 }
 
-/// Traces an effect.
+/// Logs an effect at the level `trace`, without keys and values.
 fn trace_effect(effect: &Effect) {
     match effect {
         // The link traces the message.

@@ -1,4 +1,27 @@
-//! Notices of the node machine, as log lines and events for the program.
+//! Turns the state machine's notices into log lines and [`NodeEvent`]s for the application.
+//!
+//! For example, `Notice::Down` for node B is logged, recorded for the status, and emitted as
+//! `NodeEvent::NodeDown`. The handlers run while the state machine is locked, so they must not lock
+//! it again.
+//!
+//! # The alarm for a missing conflict function
+//!
+//! A table with `policy=lua(union@…)` or `policy=resolve(union)` works without its function until
+//! the first conflict. Readers then see one side's value instead of the merged one, which is easy
+//! to overlook. There are many causes: a backup that lacked the Lua text, a flushed table of texts,
+//! or a retired application. So the alarm follows from the current state, and not from such an
+//! event.
+//!
+//! The ticker calls [`Engine::check_functions`] once a second. That tells each peer which functions
+//! this node has, and looks for the function of each table:
+//!
+//! - A server must have the text of a Lua function itself, because all servers get all texts.
+//! - Otherwise it is enough that this node or a linked node has the function. For example, a server
+//!   has no Rust resolvers, and leaves their conflicts to an application.
+//!
+//! The alarm is raised after the function has been absent for [`FUNCTION_GRACE_MS`]. It needs
+//! neither a conflict nor stable writes, so it also works while a node is down. It never makes the
+//! node unready, because the application that brings the function must be able to join.
 
 use super::Engine;
 use crate::callback::events::NodeEvent;
@@ -17,26 +40,8 @@ use tombolo_core::{
 use tombolo_status::ClockOffset;
 
 /// Milliseconds for which a function may be absent without an alarm. A Lua text can arrive after
-/// its table, and a program opens its tables some time after it has started.
+/// its table, and an application opens its tables some time after it has started.
 const FUNCTION_GRACE_MS: u64 = 5_000;
-
-// MERGED: Raises an alarm for each table whose conflict function is missing.
-//
-// A table with `policy=lua(union@…)` or `policy=resolve(union)` works without its function until
-// the first conflict. Readers then see one side's value instead of the merged one, which is easy
-// to overlook. There are many causes: a backup that lacked the Lua text, a flushed table of texts,
-// or a retired program. So the alarm follows from the present state, and not from such an event.
-//
-// The ticker calls [`Engine::check_functions`] once a second. That tells each peer which functions
-// this node has, and looks for the function of each table:
-//
-// - A daemon must have the text of a Lua function itself, because all daemons get all texts.
-// - Otherwise it is enough that this node or a linked node has the function. For example, a daemon
-//   has no Rust resolvers, and leaves their conflicts to a program.
-//
-// The alarm is raised after the function has been absent for [`FUNCTION_GRACE_MS`]. It needs neither
-// a conflict nor stable writes, so it also works beside a dead node. It never makes the node
-// unready, because the program that brings the function must be able to join.
 
 impl Engine {
     fn on_site_restarted(&self) {
@@ -47,6 +52,7 @@ impl Engine {
         );
     }
 
+    /// Handles one notice. `machine` is the locked state machine.
     pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
         match notice {
             Notice::Joined { begun: true } => log_bootstrap(machine),
@@ -68,13 +74,14 @@ impl Engine {
                 }
             }
             Notice::Flood { peer } => self.end_flood(&peer),
-            // There can be only one member of each name, so the older of the two processes ends
-            // (rule 1).
+            // Only one process of each name can be in the cluster, so the older one stops
+            // (rule "Joining a cluster").
             Notice::Superseded { by } => {
                 self.stop(StopReason::Superseded { by: by.to_string() });
             }
             Notice::Clock { node, ahead, wrong } => self.on_clock_checked(node.name, ahead, wrong),
-            // The safety net of rule 4: tables that have seen the same writes should be equal.
+            // Replicas that have seen the same writes should have equal fingerprints. If not, a
+            // sync repairs them (rule "Syncs").
             Notice::Differs { table, peer } => self.on_tables_differ(table, peer),
             Notice::Lost { table, .. } => self.on_writes_lost(table),
             Notice::Syncing { table, peer } => self.notify_resolver(table, peer, true),
@@ -177,7 +184,7 @@ impl Engine {
         );
     }
 
-    /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.
+    /// Logs that a node is forgotten, and discards what is known about its last link and its syncs.
     fn on_forgotten(&self, node: &str, has_left: bool) {
         if has_left {
             tracing::info!(node, "the node is forgotten");
@@ -190,13 +197,16 @@ impl Engine {
         self.membership.down_history().forget(node);
         self.membership.set_profile(node, None);
         self.tables.forget_syncs(node);
-        // Each snapshot has the members.
+        // Each snapshot contains the membership, so a restart from an old one would bring the node
+        // back.
         self.tables.all().iter().for_each(|table| self.tables.save_soon(table.name()));
     }
 
+    /// Bans a peer that has announced more nodes than a cluster can have, and closes its link.
     fn end_flood(&self, peer: &NodeId) {
         self.admission.ban(&peer.name, "it reports more nodes than a cluster can have");
-        // The node is locked here, so the link's own tasks take it down.
+        // The state machine is locked here, so only cancel the link. Its own tasks then take it
+        // down.
         self.mesh().link(peer.incarnation()).iter().for_each(|link| link.close());
     }
 
@@ -224,7 +234,8 @@ impl Engine {
         self.record_sync(id, incarnation, report);
         let name = table.clone();
         self.callbacks.emit(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // Use another task, because the caller holds the node's lock, which `view_of` needs.
+        // Use another task, because the caller has locked the state machine, which `view_of` needs
+        // too.
         let engine = Arc::clone(self);
         self.life.runtime().spawn(async move {
             let view = engine.table(id).and_then(|it| engine.view_of(&it));
@@ -251,6 +262,7 @@ impl Engine {
         }
     }
 
+    /// Returns the names of a table and of a peer.
     fn names(&self, table: TableId, peer: Incarnation) -> (String, String) {
         (self.tables.name_of(table), self.links.name_of(peer))
     }
@@ -314,6 +326,7 @@ fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableCon
     );
 }
 
+/// Starts the grace period of a table's missing function, or raises the alarm once it is over.
 fn note_absent(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     let now = monotonic();
@@ -330,12 +343,13 @@ fn note_absent(table: &RawTable) {
     }
 }
 
+/// Ends the grace period or the alarm of a table whose function is available.
 fn note_available(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     if !resolution_passes.is_function_missing() {
         return resolution_passes.set_function_state(FunctionState::Available);
     }
-    // Keys became unresolved while the Lua text was missing, and must be judged again. For a Rust
+    // Keys were left unresolved while the Lua text was missing, and must be tried again. For a Rust
     // function, its registration does that.
     if matches!(table.config().policy, Policy::Lua(_)) {
         // A resolution pass that began without the text could still raise the alarm of a key. So

@@ -1,5 +1,8 @@
-//! The tables that the log of the strict tables creates, alters and drops. The node machine knows
-//! only their names. Each function takes the locked machine, so that no other table changes.
+//! Lets the catalog of the strict tables change the node's set of tables.
+//!
+//! The Raft log creates, alters and drops strict tables. The state machine knows only their names,
+//! so that it gives no other table such a name. Each method takes the locked state machine, so that
+//! no table is created or dropped at the same time.
 
 use super::Engine;
 use crate::clock::monotonic;
@@ -10,7 +13,7 @@ use std::sync::Arc;
 use tombolo_core::{Node, Notice};
 
 impl Engine {
-    /// Gives `tables` their names, and drops all other strict tables.
+    /// Makes `tables` available under their names, and drops all other strict tables.
     pub(crate) fn publish_strict_tables(
         self: &Arc<Self>,
         node: &mut Node<RegistryHost>,
@@ -26,7 +29,8 @@ impl Engine {
         );
     }
 
-    /// Makes other tables give way to the strict ones that have these names.
+    /// Reserves `names` for strict tables. Another table with such a name is *shadowed*: it is
+    /// still replicated, but users find it under a different name.
     pub(crate) fn reserve_strict_names(
         self: &Arc<Self>,
         node: &mut Node<RegistryHost>,
@@ -37,6 +41,7 @@ impl Engine {
         self.carry_out(node, effects);
     }
 
+    /// Logs that a strict table was altered, and tells the application.
     pub(crate) fn notify_altered(self: &Arc<Self>, node: &Node<RegistryHost>, table: &RawTable) {
         let config = table.config();
         self.notice(node, Notice::Altered { table: table.id(), config });

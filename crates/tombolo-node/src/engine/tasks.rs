@@ -1,4 +1,14 @@
-//! Tasks that drive a node: ticks, syncs, upkeep and the watch on its memory.
+//! The background tasks of a node.
+//!
+//! [`start`] spawns all of them. This file implements four:
+//!
+//! - The ticker gives the state machine the time, and measures the links.
+//! - The sync task produces and finishes sync responses in short steps.
+//! - The garbage collector drops stable tombstones and expired values.
+//! - The memory watcher measures the memory usage.
+//!
+//! Each task runs often while it has work, and rarely on an idle node; see [`schedule`]. A panic in
+//! any task stops the node.
 
 use super::failure_detection::{self, LinkMonitor};
 use super::{DialRequests, Engine, connections};
@@ -17,7 +27,7 @@ use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_discovery::Discovery;
 use tombolo_platform::net::Listener;
 
-/// Number of rounds of upkeep after which the store's cache of free blocks is emptied.
+/// The number of garbage collection passes after which the store's cache of free blocks is emptied.
 const CLEAR_CACHE_EVERY: u8 = 150;
 
 /// Starts all tasks of a node. They end with it.
@@ -46,7 +56,8 @@ pub(crate) fn start(
     if let Some(certificate) = local.certificate.clone() {
         let running = engine.life.running();
         let mesh = Arc::clone(engine.mesh());
-        // Only a handshake checks a certificate. So the peers must link again, if they still can.
+        // Only a handshake checks a certificate. So close all links, and let the peers whose
+        // certificates are still valid link again.
         let relink = move || mesh.links().iter().for_each(|link| link.close());
         engine.spawn_vital(async move { certificate.follow(running, relink).await });
     }
@@ -62,7 +73,7 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
     engine.spawn_vital(task(Arc::clone(engine)));
 }
 
-/// Ticks the node machine, and measures the links for its failure detector.
+/// Sends `Event::Tick` to the state machine, and measures the links for its failure detector.
 async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
     let idle_period = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();
@@ -85,11 +96,13 @@ async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
         let awaits_peers = {
             let mut node = engine.driver.lock();
             node.set_stalled(engine.mesh().has_stalled(monotonic()));
-            // A reading from before a long wait for the lock would look like a jump of the clock.
+            // Read the wall clock under the lock. A reading from before a long wait would look like
+            // a jump of the clock.
             engine.handle_in(&mut node, Event::Tick { wall: wall() });
             node.awaits_peers(monotonic())
         };
-        // Writers that have waited since the last tick set their timeouts only now.
+        // Writers that began to wait for acknowledgements since the last tick start their timers
+        // only now. So a write that is acknowledged quickly needs no timer.
         let awaited = engine.tables.request_ack_timers();
         monitor.probe(&engine, awaited, awaits_peers);
         engine.mesh().batching().tick();
@@ -110,7 +123,8 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
     }
 }
 
-/// Advances the syncs under way in short steps, while the links have room for more pieces.
+/// Advances the running syncs in short steps, while the links can take more pieces of the
+/// responses.
 async fn run_syncs(engine: Arc<Engine>) {
     loop {
         tokio::select! {
@@ -129,13 +143,14 @@ async fn run_syncs(engine: Arc<Engine>) {
     }
 }
 
-/// Does one step of the syncs for every peer. Returns false if nothing is left to do, or no link
-/// has room.
+/// Does one step of the syncs with every peer. Returns false if nothing is left to do, or if no
+/// link can take another piece.
 fn advance_syncs(engine: &Arc<Engine>) -> bool {
     let mut busy = false;
     {
         let mut node = engine.driver.lock();
-        // Ends of syncs to this node (step 4d of rule 4) need no room on a link.
+        // Finishing a sync that this node has requested sends no pieces, so it does not depend on
+        // the links (rule "Syncs").
         if let Some(effects) = node.finish_sync_step(monotonic()) {
             engine.carry_out(&node, effects);
             busy = true;
@@ -143,7 +158,8 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     }
     let requesters = engine.driver.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
-        // Each table whose ops were dropped tells the peer with which op it continues.
+        // The send queue had overflowed, and accepts ops again. Each table whose ops were dropped
+        // tells the peer with which op it continues.
         if link.data().has_resumed() {
             link.data().announce_gaps(|table| {
                 engine.table(table).inspect(|table| table.resume(link));
@@ -176,7 +192,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     busy
 }
 
-/// Drops stable tombstones and ends expired values.
+/// Drops stable tombstones, and frees expired values.
 async fn run_garbage_collection(engine: Arc<Engine>) {
     let idle_period = engine.links.timeouts().idle_tick();
     let mut resting = IdleTables::default();

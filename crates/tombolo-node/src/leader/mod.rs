@@ -1,10 +1,39 @@
-//! The one way in which a leader orders requests (rules 12 and 17).
+//! The sequencer: the queue in which a leader executes the requests of a table, one at a time.
 //!
-//! A [`Sequencer`] has the queue of each table, and the callers of this node. It executes the jobs
-//! of a table in the order in which they came: short ones in *rounds* on a task, and a long one as
-//! a round of its own on a thread. A [`Backend`] turns a round into facts. There are two: the
-//! leases of ordered and eventual tables (`engine/leases.rs`), and the log of strict tables
-//! (`strict/log.rs`).
+//! Suppose that nodes B and C both forward `INCR hits` to the leader A. A must run one increment
+//! after the other, and must commit each before it replies. Committing requests one by one would be
+//! slow, and a long script must not block a thread that serves the links.
+//!
+//! # The mechanism
+//!
+//! The [`Sequencer`] keeps a queue of [`Job`]s for each table that has work, and one task for each
+//! queue. The task repeats these steps ([`run_batches`]):
+//!
+//! 1. Plan a [`JobBatch`]: either one long job, or the short jobs at the head of the queue.
+//! 2. *Compute* the batch: execute its jobs in order. A long job gets its own thread.
+//! 3. *Commit* the batch, and reply to its jobs. This is group commit.
+//!
+//! What a commit means is up to the [`Backend`]. There are two:
+//!
+//! | back end | tables | a commit |
+//! |---|---|---|
+//! | the engine (`engine/leading.rs`) | all but strict ones | is local, under leader leases |
+//! | Raft (`strict/leader.rs`) | strict ones | appends an entry to the log |
+//!
+//! They implement rule "Requests to the leader" and rule "Strict tables". The sequencer also keeps
+//! the [`Callers`] on this node that wait for a reply, whichever node leads.
+//!
+//! # Invariants
+//!
+//! - The queued jobs of a table are executed in the order of their arrival.
+//! - A table's next batch begins only after the previous one has committed.
+//! - A job is executed only in the term for which it was submitted.
+//!
+//! # Exceptions
+//!
+//! If a table's queue is empty, the engine executes a short job at once, without a batch. A long
+//! job that stops making progress is cancelled, so that the queue can move on. Its thread cannot be
+//! killed and counts as *hung* until it returns, but it can no longer commit.
 #![cfg_attr(not(feature = "strict"), expect(dead_code, reason = "only the log needs some parts"))]
 
 pub(crate) mod procedures;
@@ -29,44 +58,50 @@ use tombolo_core::{ExecutedReply, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Transaction};
 use tombolo_platform::task;
 
-/// Size in bytes from which the call of a peer counts for the budget of clients. The asker's own
-/// budget covers smaller ones, of which each caller has one.
+/// Size in bytes above which a queued call of a peer counts towards this node's memory budget for
+/// clients. Smaller calls are bounded by the requester's own budget, since each caller has only one
+/// call in flight.
 const LARGE_CALL_BYTES: usize = 4_096;
 
-/// Number of hanging runs from which a table refuses long jobs. Each keeps a thread, and the disks
-/// and links of all tables need the same threads.
+/// Number of hung calls at which a table refuses further long jobs. Each hung call occupies a
+/// thread of the pool that the disk and the links of all tables need too.
 const MAX_HUNG_CALLS: usize = 4;
 
-/// Size in bytes from which a short job takes milliseconds. A proposal is short at any size.
+/// Size in bytes above which a short job takes milliseconds, and so runs in `block_in_place`. A
+/// proposal counts as short however large it is.
 const LARGE_JOB_BYTES: usize = 256 << 10;
 
-// MERGED: The sequencer as its back ends see it, and what it asks of them.
-
-/// A protocol that makes the rounds of a leader durable, and executes each request at most once.
+/// A protocol that commits the batches of a [`Sequencer`], and ensures that each request takes
+/// effect at most once.
 pub(crate) trait Backend: Sized + Send + Sync + 'static {
-    /// The part of a request that only this back end reads.
+    /// The part of a request that only this back end reads, such as where to send the reply.
     type Ticket: Send + Sync;
-    /// The detail that a caller gets beside its reply.
+    /// Extra information that a caller gets with its reply, such as the log index in Raft.
     type ReplyDetail: Send;
-    /// Work without a call that needs a round. The default value is no work.
+    /// Work that needs a batch although no job is queued, such as a read barrier. The default value
+    /// means that there is none.
     type BackgroundWork: Default + PartialEq + Send;
-    /// A round that is computed, and waits for its commit.
+    /// The result of [`Backend::compute`], which [`Backend::commit`] consumes.
     type Computed: Send;
 
-    /// Number of calls in a round from which the next round waits a moment for their callers.
+    /// If a batch had at least this many jobs, the next batch waits briefly for their callers to
+    /// send more. By default it never waits.
     const GATHER_THRESHOLD: usize = usize::MAX;
 
     fn sequencer(&self) -> &Sequencer<Self>;
 
-    /// Runs a task until it ends or the node stops. Its panic stops the node.
+    /// Spawns a task that runs until it ends or the node stops. If the task panics, the node stops.
     fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static);
 
     /// Returns the term in which this node executes the jobs of a table, or `None` if it executes
-    /// none. Jobs of other terms are dropped: their askers learn by themselves that a term is over.
+    /// none. A *term* identifies one period of leadership.
+    ///
+    /// Jobs of other terms are dropped without a reply. Their requesters learn by themselves that
+    /// the term has ended.
     fn term(&self, table: &RawTable) -> Option<u64>;
 
-    /// Executes and answers a short job that no other waits before, on this thread. Returns false,
-    /// and does nothing, if every job needs a round.
+    /// The fast path for a short job that finds the queue empty: executes the job on this thread,
+    /// and replies. Returns false, and does nothing, if this back end needs a batch for every job.
     fn execute_at_once(
         self: &Arc<Self>,
         _table: &RawTable,
@@ -76,36 +111,42 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
         false
     }
 
-    /// Waits until a round can be computed. Returns false to have it planned anew.
+    /// Waits until the batch can be computed. Returns false if the batch must be planned again.
     fn prepare(self: &Arc<Self>, _batch: &JobBatch<Self>) -> impl Future<Output = bool> + Send {
         async { true }
     }
 
-    /// Executes the jobs of a round. It may block if the round is long, and never otherwise.
+    /// Executes the jobs of a batch, through [`JobBatch::execute`]. It may block only if the batch
+    /// is long.
     fn compute(self: &Arc<Self>, batch: &mut JobBatch<Self>) -> Self::Computed;
 
-    /// Completes a round, and has its jobs answered. The table's next round begins only after that.
+    /// Commits a computed batch, and arranges the replies to its jobs. The table's next batch
+    /// begins only after this future has resolved.
     fn commit(
         self: &Arc<Self>,
         batch: &JobBatch<Self>,
         computed: Self::Computed,
     ) -> impl Future<Output = ()> + Send;
 
-    /// Answers a job with a reply that says nothing about the content of its table.
+    /// Sends a reply that does not depend on the table's content and so needs no commit, such as a
+    /// refusal.
     fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Self::Ticket>, reply: Reply);
 
-    /// Notes that a job of the table has begun to hang, or has come back.
+    /// Called when a job of the table has begun to hang, and again when its thread has returned.
     fn note_hanging(self: &Arc<Self>, _table: &RawTable) {}
 }
 
 type Queues<B> =
     BTreeMap<TableId, JobQueue<<B as Backend>::Ticket, <B as Backend>::BackgroundWork>>;
 
-/// The requests of one node that go through the back end `B`.
+/// The job queues of one back end `B`, and the callers on this node that wait for its replies.
 pub(crate) struct Sequencer<B: Backend> {
     procedures: Arc<Procedures>,
     callers: Callers<B::ReplyDetail>,
-    /// The tables that have work. Each has one task, which removes its queue when it ends.
+    /// The queues of the tables that have work.
+    ///
+    /// Invariant: each queue has exactly one [`run_batches`] task, and only that task removes the
+    /// queue.
     queues: Mutex<Queues<B>>,
 }
 
@@ -122,7 +163,11 @@ impl<B: Backend> Sequencer<B> {
         &self.callers
     }
 
-    /// Executes a job after the earlier ones of its table. Never waits for one of them.
+    /// Executes a job at once if possible, and otherwise queues it behind the earlier jobs of its
+    /// table. It never waits for those jobs.
+    ///
+    /// A job may also be the cancellation of an earlier request. That request is then removed from
+    /// the queue, if it is still there.
     pub(crate) fn submit(&self, backend: &Arc<B>, table: &RawTable, job: Job<B::Ticket>) {
         let call = job.decode();
         if let Some((number, part)) = call.cancelled_request() {
@@ -148,7 +193,8 @@ impl<B: Backend> Sequencer<B> {
         });
     }
 
-    /// Changes the chores of a table. `change` also gets true during the round of a long job.
+    /// Lets `change` add to, or take from, the background work of a table. Its second argument is
+    /// true while a long job is running, which delays that work.
     pub(crate) fn change_background_work<R>(
         &self,
         backend: &Arc<B>,
@@ -161,7 +207,8 @@ impl<B: Backend> Sequencer<B> {
         })
     }
 
-    /// Changes the queue of a table, and starts its rounds unless they are running.
+    /// Lets `change` modify the queue of a table. Creates the queue and starts its task if
+    /// necessary.
     fn change<R>(
         &self,
         backend: &Arc<B>,
@@ -177,7 +224,8 @@ impl<B: Backend> Sequencer<B> {
         change(queue)
     }
 
-    /// Calls `execute` with the means to execute the call of the request `id`.
+    /// Builds the [`Execution`] of the request `id`, and passes it to `execute`. `progress` is
+    /// given for a long job.
     #[inline]
     fn execute<R>(
         &self,
@@ -189,7 +237,8 @@ impl<B: Backend> Sequencer<B> {
     ) -> R {
         let run =
             |at: &mut Transaction<'_>, _: &[u8]| self.procedures.run(table, call, progress, at);
-        // A caller that has given up must not find its write after a later one.
+        // Skip the job if its caller on this node has gone away. The caller may have made a newer
+        // write since, which this job must not overwrite.
         let is_wanted = || {
             progress.is_none_or(|progress| progress.report_progress())
                 && (id.origin != table.me() || self.callers.has(id))
@@ -198,13 +247,13 @@ impl<B: Backend> Sequencer<B> {
     }
 }
 
-// MERGED: The rounds of one table.
-
-/// The jobs that are committed together: one long job, or else the short ones before that.
+/// The jobs that are committed together: either one long job, or consecutive short ones. Short jobs
+/// stay in the queue until [`JobBatch::execute`] takes them, so a batch can include jobs that
+/// arrive after it was planned.
 pub(crate) struct JobBatch<B: Backend> {
     backend: Arc<B>,
     plan: BatchPlan,
-    /// The job of a long round, which has left the queue.
+    /// The job of a long batch. It has already left the queue.
     long: Option<Arc<LongJob<B::Ticket>>>,
     /// Number of the jobs that were executed.
     executed: usize,
@@ -228,7 +277,8 @@ impl<B: Backend> JobBatch<B> {
         self.long.is_some() || self.with_queue(|queue| queue.has_jobs()) == Some(true)
     }
 
-    /// Calls `execute` for one job after the other, until it breaks or the round is over.
+    /// Calls `execute` for each job of the batch in order. Stops when `execute` breaks, when the
+    /// next job belongs to another batch, or when the time slice is used up.
     pub(crate) fn execute(
         &mut self,
         mut execute: impl FnMut(&Job<B::Ticket>, &Execution<'_>) -> ControlFlow<()>,
@@ -261,7 +311,7 @@ impl<B: Backend> JobBatch<B> {
         }
     }
 
-    /// Takes the waiting jobs that `matches` out of the queue. The caller answers them.
+    /// Removes the queued jobs for which `matches` returns true. The caller must reply to them.
     pub(crate) fn take_waiting(
         &self,
         matches: impl Fn(&Job<B::Ticket>) -> bool,
@@ -269,7 +319,8 @@ impl<B: Backend> JobBatch<B> {
         self.with_queue(|queue| queue.take(matches)).into_iter().flatten().map(|it| it.job)
     }
 
-    /// Runs a step on the queue of the table. Only a round that was given up may find none.
+    /// Runs `step` on the table's queue. The queue can be missing only for the batch of a cancelled
+    /// long job, whose thread has outlived it.
     fn with_queue<R>(
         &self,
         step: impl FnOnce(&mut JobQueue<B::Ticket, B::BackgroundWork>) -> R,
@@ -277,11 +328,12 @@ impl<B: Backend> JobBatch<B> {
         self.backend.sequencer().queues.lock().get_mut(&self.plan.table.id()).map(step)
     }
 
-    /// Plans the next round of a table. If there is no work, it removes the queue instead.
+    /// Plans the next batch of a table. If there is no work, removes the queue and returns `None`.
     fn next(backend: &Arc<B>, table: TableId) -> Option<JobBatch<B>> {
         let mut queues = backend.sequencer().queues.lock();
         let queue = queues.get_mut(&table).expect("only the table's task removes its queue");
-        // The term is read under the lock, so that no job of a later one is dropped.
+        // Read the term while the queues are locked. Otherwise a job of a newer term could arrive
+        // in between, and would be dropped.
         let Some(plan) = queue.plan(|table| backend.term(table)) else {
             queues.remove(&table);
             return None;
@@ -289,8 +341,10 @@ impl<B: Backend> JobBatch<B> {
         Some(JobBatch { backend: Arc::clone(backend), plan, long: None, executed: 0 })
     }
 
-    /// Computes the round of a long job on a thread. `None` if the job has left the queue, or was
-    /// refused: it has written nothing then.
+    /// Computes the batch of a long job on a blocking thread, and watches its progress.
+    ///
+    /// Returns `None` if the job has left the queue, was refused, has panicked, or was cancelled
+    /// because it hangs. The job has written nothing in these cases.
     async fn compute_long(&self) -> Option<B::Computed> {
         let JobBatch { backend, plan, .. } = self;
         let table = &plan.table;
@@ -313,7 +367,8 @@ impl<B: Backend> JobBatch<B> {
         };
         let mut thread =
             task::spawn_blocking(move || Arc::clone(&batch.backend).compute(&mut batch));
-        // Looks are counted, and not the time: a process that stood still has made no progress.
+        // Count the polls instead of reading the clock. If the entire process is suspended, the job
+        // makes no progress either, but it does not hang.
         let mut idle = Duration::ZERO;
         while idle < procedures.overdue_after() || !table.cancel_if_idle(&long.progress) {
             if let Ok(computed) = timeout(LONG_JOB_POLL_INTERVAL, &mut thread).await {
@@ -342,8 +397,10 @@ impl<B: Backend> JobBatch<B> {
         None
     }
 
-    /// Gives the callers of this round a moment to join the next. Otherwise busy callers form two
-    /// halves that take turns, and each half pays for a commit.
+    /// Waits briefly until most callers of this batch have sent their next job.
+    ///
+    /// Without the wait, 64 busy callers would split into two groups that take turns: one group
+    /// queues while the other commits. That would double the number of commits.
     async fn gather(&self) {
         if self.executed >= B::GATHER_THRESHOLD
             && let Some(have_come) = self.with_queue(|it| it.await_jobs(self.executed * 3 / 4))
@@ -355,15 +412,16 @@ impl<B: Backend> JobBatch<B> {
     }
 }
 
-/// A long job, as its thread and the task that watches it share it.
+/// A long job, shared between the thread that runs it and the task that watches its progress.
 struct LongJob<T> {
     waiting: QueuedJob<T>,
     progress: Arc<JobProgress>,
 }
 
-/// Runs the rounds of a table, one after the other, until nothing waits.
+/// The task of one table's queue. It runs one batch after the other, and ends when there is no work
+/// left.
 async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
-    // The tasks that are ready may have further jobs for the first round.
+    // Let the other ready tasks run first, because they may add jobs to the first batch.
     tokio::task::yield_now().await;
     while let Some(mut batch) = JobBatch::next(&backend, table) {
         if !backend.prepare(&batch).await {
@@ -373,7 +431,8 @@ async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
             true => batch.compute_long().await,
             false => Some(backend.compute(&mut batch)),
         };
-        // This comes before the answers, so that an asker's next request finds the table free.
+        // End the batch before any reply is sent, so that a requester's next request does not find
+        // the table busy.
         batch.with_queue(JobQueue::end_batch);
         if let Some(computed) = computed {
             backend.commit(&batch, computed).await;

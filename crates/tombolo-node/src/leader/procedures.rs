@@ -1,4 +1,12 @@
-//! The procedures of the program, and their runs.
+//! The procedures that the application has registered, and the code that calls them.
+//!
+//! A request cannot carry code, so it names a *procedure*: a function that reads and writes through
+//! a transaction, and returns bytes. For example, the server registers a procedure that executes
+//! Redis commands. A few procedures, such as the one for atomic operations, are built into
+//! `tombolo-data`.
+//!
+//! A procedure may panic or hang. A panic becomes a refusal of the request. Hung calls are tracked
+//! here, so that the node can report them, and can limit how many threads they occupy.
 
 use crate::callback::functions::CallbackRunner;
 use crate::clock::{millis, monotonic};
@@ -12,24 +20,25 @@ use std::time::Duration;
 use tombolo_core::{Millis, Refused, TableId};
 use tombolo_data::{Call, HaltReason, Transaction};
 
-/// A function of the program that executes calls. It gets the argument, and returns the answer.
+/// A function of the application that executes calls. It gets a transaction and the call's
+/// argument, and returns the output.
 pub(crate) type Procedure = Arc<dyn Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync>;
 
-/// The procedures of a node by their names, for all its tables.
+/// The procedures of a node by name. All tables share them.
 pub(crate) struct Procedures {
     named: ArcSwap<BTreeMap<String, Procedure>>,
     tasks: Arc<CallbackRunner>,
     overdue_after: Duration,
-    /// The runs that were given up, the oldest first. Each counts until its thread comes back.
+    /// The cancelled calls whose threads have not returned yet, oldest first.
     hanging: Mutex<Vec<Weak<HungCall>>>,
 }
 
-/// A run that was given up.
+/// A long call that was cancelled because it made no progress, and whose thread still runs.
 pub(crate) struct HungCall {
     id: TableId,
     /// The name of its table.
     pub(crate) table: String,
-    /// Time of its last progress, by the steady clock.
+    /// The monotonic time of its last progress.
     pub(crate) since: Millis,
 }
 
@@ -38,7 +47,7 @@ impl Procedures {
         Procedures { named: ArcSwap::default(), tasks, overdue_after, hanging: Mutex::default() }
     }
 
-    /// Sets a procedure, in place of an earlier one with this name.
+    /// Registers a procedure. It replaces an earlier one of the same name.
     pub(crate) fn set(&self, name: &str, procedure: &Procedure) {
         self.named.rcu(|before| {
             let mut all = BTreeMap::clone(before);
@@ -51,7 +60,11 @@ impl Procedures {
         self.named.load().get(name).cloned()
     }
 
-    /// Lets the procedure of a call fill a transaction. Returns its answer.
+    /// Runs the procedure that `call` names in `transaction`, and returns its output. Does not
+    /// commit.
+    ///
+    /// Fails if the procedure is unknown or panics, or if the call needs more memory than it may
+    /// have.
     pub(crate) fn run(
         &self,
         table: &RawTable,
@@ -78,18 +91,20 @@ impl Procedures {
         if call.is_long {
             transaction.charge_commit();
         }
-        // The asker would close a link that brings more than its memory holds.
+        // Refuse an output that exceeds the memory limit. The requester would close the link over
+        // which it arrives.
         let fits = output.len() <= table.memory().max_request_bytes();
         let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(HaltReason::Denied));
         if fits && !is_denied { Ok(output) } else { Err(Refused::TooLarge) }
     }
 
-    /// Returns the time without progress after which a long run is given up.
+    /// Returns the time without progress after which a long call is cancelled.
     pub(super) fn overdue_after(&self) -> Duration {
         self.overdue_after
     }
 
-    /// Notes a run that has been `idle` for too long. It hangs until the result is dropped.
+    /// Records a call that has made no progress for `idle`. The call counts as hung until the
+    /// returned value is dropped.
     pub(super) fn hang(&self, table: &RawTable, idle: Duration) -> Arc<HungCall> {
         let since = Millis(monotonic().0.saturating_sub(millis(idle)));
         let new = Arc::new(HungCall { id: table.id(), table: table.name().to_owned(), since });
@@ -99,12 +114,12 @@ impl Procedures {
         new
     }
 
-    /// Returns the run that has been hanging for longest.
+    /// Returns the call that has been hanging the longest.
     pub(crate) fn oldest_hanging(&self) -> Option<Arc<HungCall>> {
         self.hanging.lock().iter().find_map(Weak::upgrade)
     }
 
-    /// Returns the number of runs on this table that hang.
+    /// Returns the number of hung calls on this table.
     pub(crate) fn hanging_on(&self, table: TableId) -> usize {
         self.hanging.lock().iter().filter_map(Weak::upgrade).filter(|run| run.id == table).count()
     }

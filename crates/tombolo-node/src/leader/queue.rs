@@ -1,4 +1,9 @@
-//! The work that waits for the rounds of one table.
+//! The two collections inside a sequencer, one for each end of a request.
+//!
+//! On the leader, a [`JobQueue`] has the requests of one table that wait to be executed. On the
+//! requester, [`Callers`] has the tasks that wait for a reply. For example, when node B forwards
+//! `INCR hits` to the leader A, B registers a caller under the request's id, and A queues a [`Job`]
+//! with that id. The overview of the parent module explains how jobs form batches.
 
 use crate::memory::Account;
 use crate::table::RawTable;
@@ -11,7 +16,8 @@ use tokio::sync::oneshot;
 use tombolo_core::{Reply, RequestId};
 use tombolo_data::Call;
 
-/// The name that stands for a call which cannot be decoded. No node has such a procedure.
+/// The procedure name that is substituted for a call that cannot be decoded. No node has such a
+/// procedure, so the call is refused.
 const UNDECODABLE_PROCEDURE: &str = "tombolo.unreadable";
 
 /// A request that waits at the leader, or is being executed.
@@ -34,26 +40,30 @@ impl<T> Job<T> {
     }
 }
 
-/// A job that has not begun.
+/// A job that waits in the queue.
 pub(super) struct QueuedJob<T> {
     pub(super) job: Job<T>,
     pub(super) is_long: bool,
+    /// Charges a large call to the memory budget of clients until the job is dropped.
     pub(super) _memory: Option<Account>,
 }
 
-/// The jobs of a table in the order in which they came, and the chores `C` of its back end. The
-/// askers limit their number.
+/// The jobs of one table in the order of their arrival, and the background work `C` of its back
+/// end. The queue has no limit of its own, because each requester limits its requests in flight.
+///
+/// The queue keeps the table's `is_busy` flag set from the arrival of a job until no job is queued
+/// or running. Local writes check that flag, so that they do not overtake a job.
 pub(super) struct JobQueue<T, C> {
     table: RawTable,
     jobs: VecDeque<QueuedJob<T>>,
     background_work: C,
-    /// True during the round of a long job.
+    /// True during the batch of a long job.
     runs_long_job: bool,
-    /// The number of jobs that the next round waits for, and the means to tell it.
+    /// The queue length that the next batch waits for. Dropping the sender ends that wait.
     awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
-/// The round that a table is to have next.
+/// What the next batch of a table will be.
 #[derive(Clone)]
 pub(super) struct BatchPlan {
     pub(super) table: RawTable,
@@ -72,8 +82,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         }
     }
 
-    /// Follows a table that has taken the place of another with its id. A round of the earlier one
-    /// may still be running, and must not turn the queue back.
+    /// Switches the queue to `table`, if that has replaced an earlier table with the same id. A
+    /// dropped table is ignored, because a batch that still runs on it must not switch the queue
+    /// back.
     pub(super) fn follow(&mut self, table: &RawTable) {
         if !self.table.is_same_table(table) && !table.is_dropped() {
             assert_eq!(self.table.id(), table.id(), "a queue belongs to one id");
@@ -87,14 +98,14 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         self.awaited.take_if(|(jobs, _)| self.jobs.len() >= *jobs);
     }
 
-    /// Takes the first job, if it belongs into the round of `plan`.
+    /// Removes the first job, if it belongs to the batch that `plan` describes.
     pub(super) fn pop(&mut self, plan: &BatchPlan) -> Option<QueuedJob<T>> {
         self.jobs.front().filter(|it| it.job.term == plan.term && it.is_long == plan.is_long)?;
         self.jobs.pop_front()
     }
 
-    /// Drops the job of a request, with its repetitions. With a `part`, drops only that part of the
-    /// job's [`SharedCall`](tombolo_data::SharedCall).
+    /// Removes the job of the request `id`, and any retransmitted copies. With a `part`, removes
+    /// only that part from the job's [`SharedCall`](tombolo_data::SharedCall).
     pub(super) fn cancel(&mut self, id: RequestId, part: Option<usize>) {
         let Some(part) = part else { return self.jobs.retain(|it| it.job.id != id) };
         for QueuedJob { job, .. } in self.jobs.iter_mut().filter(|it| it.job.id == id) {
@@ -102,7 +113,7 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         }
     }
 
-    /// Takes all jobs that `matches`.
+    /// Removes and returns all jobs for which `matches` returns true.
     pub(super) fn take(&mut self, matches: impl Fn(&Job<T>) -> bool) -> VecDeque<QueuedJob<T>> {
         let (taken, kept) = self.jobs.drain(..).partition(|it| matches(&it.job));
         self.jobs = kept;
@@ -113,12 +124,12 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         !self.jobs.is_empty()
     }
 
-    /// Returns the chores, and true during the round of a long job.
+    /// Returns the background work, and whether a long job is running.
     pub(super) fn background_work(&mut self) -> (&mut C, bool) {
         (&mut self.background_work, self.runs_long_job)
     }
 
-    /// Returns a receiver that wakes once `more` further jobs have come.
+    /// Returns a receiver that resolves once `more` further jobs have arrived.
     pub(super) fn await_jobs(&mut self, more: usize) -> oneshot::Receiver<()> {
         assert!(!self.runs_long_job, "jobs are gathered between two rounds");
         let (sender, have_come) = oneshot::channel();
@@ -126,8 +137,8 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         have_come
     }
 
-    /// Drops the work that does not belong to the present term, and plans a round for the rest.
-    /// `None` if nothing is left.
+    /// Drops the jobs that do not belong to the current term, and plans a batch for the rest.
+    /// Returns `None` if there is no work, or if this node has no term.
     pub(super) fn plan(
         &mut self,
         term: impl FnOnce(&RawTable) -> Option<u64>,
@@ -140,21 +151,17 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         Some(BatchPlan { table: self.table.clone(), term, is_long: self.runs_long_job })
     }
 
-    /// Notes that no job is being executed.
+    /// Records that no job is running. The table stays busy only if jobs are queued.
     pub(super) fn end_batch(&mut self) {
         self.runs_long_job = false;
         self.table.access().set_busy(self.has_jobs());
     }
 }
 
-// MERGED: A request as its leader has it.
-
-// MERGED: Callers on this node that wait for the replies to their requests.
-
 type ReplySenders<N> = HashMap<RequestId, oneshot::Sender<(Reply, N)>>;
 
-/// The callers of this node's requests, by request. Each gets a reply, and a note `N` of its back
-/// end. `None` once the node has ended.
+/// The tasks on this node that wait for the reply to a request, by request id. Each gets a reply,
+/// and a detail `N` from the back end. The map is `None` once the node has stopped.
 pub(crate) struct Callers<N>(Mutex<Option<ReplySenders<N>>>);
 
 impl<N> Default for Callers<N> {
@@ -164,7 +171,7 @@ impl<N> Default for Callers<N> {
 }
 
 impl<N> Callers<N> {
-    /// Registers the caller of a request. `None` if the node has ended.
+    /// Registers the caller of a request. Returns `None` if the node has stopped.
     pub(crate) fn join(&self, id: RequestId) -> Option<Caller<N>> {
         let (sender, reply) = oneshot::channel();
         let mut callers = self.0.lock();
@@ -173,8 +180,8 @@ impl<N> Callers<N> {
         Some(Caller { id, reply, waiting_callers: waiting.len() })
     }
 
-    /// Waits for the answer. `None` if the node ends before. If the future is dropped before the
-    /// answer has come, it calls `cancel`.
+    /// Waits for the reply. Returns `None` if the node stops first. If the future is dropped before
+    /// the reply has arrived, it unregisters the caller and calls `cancel`.
     pub(crate) async fn wait(
         &self,
         caller: Caller<N>,
@@ -186,7 +193,7 @@ impl<N> Callers<N> {
         reply.ok()
     }
 
-    /// Takes a caller off the list. Returns false if its answer has come already.
+    /// Unregisters a caller. Returns false if its reply has already arrived.
     pub(crate) fn leave(&self, id: RequestId) -> bool {
         self.remove(id).is_some()
     }
@@ -201,15 +208,15 @@ impl<N> Callers<N> {
         self.0.lock().as_ref().is_some_and(|waiting| waiting.contains_key(&id))
     }
 
-    /// Hands the answer to the caller that waits for it.
+    /// Delivers a reply to its caller, if the caller still waits.
     pub(crate) fn reply(&self, id: RequestId, reply: Reply, detail: N) {
         if let Some(caller) = self.remove(id) {
-            // The caller may be giving up.
+            // The send fails if the caller is just being dropped.
             let _ = caller.send((reply, detail));
         }
     }
 
-    /// Hands the same answer to all callers.
+    /// Delivers the same reply to all callers.
     pub(crate) fn reply_to_all(&self, reply: &Reply, detail: N)
     where
         N: Copy,
@@ -218,9 +225,9 @@ impl<N> Callers<N> {
         in_order(waiting).for_each(|caller| _ = caller.send((reply.clone(), detail)));
     }
 
-    /// Wakes all callers without an answer, because the node ends.
+    /// Wakes all callers without a reply and refuses new ones, because the node stops.
     pub(crate) fn end(&self) {
-        // Bound to a name, so that the callers are woken outside of the lock.
+        // A separate statement releases the lock before the callers are woken.
         let waiting = self.0.lock().take();
         in_order(waiting).for_each(drop);
     }
@@ -230,7 +237,7 @@ impl<N> Callers<N> {
     }
 }
 
-/// Takes a caller off the list if it goes away without an answer, and withdraws its request.
+/// Unregisters a caller whose future is dropped before the reply, and cancels its request.
 struct CancelOnDrop<'c, N, W: FnOnce()> {
     callers: &'c Callers<N>,
     id: RequestId,
@@ -247,7 +254,8 @@ impl<N, W: FnOnce()> Drop for CancelOnDrop<'_, N, W> {
     }
 }
 
-/// Sorts callers. The order of the map depends on addresses, which a simulation cannot repeat.
+/// Sorts callers by request id. The order of the hash map depends on memory addresses, and would
+/// make a simulation irreproducible.
 fn in_order<N>(
     waiting: Option<ReplySenders<N>>,
 ) -> impl Iterator<Item = oneshot::Sender<(Reply, N)>> {

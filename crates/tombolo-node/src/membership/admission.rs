@@ -1,4 +1,13 @@
-//! Admission of links: this node's credentials, the peers that may link, and the refusals.
+//! Decides which processes may link with this node, and records the refusals.
+//!
+//! The handshake proves that a peer belongs to the cluster. [`Admission::admit`] then checks that
+//! its name is free. Suppose that node `b` is linked, and an operator starts a second process named
+//! `b` by mistake. The second process is refused with `NameTaken`, and stops if the refusals last.
+//! If instead the first process has crashed, its link soon ends, and the second process replaces
+//! it. Should the older process ever return, it is refused with `Superseded`.
+//!
+//! The [`LinkGate`] keeps out peers that are banned or cut off by fault injection. It also orders
+//! concurrent attempts to link, for example when two nodes dial each other at once.
 
 use crate::clock::{after_epoch, moment, now};
 use crate::driver::Driver;
@@ -29,14 +38,14 @@ const MAX_CONCURRENT_DIALS: usize = 4;
 /// Milliseconds after which a repeated refusal is logged again.
 const LOG_WINDOW_MILLIS: u64 = 30_000;
 
-/// Maximum number of refusals logged within [`LOG_WINDOW_MILLIS`]. A stranger can give another name with
-/// every connection, and must not fill the disk with the log.
+/// Maximum number of refusals that are logged within [`LOG_WINDOW_MILLIS`]. An attacker can claim
+/// another name on every connection, and must not be able to fill the disk with the log.
 const MAX_LOG_LINES: usize = 20;
 
 /// Number of refusals that are kept for the status.
 const MAX_REFUSALS: usize = 32;
 
-/// The state that links pass before they are up.
+/// The state that decides whether a new link is accepted.
 pub(crate) struct Admission {
     local: HandshakeConfig,
     gate: LinkGate,
@@ -44,11 +53,12 @@ pub(crate) struct Admission {
     refusals: RefusalLog,
     /// Times of the first and the last refusal of this node's name by a peer.
     name_refused: Mutex<Option<(Instant, Instant)>>,
+    /// Passes addresses to the task that dials.
     dials: UnboundedSender<String>,
 }
 
 impl Admission {
-    /// Returns the part, and the addresses that it will be asked to dial.
+    /// Also returns the receiver of the addresses that are passed to [`Admission::dial`].
     pub(crate) fn new(local: HandshakeConfig) -> (Admission, UnboundedReceiver<String>) {
         assert!(!local.clusters.is_empty(), "a node accepts at least one cluster name");
         let (dials, addresses) = unbounded_channel();
@@ -62,7 +72,7 @@ impl Admission {
         (admission, addresses)
     }
 
-    /// Returns this node's side of a handshake.
+    /// Returns this node's identity and settings for handshakes.
     pub(crate) fn local(&self) -> &HandshakeConfig {
         &self.local
     }
@@ -71,13 +81,14 @@ impl Admission {
         &self.gate
     }
 
-    /// Asks for one attempt to link with an address.
+    /// Requests one attempt to link with the node at `address`.
     pub(crate) fn dial(&self, address: String) {
         // Sending fails only after the end of the node.
         _ = self.dials.send(address);
     }
 
-    /// Decides whether a process may link. Returns the members to tell it, or the refusal.
+    /// Decides whether the authenticated sender of `hello` may link. Returns the list of nodes to
+    /// send to it, or the refusal.
     pub(crate) fn admit(
         &self,
         driver: &Driver,
@@ -117,7 +128,8 @@ impl Admission {
         Ok(driver.nodes_for_handshake(hello.connection))
     }
 
-    /// Refuses new links of a peer for a while, and names it in the status and the log.
+    /// Refuses new links from a peer for [`PEER_BAN_DURATION`], because it has violated the
+    /// protocol. The status and the log name the peer.
     pub(crate) fn ban(&self, peer: &str, why: &str) {
         self.gate.ban(peer);
         self.refused(peer, &format!("blocked for a minute: {why}"));
@@ -134,8 +146,8 @@ impl Admission {
         self.refusals.all()
     }
 
-    /// Notes a refusal by a peer. Returns the reason to stop if the node's name stays taken for too
-    /// long, or if a newer process of its name is known.
+    /// Handles a peer's refusal of this node. Returns a reason to stop this node if its name has
+    /// been taken for too long, or if the peer knows a newer process of the same name.
     pub(crate) fn refused_by_peer(
         &self,
         driver: &Driver,
@@ -147,22 +159,22 @@ impl Admission {
                 let mut since = self.name_refused.lock();
                 let (first, last) = since.get_or_insert_with(|| (Instant::now(), Instant::now()));
                 *last = Instant::now();
-                // The process that has the name may be dead, with links that its peers have not
-                // given up yet.
+                // Keep trying for a while. The process with the name may be dead, although its
+                // links have not timed out yet.
                 let is_over = first.elapsed() >= links.timeouts().name_taken_timeout();
                 is_over.then(|| StopReason::NameTaken(refusal.to_string()))
             }
             Refusal::Superseded { by, .. } => {
-                // The version counts the changes of this node's links. A node without any has just
-                // started. So the process that seems newer is an earlier one, and its clock was
-                // ahead.
+                // `links_version` counts the changes of this node's links, so 0 means that the node
+                // has just started. The process that seems newer is then really an earlier one,
+                // whose clock was ahead.
                 let was_linked = driver.lock().nodes().me().node.links_version > 0;
                 // A start time in the future cannot be that of a real successor: it is left from an
                 // earlier process whose clock was ahead.
                 let is_in_future = *by / 1_000 > now().0 + self.local.max_drift;
                 Some(match by.checked_add(1) {
-                    // The process can start again as a later one, unless that start time would
-                    // overflow.
+                    // `Outranked` lets the caller restart the node with a start time after `by`.
+                    // That is impossible if the start time would overflow.
                     Some(_) if !was_linked || is_in_future => {
                         StopReason::Outranked { started: after_epoch(Duration::from_micros(*by)) }
                     }
@@ -174,21 +186,22 @@ impl Admission {
     }
 
     /// Forgets the refusals of this node's name, if the last one is at least `ago` old. Returns
-    /// true if there were any.
+    /// true if refusals were forgotten.
     pub(crate) fn forget_name_refusals(&self, ago: Duration) -> bool {
         self.name_refused.lock().take_if(|(_, last)| last.elapsed() >= ago).is_some()
     }
 }
 
-// MERGED: The peers that are kept out, and the order of links that come up at once.
-
-/// The state that decides whether a link may come up.
+/// Keeps out banned and cut peers, and serializes the changes to the set of links.
+///
+/// Invariant: `dialling` has an entry for a process exactly while a [`DialTurn`] for it exists.
 pub(crate) struct LinkGate {
-    /// Admits the handshakes that this node begins.
+    /// Limits the concurrent outgoing handshakes to [`MAX_CONCURRENT_DIALS`].
     handshakes: Semaphore,
-    /// Processes that this node is dialling, each with the stage of its unfinished link.
+    /// The processes that this node is dialling, each with the stage of its unfinished link. This
+    /// mutex is also the lock of [`LinkGate::linking`].
     dialling: Mutex<BTreeMap<Incarnation, DialStage>>,
-    /// Names of the members that a drill cuts off from this node.
+    /// The names of the nodes that fault injection has cut off from this node.
     cuts: Mutex<BTreeSet<String>>,
     /// Names of the peers that violated the protocol, each with the time at which its ban began.
     banned: Mutex<BTreeMap<String, Instant>>,
@@ -203,11 +216,11 @@ enum DialStage {
     Confirmed,
 }
 
-/// Exclusive right to add and remove links.
+/// The lock under which links are added and removed.
 pub(crate) struct LinkingGuard<'a>(MutexGuard<'a, BTreeMap<Incarnation, DialStage>>);
 
-/// Exclusive right to dial a process. Without it, two addresses of one process would be dialled at
-/// the same time, and their links would replace each other.
+/// The exclusive right to dial one process. Without it, two addresses of one process could be
+/// dialled at the same time, and their links would replace each other.
 pub(crate) struct DialTurn<'a> {
     gate: &'a LinkGate,
     peer: Incarnation,
@@ -245,7 +258,8 @@ impl LinkGate {
         }
     }
 
-    /// Keeps out the peer called `name` until [`LinkGate::heal`]. No link to it is added after this.
+    /// Refuses the peer called `name` until [`LinkGate::heal`], to simulate a partition. No link to
+    /// that peer is added after this call returns, but an existing link is not closed.
     pub(crate) fn cut(&self, name: &str) {
         let _linking = self.linking();
         self.cuts.lock().insert(name.to_owned());
@@ -264,7 +278,7 @@ impl LinkGate {
         self.cuts.lock().clear();
     }
 
-    /// Returns the permit to begin a handshake, if few enough are under way.
+    /// Returns a permit to start a handshake, unless [`MAX_CONCURRENT_DIALS`] are running.
     pub(crate) fn try_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.handshakes.try_acquire().ok()
     }
@@ -274,7 +288,7 @@ impl LinkGate {
         self.handshakes.acquire().await.expect("the semaphore is never closed")
     }
 
-    /// Waits until no other thread adds or removes a link. Take it before the node's lock.
+    /// Takes the lock under which links are added and removed. Take it before the node's lock.
     pub(crate) fn linking(&self) -> LinkingGuard<'_> {
         LinkingGuard(self.dialling.lock())
     }
@@ -296,8 +310,10 @@ impl LinkingGuard<'_> {
 }
 
 impl DialTurn<'_> {
-    /// Confirms the link, whose other lanes are connected. If the peer has linked meanwhile, that
-    /// link stays: writers may wait for its acknowledgements.
+    /// Commits this node to the link, just before the handshake of its last connection completes.
+    ///
+    /// Fails if the peer has set up a link of its own meanwhile. That link stays, because writers
+    /// may already be waiting for acknowledgements on it.
     pub(crate) fn confirm(&self, is_linked: impl FnOnce() -> bool) -> Result<(), Refusal> {
         // No link may come up between the check and the confirmation.
         let mut linking = self.gate.linking();
@@ -316,9 +332,7 @@ impl Drop for DialTurn<'_> {
     }
 }
 
-// MERGED: Links that were refused, for the status and the log.
-
-/// The newest refusals.
+/// The latest refused links, for the status. Each is also logged, with a rate limit.
 #[derive(Default)]
 struct RefusalLog(Mutex<RecentRefusals>);
 
@@ -352,8 +366,8 @@ impl RefusalLog {
         match self.0.lock().add(refusal) {
             LogDecision::Refusal => tracing::warn!(peer, "{reason}"),
             LogDecision::TooMany => tracing::warn!(
-                "{MAX_LOG_LINES} different connections were refused within {} s; for a while, further \
-                 refusals appear only in the status, and not in the log",
+                "{MAX_LOG_LINES} different connections were refused within {} s; for a while, \
+                 further refusals appear only in the status, and not in the log",
                 LOG_WINDOW_MILLIS / 1000
             ),
             LogDecision::Nothing => {}
@@ -427,7 +441,7 @@ mod tests {
     #[test]
     fn made_up_names_do_not_fill_the_log() {
         let mut recent = RecentRefusals::default();
-        // Words, because digits do not make a difference.
+        // The names differ in their letters, because `is_same` ignores digits.
         let name = |n: usize| "x".repeat(n);
         let lines: Vec<LogDecision> =
             (0..300).map(|n| recent.add(refusal(1_000, &name(n)))).collect();

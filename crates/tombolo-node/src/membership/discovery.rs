@@ -1,4 +1,20 @@
-//! Queries to the discovery back-ends, and the results of dialling the addresses that they found.
+//! Polls the discovery back-ends for the addresses of other nodes.
+//!
+//! A back-end is a source of addresses, such as a fixed list, DNS or Kubernetes. Each back-end has
+//! its own task, because it may block, fail or panic. Whenever the combined list changes, the
+//! node's state machine gets an `Event::Discovered`, and decides which addresses to dial.
+//!
+//! The event also says whether discovery is *complete*. A node that finds no other node may
+//! bootstrap a new cluster (rule "Joining a cluster"), so it must not conclude that too early.
+//! Suppose that node A starts, and Kubernetes does not list the running nodes B and C yet. If A
+//! trusted that reply, it would create a second cluster. So an empty reply must be repeated
+//! [`MIN_EMPTY_REPLIES`] times.
+//!
+//! A host name may resolve to every node of a cluster, and its addresses change as nodes come and
+//! go. So each name is looked up repeatedly, and each of its addresses is dialled as if the
+//! back-end had returned it.
+//!
+//! The module also keeps the result of dialling each address, for the status.
 
 use crate::callback::Callbacks;
 use crate::callback::functions::CallbackRunner;
@@ -24,9 +40,9 @@ use tombolo_platform::task::{self, Runtime};
 use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
 use tombolo_wire::hello::Refusal;
 
-/// Number of consecutive answers without another node that prove that there is none. A single
-/// answer is not enough: the list that the back-end reads may be incomplete, with only this node in
-/// it so far. A list that does not even have this node must also last for `bootstrap_timeout`.
+/// Number of consecutive replies without another node after which this node believes that it is
+/// alone. One reply is not enough, because the back-end's list may not be complete yet. If the list
+/// does not even contain this node, it must also stay empty for `bootstrap_timeout`.
 const MIN_EMPTY_REPLIES: u32 = 3;
 
 /// Number of addresses whose dial results are kept.
@@ -39,29 +55,29 @@ pub(crate) struct DiscoveryState {
     backends: Mutex<Vec<BackendState>>,
     /// The addresses behind host names.
     names: HostLookups,
-    /// Discovery result that was last reported to the node machine and the log.
+    /// Discovery result that was last reported to the node's state machine and the log.
     reported: Mutex<LastReported>,
-    /// Number of times that a node came up or went down. Each change makes the back-ends be queried
-    /// again early.
+    /// Changes whenever a node comes up or goes down, which makes the back-ends be queried early.
     recheck: watch::Sender<u64>,
-    /// For each address: the result of dialling it, and true for a refusal that will not pass.
+    /// For each address, the result of dialling it. The flag is true for a refusal that only a
+    /// change of settings can end.
     dial_results: Mutex<BTreeMap<String, (Reach, bool)>>,
     /// See [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
     bootstrap_timeout: Option<Duration>,
 }
 
-/// Everything that the tasks of the discovery know of their node.
+/// What the discovery tasks share.
 struct DiscoveryContext {
     state: Arc<DiscoveryState>,
     me: Registration,
     tasks: Arc<CallbackRunner>,
     runtime: Runtime,
     running: CancellationToken,
-    /// Hands an event to the node machine.
+    /// Hands an event to the node's state machine.
     report: Box<dyn Fn(Event) + Send + Sync>,
 }
 
-/// Combined answer of all back-ends.
+/// The combined addresses and errors of all back-ends.
 pub(crate) struct Discovered {
     pub(crate) addresses: Vec<String>,
     pub(crate) error: Option<String>,
@@ -70,15 +86,15 @@ pub(crate) struct Discovered {
 #[derive(Default)]
 struct LastReported {
     addresses: Vec<String>,
-    /// True once every back-end has answered, and every name was looked up.
+    /// True once every back-end is complete, and every host name was looked up.
     complete: bool,
     error: Option<String>,
 }
 
 struct BackendState {
     status: BackendStatus,
-    /// True once the back-end has named another node, or has answered [`MIN_EMPTY_REPLIES`] times in a
-    /// row that there is none.
+    /// True once the back-end has returned another node, or has convincingly returned none (see
+    /// [`MIN_EMPTY_REPLIES`]). It never becomes false again.
     is_complete: bool,
     empty_replies: u32,
     /// The time since which the back-end has named no other node, and has had no problem.
@@ -91,7 +107,7 @@ impl DiscoveryState {
         DiscoveryState { bootstrap_timeout, ..DiscoveryState::default() }
     }
 
-    /// Starts the queries. `report` hands their results to the node machine.
+    /// Starts the queries. `report` hands their results to the node's state machine.
     pub(crate) fn start(
         self: &Arc<Self>,
         life: &Lifecycle,
@@ -120,8 +136,8 @@ impl DiscoveryState {
         self.bootstrap_timeout
     }
 
-    /// Returns the addresses of a name. There are none if it was never found, or is an IP address
-    /// itself.
+    /// Returns the addresses of a host name. The list is empty if the name was never resolved, or
+    /// is an IP address itself.
     pub(crate) fn addresses_of(&self, name: &str) -> Vec<String> {
         self.names.addresses(name)
     }
@@ -163,12 +179,13 @@ impl DiscoveryState {
             .map_or(Reach::Unknown, |(dial_result, _)| dial_result.clone())
     }
 
-    /// Returns true if the node at an address is refused until one of the two is set up otherwise.
+    /// Returns true if the link to `address` was refused for a reason that no retry can fix:
+    /// another secret, certificate, cluster name or protocol version.
     pub(crate) fn is_refused_permanently(&self, address: &str) -> bool {
         self.dial_results.lock().get(address).is_some_and(|(_, lasts)| *lasts)
     }
 
-    /// Notes the result of an attempt to dial an address.
+    /// Records the result of an attempt to dial an address.
     pub(crate) fn dialled(&self, address: &str, outcome: &Result<NodeId, HandshakeError>) {
         let dial_result = match outcome {
             Ok(peer) => Reach::Node(peer.name.clone()),
@@ -223,8 +240,8 @@ fn spawn(context: &Arc<DiscoveryContext>, backends: Vec<Box<dyn Discovery>>) {
         };
         context.state.backends.lock().push(state);
     }
-    // Report now: without back-ends, discovery is complete at once, and no answer would trigger a
-    // report.
+    // Report now. Without back-ends, discovery is complete at once, and no reply would ever trigger
+    // a report.
     report_changes(context);
     for (index, backend) in backends.into_iter().enumerate() {
         let querying = poll_backend(Arc::clone(context), index, backend);
@@ -235,6 +252,7 @@ fn spawn(context: &Arc<DiscoveryContext>, backends: Vec<Box<dyn Discovery>>) {
 /// Result of a query. The inner error is the back-end's own, the outer one is its panic.
 type QueryResult = Result<Result<Found, DiscoveryError>, String>;
 
+/// Queries one back-end again and again, and records its replies.
 async fn poll_backend(
     context: Arc<DiscoveryContext>,
     index: usize,
@@ -274,7 +292,9 @@ async fn poll_backend(
     }
 }
 
-/// Queries a back-end on a thread that may block. Returns `None` if the node's runtime ends.
+/// Queries a back-end on a thread that may block, and initialises it first unless it is `ready`.
+/// Returns the result, the new value of `ready`, and the back-end. Returns `None` if the node's
+/// runtime is shutting down.
 async fn query(
     context: &Arc<DiscoveryContext>,
     index: usize,
@@ -321,6 +341,7 @@ fn has_other_nodes(context: &DiscoveryContext, addresses: &[String]) -> bool {
     addresses.iter().any(|address| *address != context.me.address)
 }
 
+/// Updates the state of a back-end after a query. `pause` is the time until the next query.
 fn record_reply(
     context: &Arc<DiscoveryContext>,
     index: usize,
@@ -330,8 +351,8 @@ fn record_reply(
     context.state.change(index, |state| {
         if let Ok(Ok(found)) = &reply {
             let others = has_other_nodes(context, &found.addresses);
-            // An answer with problems does not prove that there is no other node, and this node
-            // must not begin a second cluster (rule 1).
+            // A reply with problems does not prove that there is no other node, and this node must
+            // not bootstrap a second cluster (rule "Joining a cluster").
             let empty = !others && found.problems.is_empty();
             state.empty_replies = if empty { state.empty_replies + 1 } else { 0 };
             if state.empty_replies <= 1 {
@@ -340,7 +361,7 @@ fn record_reply(
             let is_over = |after: Duration| state.empty_since.elapsed() >= after;
             let waited =
                 !found.addresses.is_empty() || context.state.bootstrap_timeout.is_some_and(is_over);
-            // A back-end that fails after its first answer does not hold up the node any more.
+            // Stay complete, so that a back-end that fails later does not delay the node's start.
             state.is_complete |= others || state.empty_replies >= MIN_EMPTY_REPLIES && waited;
         }
         let status = &mut state.status;
@@ -374,10 +395,11 @@ fn record_reply(
     report_changes(context);
 }
 
-/// Tells the node machine and the log if addresses or errors have changed.
+/// Logs a new error, and tells the node's state machine if the addresses or their completeness have
+/// changed.
 fn report_changes(context: &Arc<DiscoveryContext>) {
-    // The lock is held to the end: otherwise an older result of one caller could overwrite the
-    // newer one of another.
+    // Keep the lock until the end. Otherwise an older result from one task could overwrite a newer
+    // result from another.
     let mut reported = context.state.reported.lock();
     let found = context.state.discovered();
     if let Some(error) = found.error.as_ref().filter(|error| reported.error.as_ref() != Some(error))
@@ -403,20 +425,14 @@ fn fail(status: &mut BackendStatus, error: String) {
     status.failing_since.get_or_insert_with(monotonic_system_time);
 }
 
-// MERGED: Lookups of the host names that discovery gives.
-//
-// One name may resolve to every node of a cluster, and its addresses change as nodes come and go.
-// So each name is looked up repeatedly, and each of its addresses is dialled as if discovery had
-// given it.
-
-/// The names that discovery currently gives, with their lookups.
+/// The host names that the back-ends currently return, each with the state of its DNS lookups.
 #[derive(Default)]
 struct HostLookups(Mutex<BTreeMap<String, Lookup>>);
 
 /// State of the lookups of one name.
 #[derive(Clone, Default)]
 struct Lookup {
-    /// Identity of the task that looks the name up.
+    /// A token that identifies the task for this name. A task whose token is no longer here ends.
     task: Arc<()>,
     /// True once a lookup has finished, with or without an address.
     ended: bool,
@@ -431,9 +447,10 @@ impl HostLookups {
         self.0.lock().get(name).map(|lookup| lookup.addresses.clone()).unwrap_or_default()
     }
 
-    /// Returns the addresses to dial for the given names, and true if every name was looked up
-    /// often enough. A name that was not found is returned itself, so that dialling it reports the
-    /// cause.
+    /// Replaces each host name in `given` by its addresses. The flag is true if every name was
+    /// looked up often enough for discovery to be complete. `own` is this node's address.
+    ///
+    /// A name that could not be resolved stays in the list, so that dialling it reports the cause.
     fn resolved(&self, given: &[String], own: &str) -> (Vec<String>, bool) {
         let names = self.0.lock();
         let mut addresses: Vec<String> = Vec::new();
@@ -448,15 +465,16 @@ impl HostLookups {
                 }
             }
         }
-        // Wait for repeated answers if only this node was found: DNS may list it before the others.
+        // If only this node was found, wait for repeated lookups: DNS may list it before the
+        // others.
         let is_alone = addresses.iter().all(|address| address == own);
         let is_enough = |it: &Lookup| it.ended && (!is_alone || it.successes >= MIN_EMPTY_REPLIES);
         (addresses, names.values().all(is_enough))
     }
 }
 
-/// Looks up each name among `given` for as long as discovery gives it. The node's own address needs
-/// no lookup.
+/// Starts a lookup task for each new host name in `given`, and ends the tasks of the names that are
+/// gone. This node's own address needs no lookup.
 fn update_lookups(context: &Arc<DiscoveryContext>, given: &[String]) {
     let is_name = |address: &&String| {
         **address != context.me.address && address.parse::<SocketAddr>().is_err()
@@ -503,7 +521,7 @@ async fn look_up(context: Arc<DiscoveryContext>, name: String, task: Arc<()>) {
 /// Returns every address of `HOST:PORT`, sorted.
 pub(crate) async fn addresses(name: &str) -> io::Result<Vec<SocketAddr>> {
     let mut found = tombolo_platform::current().resolve(name).await?;
-    // DNS servers change the order with every answer, which must not look like a change.
+    // DNS servers rotate the order in every reply, which must not look like a change.
     found.sort_unstable();
     found.dedup();
     Ok(found)

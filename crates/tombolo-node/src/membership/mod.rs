@@ -1,6 +1,19 @@
-//! What follows from the states of the members: how fresh their data is, whether enough of them are
-//! linked, and the history of those that went down. The states themselves are kept by
-//! [`Liveness`](tombolo_core::Liveness).
+//! What this node concludes from the states of the other nodes.
+//!
+//! The list of nodes and the failure detector are in `tombolo-core`; see
+//! [`Liveness`](tombolo_core::Liveness). [`Membership`] combines their results with the settings
+//! and the links, to answer these questions:
+//!
+//! - **Is this node on the majority side?** If node C has lost its links to A and B,
+//!   [`Membership::absent_majority`] on C returns A and B.
+//! - **Does this node know all tables?** A node that has just started may lack a table that was
+//!   created while it was down. See [`Membership::may_miss_tables`].
+//! - **How old is its data?** If B has replied to a ping that this node sent 300 ms ago, this node
+//!   has all writes that B made until then. See [`Membership::freshness`].
+//! - **Why did a node go down?** See [`DownHistory`].
+//!
+//! The submodules find other nodes ([`discovery`]), decide which may link ([`admission`]), and
+//! agree on the protocol version ([`upgrade`]).
 
 pub(crate) mod admission;
 pub(crate) mod discovery;
@@ -22,13 +35,14 @@ use tokio::sync::Notify;
 use tombolo_core::{DownCause, Incarnation, Node, NodeId, PeerState};
 use tombolo_status::{DownReason, Freshness, NodeDown, NodeFreshness};
 
-/// Milliseconds for which peers are pinged often after the program asked for the age of the data.
+/// Time for which the peers are pinged often after the application has queried the freshness.
 const FRESHNESS_WATCH_MILLIS: u64 = 10_000;
 
-/// Age in milliseconds from which a peer is pinged, if the program has ever asked for the age.
+/// Age of a peer's data from which that peer is pinged, if the application has ever queried the
+/// freshness.
 const STALE_PONG_MILLIS: u64 = 1_000;
 
-/// Milliseconds within which a node reports its writes.
+/// Time within which a node reports its writes in a version vector.
 const REPORT_DELAY_MILLIS: u64 = 200;
 
 /// Number of entries that the history keeps.
@@ -37,43 +51,48 @@ const MAX_DOWN_HISTORY: usize = 256;
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
 pub(crate) struct ExpectedSize {
-    /// Number of nodes that the cluster has at least. Any discovery implies a second node.
+    /// The smallest number of nodes that the cluster can have. Any discovery back-end implies a
+    /// second node.
     pub(crate) min_nodes: usize,
-    /// Number of nodes that the settings name: `expect`, or else the addresses to join.
+    /// The number of nodes that the settings name: `expect`, or else the number of addresses to
+    /// join.
+    ///
+    /// Invariant: `1 <= configured <= min_nodes`.
     pub(crate) configured: usize,
 }
 
-/// The knowledge of its cluster with which a process starts.
+/// What a starting process knows about the past of its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PriorKnowledge {
-    /// The operator has said that there is no cluster yet.
+    /// There is no past: the operator has said that this node bootstraps a new cluster.
     None,
-    /// The data directory is empty, and may have been lost.
+    /// The data directory is empty. The node may be new, or may have lost its disk.
     Lost,
-    /// The node may have missed changes since its last snapshots, or keeps none.
+    /// The node may have missed changes since its last snapshots, or has no data directory.
     Outdated,
 }
 
-/// What this node concludes about the other members.
+/// What this node concludes about the other nodes. See the [module overview](self).
 pub(crate) struct Membership {
     /// History of the nodes that went down, with the reasons.
     down_history: DownHistory,
     expected: ExpectedSize,
     past: PriorKnowledge,
-    /// True until this node has met enough of its cluster to know all tables.
+    /// True until this node has synced with enough of its cluster to know all tables.
     may_miss_tables: AtomicBool,
-    /// True if this node has restarted its site from its snapshots, and has not met a majority of
-    /// its cluster since.
+    /// True if this node has restarted its site from its snapshots, and has not reached a majority
+    /// of its cluster since.
     has_restarted_site: AtomicBool,
-    /// The profiles of this node and of the members that it has been linked with, by name.
+    /// The profiles of this node and of the nodes that it has been linked with, by node name.
     profiles: Mutex<BTreeMap<String, NodeProfile>>,
-    /// The sites of those, and of the members that an earlier process has been linked with.
+    /// The site of each node in `profiles`, and of the nodes that a previous process of this node
+    /// has been linked with.
     sites: Mutex<BTreeMap<String, String>>,
-    /// True if this node had no majority when the program last asked.
+    /// True if the latest check found this node to be cut off from the majority.
     was_cut_off: AtomicBool,
     /// Wakes its waiters when writers have stopped waiting for a peer.
     peer_lost: Notify,
-    /// The time at which the program last asked how old the data is.
+    /// The monotonic time in milliseconds of the application's latest freshness query, or 0.
     freshness_read: AtomicU64,
 }
 
@@ -109,7 +128,8 @@ impl Membership {
         &self.down_history
     }
 
-    /// Returns true if the last profile of this node or of another member has a function.
+    /// Returns true if this or another node has registered a conflict function of this name,
+    /// according to its latest profile.
     pub(crate) fn has_function(&self, name: &str) -> bool {
         self.profiles.lock().values().any(|it| it.functions.contains(&NodeProfile::number_of(name)))
     }
@@ -118,6 +138,7 @@ impl Membership {
         self.profiles.lock().clone()
     }
 
+    /// Stores the profile from a node's handshake. `None` forgets the node's profile and site.
     pub(crate) fn set_profile(&self, name: &str, profile: Option<NodeProfile>) {
         match &profile {
             Some(profile) => self.sites.lock().insert(name.to_owned(), profile.site().to_owned()),
@@ -128,12 +149,13 @@ impl Membership {
         profiles.extend(profile.map(|profile| (name.to_owned(), profile)));
     }
 
-    /// Returns the sites of this node and of the members that it has been linked with, by name.
+    /// Returns the sites of this node and of the nodes that it has been linked with, by name.
     pub(crate) fn sites(&self) -> BTreeMap<String, String> {
         self.sites.lock().clone()
     }
 
-    /// Takes the sites that an earlier process has known, unless this one knows better.
+    /// Adds the `(node, site)` pairs that a previous process has saved. A site that this process
+    /// already knows is kept.
     pub(crate) fn restore_sites<'s>(&self, saved: impl Iterator<Item = (&'s str, &'s str)>) {
         let mut sites = self.sites.lock();
         saved.for_each(|(name, site)| _ = sites.entry(name.to_owned()).or_insert(site.to_owned()));
@@ -145,14 +167,15 @@ impl Membership {
         profiles.iter().filter_map(|(name, it)| Some((name.clone(), it.zone.clone()?))).collect()
     }
 
-    /// Returns true if the last profile of a member says that it can keep a log. Such a node may
-    /// return after its goodbye, and trust what its disk knows of the cluster.
+    /// Returns true if a node can store the Raft log, according to its latest profile. Such a node
+    /// may return after it has left, and then trusts the cluster configuration on its disk.
     #[cfg(feature = "strict")]
     pub(crate) fn can_keep_log(&self, name: &str) -> bool {
         self.profiles.lock().get(name).is_some_and(|it| it.can_keep_log)
     }
 
-    /// Returns true if the last profile of a member lacks a number.
+    /// Returns true if a node's latest profile does not reserve this database number for a strict
+    /// table. That node could create a table of another kind under the number.
     #[cfg(feature = "strict")]
     pub(crate) fn lacks_strict_number(&self, name: &str, number: u8) -> bool {
         self.profiles.lock().get(name).is_some_and(|it| !it.strict_numbers.contains(&number))
@@ -162,11 +185,12 @@ impl Membership {
         self.has_restarted_site.store(true, Relaxed);
     }
 
-    /// Returns true if this node has restarted its site, and has not met a majority of its cluster
-    /// since. Its list of members may then lack nodes that run: for example, the snapshot of the
-    /// node that was stopped last says that all others have left.
+    /// Returns true if this node has restarted its site, and has not reached a majority of its
+    /// cluster since. Its list of nodes may then lack nodes that are running. For example, the
+    /// snapshot of the node that was stopped last says that all others have left.
     ///
-    /// Closed ports do not end this doubt, because a firewall may be rejecting the connections.
+    /// Refused connections do not prove that the other nodes are stopped, because a firewall may be
+    /// rejecting them.
     pub(crate) fn may_lack_nodes(&self, driver: &Driver) -> bool {
         if !self.has_restarted_site.load(Relaxed) {
             return false;
@@ -179,15 +203,17 @@ impl Membership {
         false
     }
 
-    /// Returns true if this node and its linked peers are more than half of the members, and of the
-    /// nodes that the settings expect.
+    /// Returns true if this node and its linked peers are a majority, both of the known nodes and
+    /// of the nodes that the settings expect.
     fn is_linked_with_majority(&self, node: &Node<RegistryHost>) -> bool {
         let all = self.expected.min_nodes.max(1 + node.nodes().awaited().len());
         2 * (1 + node.liveness().linked().count()) > all
     }
 
-    /// Returns true while the cluster may have tables that this node has not heard of. That ends
-    /// once it is synced with a majority, or with all nodes that run unless its disk may be lost.
+    /// Returns true while the cluster may have tables that this node does not know.
+    ///
+    /// The result becomes false for good once the node has synced with a majority. Syncing with all
+    /// running nodes is enough too, unless this node may have lost its disk.
     pub(crate) fn may_miss_tables(&self, driver: &Driver) -> bool {
         if !self.may_miss_tables.load(Relaxed) {
             return false;
@@ -201,7 +227,8 @@ impl Membership {
         may_miss_tables
     }
 
-    /// Makes [`Membership::absent_majority`] count only peers that are synced.
+    /// Records that this node is cut off. Until it regains a majority,
+    /// [`Membership::absent_majority`] counts only the peers that it has synced with.
     pub(crate) fn note_cut_off(&self) {
         self.was_cut_off.store(true, Relaxed);
     }
@@ -211,8 +238,12 @@ impl Membership {
         &self.peer_lost
     }
 
-    /// Returns the absent ones among the sorted `nodes`, if the rest are no majority. See
-    /// [`Node::lacks_majority`](crate::Node::lacks_majority).
+    /// Returns those of `nodes` that this node cannot reach, if the reachable ones are no majority.
+    /// `nodes` must be sorted by name. See [`Node::lacks_majority`](crate::Node::lacks_majority).
+    ///
+    /// In a tie, the side with the first name wins. For example, if A and B are cut off from C and
+    /// D, this returns `None` on A and B. A node that was cut off counts a peer again only after
+    /// syncing with it, so that the node does not serve old data.
     pub(crate) fn absent_majority<'m>(
         &self,
         tables: &TableRegistry,
@@ -225,7 +256,8 @@ impl Membership {
             let node = driver.lock_for(None);
             let awaited = node.liveness().awaited();
             let own_side = awaited.filter(|peer| !node.is_on_other_side(peer.incarnation()));
-            // A remote peer goes on counting for the side that has kept its majority.
+            // While two sides of this site merge, a peer in another site belongs to neither. Only
+            // the side that has kept its majority may count that peer.
             let was_cut_off = self.was_cut_off.load(Relaxed);
             own_side
                 .filter(|peer| !(was_cut_off && node.is_between_sides(peer.incarnation())))
@@ -251,13 +283,14 @@ impl Membership {
 
     // Freshness
 
-    /// Pings the peers whose answers the program needs for the age of the data.
+    /// Pings the peers on the data connection, as far as the application's freshness queries need
+    /// that. Does nothing if the application has never made such a query.
     pub(crate) fn refresh_ages(&self, links: &Links) {
         let read = self.freshness_read.load(Relaxed);
         let now = monotonic().0;
         for link in links.mesh().links().iter().filter(|_| read > 0) {
-            // A large idle cluster probes its links rarely. A program that has asked once may ask
-            // again at any time.
+            // A large idle cluster pings its links rarely. Keep the data moderately fresh even so,
+            // because an application that has queried once may query again at any time.
             let is_old = now.saturating_sub(link.fresh_until()) >= STALE_PONG_MILLIS;
             if now.saturating_sub(read) < FRESHNESS_WATCH_MILLIS
                 || is_old && link.data_ping_age() == 0
@@ -267,8 +300,8 @@ impl Membership {
         }
     }
 
-    /// Returns the same as [`Membership::freshness`], for a query by the program. The program may
-    /// ask again soon, so peers are pinged more often for a while.
+    /// Like [`Membership::freshness`], for a query by the application. The application may query
+    /// again soon, so the peers are pinged more often for [`FRESHNESS_WATCH_MILLIS`].
     pub(crate) fn watch_freshness(
         &self,
         driver: &Driver,
@@ -279,34 +312,38 @@ impl Membership {
         self.freshness(driver, links, tables)
     }
 
-    /// Returns for each member the age of its data in `tables`, or `None` if that is not known.
+    /// Returns for each other node the age of its data in `tables`. An age of 300 ms means that
+    /// this node has all writes that the other node made until 300 ms ago.
+    ///
+    /// The age is `None` if it is not known, for example before the first sync or for a strict
+    /// table.
     pub(crate) fn freshness(
         &self,
         driver: &Driver,
         links: &Links,
         tables: &[RawTable],
     ) -> Freshness {
-        // Read the peers' answers before the tables. The tables can then only be newer than the age
-        // that is reported.
+        // Read the times of the pongs before the tables. The tables can then only be fresher than
+        // the reported age.
         let peers = self.peers(driver, links);
         let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
         for table in tables {
-            // The answers to pings say nothing of how far the log is applied.
+            // A pong does not show how much of the Raft log this node has applied.
             if table.is_strict() {
                 ages.fill(None);
             }
-            // Ask outside of `with`, because the lock order puts the node's lock before a table's.
+            // Lock the node before the table, as the lock order demands.
             let unsynced = driver.lock().unsynced_peers(table.id());
             table.with_core(|machine| {
                 for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
                     let is_relayed = machine.gateway_to(peer.incarnation).is_some();
                     let current = is_relayed || machine.is_current(peer.incarnation);
                     let known = current && !unsynced.contains(&peer.incarnation);
-                    // The peer may have reported events whose ops have not arrived here. `behind`
+                    // The peer may have reported writes whose ops have not arrived here. `behind`
                     // is the time since that report.
                     let behind = machine.behind(peer.incarnation, monotonic());
-                    // A ping does not follow the ops that go through the leader. Only reports tell
-                    // of those.
+                    // The ops of a remote peer may be relayed by a site's leader. The peer's pong
+                    // does not follow those ops, so only its reports prove their arrival.
                     let pinged = peer
                         .fresh_until
                         .map_or(0, |fresh_until| monotonic().0.saturating_sub(fresh_until));
@@ -335,7 +372,7 @@ impl Membership {
         let peers = others.map(|known| {
             let id = &known.node.id;
             let linked = links.mesh().link(id.incarnation()).map(|it| it.fresh_until());
-            // Without a link, the last one counts. 0 means that the peer has answered no ping.
+            // Without a link, use the time from the last link. 0 means that no pong has arrived.
             let fresh_until =
                 linked.or_else(|| self.down_history.fresh_until(&id.name)).filter(|it| *it > 0);
             let reachable = node.liveness().is_linked(id) && !links.mesh().has_ended();
@@ -350,43 +387,40 @@ impl Membership {
     }
 }
 
-// MERGED: Age of the tables' data, derived from pings whose answers each peer queues behind its
-// ops.
-
-/// Freshness data of a member that is the same for all tables.
+/// The part of a peer's freshness that is the same for all tables.
 struct PeerFreshness {
     incarnation: Incarnation,
     reachable: bool,
-    /// Time up to which this node has the member's writes, by the steady clock.
+    /// The monotonic time in milliseconds up to which this node has received the peer's writes.
     fresh_until: Option<u64>,
     name: String,
 }
 
-// MERGED: History of the nodes that went down, with the reasons.
-
-/// History of the nodes that went down, oldest first, and the link state from which reasons are
-/// derived.
+/// The latest nodes that went down, with the reasons, for the status.
+///
+/// The failure detector only reports that a node is unreachable. To explain why, this type also
+/// remembers how the last link to each node ended.
 #[derive(Default)]
 pub(crate) struct DownHistory(Mutex<DownHistoryState>);
 
 #[derive(Default)]
 struct DownHistoryState {
     downs: VecDeque<NodeDown>,
-    /// The time at which each member came up.
+    /// The time at which each node came up.
     up: BTreeMap<String, SystemTime>,
     /// For each node: why its last link ended, and the time up to which this node has its writes.
     links: BTreeMap<String, (String, u64)>,
 }
 
 impl DownHistory {
-    /// Notes that the link to `peer` ended, and why. This node has the peer's writes up to the time
-    /// `fresh_until`.
+    /// Records that the link to `peer` has ended, and why. `fresh_until` is the link's last
+    /// [`fresh_until`](crate::transport::link::Link::fresh_until).
     pub(crate) fn link_ended(&self, peer: &str, why: &str, fresh_until: u64) {
         self.0.lock().links.insert(peer.to_owned(), (why.to_owned(), fresh_until));
     }
 
-    /// Returns the time up to which this node has the writes of a member without a link. `None` if
-    /// the member was never linked.
+    /// Returns the time up to which this node has the writes of a node without a link. `None` if
+    /// the node was never linked.
     fn fresh_until(&self, node: &str) -> Option<u64> {
         self.0.lock().links.get(node).map(|(_, fresh_until)| *fresh_until)
     }
@@ -400,17 +434,17 @@ impl DownHistory {
         self.0.lock().downs.iter().cloned().collect()
     }
 
-    /// Notes that a member is up.
+    /// Records that a node is up.
     pub(crate) fn up(&self, node: &str) {
         self.0.lock().up.insert(node.to_owned(), monotonic_system_time());
     }
 
-    /// Drops what is known of the last link of a member.
+    /// Drops what is known of the last link of a node.
     pub(crate) fn forget(&self, node: &str) {
         self.0.lock().links.remove(node);
     }
 
-    /// Adds a member that is down to the history, and returns the reason.
+    /// Adds a node that is down to the history, and returns the reason.
     pub(crate) fn down(&self, node: &str, cause: DownCause) -> DownReason {
         let at = monotonic_system_time();
         let mut history = self.0.lock();
@@ -423,7 +457,7 @@ impl DownHistory {
                 DownReason::Unreachable { link }
             }
         };
-        // A member that this node never saw up gets an uptime of zero.
+        // A node that this node never saw up gets an uptime of zero.
         let since = history.up.remove(node).unwrap_or(at);
         let up_for = at.duration_since(since).unwrap_or_default();
         if history.downs.len() == MAX_DOWN_HISTORY {
@@ -439,9 +473,8 @@ impl DownHistory {
     }
 }
 
-// MERGED: The state of the members, as the clean-up after a node needs it.
-
-/// Returns the state of the newest process of each other member, and of the latest former members.
+/// Returns the state of the newest process of each other node, including nodes that have recently
+/// left. The clean-up after a node that went down is based on these states.
 pub(crate) fn node_states(
     machine: &Node<RegistryHost>,
     me: &NodeId,
@@ -450,7 +483,8 @@ pub(crate) fn node_states(
     others.map(|it| (it.id.clone(), machine.liveness().state(it.id.incarnation()))).collect()
 }
 
-/// Returns the guard for a clean-up after `node`, which is not up now.
+/// Records the current state for a clean-up after the process `node`, which is not up now. With the
+/// guard, the clean-up can keep the records that the node writes if it returns.
 pub(crate) fn cleanup_guard(
     machine: &Node<RegistryHost>,
     tables: &TableRegistry,

@@ -1,20 +1,20 @@
-//! Rolling upgrades: which protocol version the cluster writes, and which releases its members run.
+//! Rolling upgrades: which protocol version the cluster writes, and which releases its nodes run.
 //!
 //! During a rolling upgrade two releases run in one cluster. Suppose that the old release speaks
 //! version 17, and the new one speaks 17 and 18. If an upgraded node wrote version 18 at once, the
 //! other nodes could not read its messages, and the node could not go back to the old release.
 //!
-//! Each node therefore reads every version of its release, but writes only one, the *level*. The
-//! level stays 17 until the operator runs `tombolo upgrade finish` on some node. That node checks
-//! that every member has announced version 18, and raises its own level. The other nodes follow
-//! when they learn of the higher level over a link, so they need not change at the same moment.
+//! Each node therefore reads every version of its release, but writes only the *active version*.
+//! That stays 17 until the operator runs `tombolo upgrade finish` on some node. That node checks
+//! that every node has announced version 18, and raises its own active version. The other nodes
+//! follow when they learn of it over a link, so they need not change at the same moment.
 //!
 //! Invariants:
 //!
-//! - The level only grows, and is always a version that this release speaks.
-//! - A new level is saved in the data directory before the node writes anything at that level.
-//! - A node without files starts at the lowest version of its release, so joining a cluster never
-//!   raises the level of that cluster.
+//! - The active version only grows, and is always a version that this release speaks.
+//! - A new version is saved in the data directory before the node writes anything in that version.
+//! - A node without files starts with the lowest version of its release, so joining a cluster never
+//!   raises the version of that cluster.
 
 use crate::blocking::block_in_place;
 use crate::driver::Driver;
@@ -36,19 +36,19 @@ use tombolo_wire::{Release, Releases};
 /// Name of this release.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Name of the file in the data directory that has the level, as a decimal number.
+/// Name of the file in the data directory that contains the active version, as a decimal number.
 pub(crate) const FILE: &str = "level";
 
-/// State of a node for upgrades.
+/// The active protocol version of this node, and the releases of the other nodes.
 pub(crate) struct Upgrade {
     me: Incarnation,
-    /// The level, which the handshakes read too.
+    /// The active version. The handshake settings share this value.
     protocol: Arc<AtomicU16>,
     /// The protocol versions of this release.
     speaks: RangeInclusive<u16>,
-    /// Releases of the other members. A process never changes its release.
+    /// Releases of the other nodes. A process never changes its release.
     releases: Mutex<BTreeMap<Incarnation, Release>>,
-    /// The data directory. The lock is held while the level is raised.
+    /// The data directory, if there is one. It stays locked while the active version is raised.
     dir: Mutex<Option<PathBuf>>,
 }
 
@@ -73,7 +73,7 @@ impl Upgrade {
         self.protocol.load(Acquire)
     }
 
-    /// Keeps the level in the data directory from now on.
+    /// Makes later changes of the active version be saved in `dir`.
     pub(crate) fn keep_protocol_in(&self, dir: PathBuf) {
         *self.dir.lock() = Some(dir);
     }
@@ -87,14 +87,14 @@ impl Upgrade {
         lacking.map_or(Ok(()), |dir| save_protocol(dir, self.protocol()))
     }
 
-    /// Adopts the level of a peer, if that is higher than the level of this node.
+    /// Adopts a peer's active version, if that is higher than this node's. An error is only logged.
     pub(crate) fn follow(&self, links: &Links, protocol: u16) {
         if let Err(error) = self.raise(links, protocol) {
             tracing::error!("{error}");
         }
     }
 
-    /// Returns the release of a member, if this node has heard of it.
+    /// Returns the release of a process, if this node knows it.
     pub(crate) fn release_of(&self, process: Incarnation) -> Option<Release> {
         if process == self.me {
             let name = RELEASE.to_owned();
@@ -107,8 +107,9 @@ impl Upgrade {
         self.releases.lock().get(&process).cloned()
     }
 
-    /// Returns the members that the status lists, this node first. Until the level is the highest,
-    /// that includes those which left before this node started: they may return with any release.
+    /// Returns the nodes that the status lists, this node first. While an upgrade is unfinished,
+    /// the list includes nodes that left before this node started: they may return with any
+    /// release.
     pub(crate) fn listed(&self, nodes: &MembershipList) -> Vec<NodeEntry> {
         let mut all: Vec<_> = [nodes.me()].into_iter().chain(nodes.others()).cloned().collect();
         if self.protocol() < *self.speaks.end() {
@@ -117,7 +118,7 @@ impl Upgrade {
         all
     }
 
-    /// Tells a peer the level, and all releases that this node knows.
+    /// Sends a peer the active version, and all releases that this node knows.
     pub(crate) fn send_releases(&self, link: &Link) {
         let mut processes: Vec<_> = self.releases.lock().clone().into_iter().collect();
         processes.extend(self.release_of(self.me).map(|release| (self.me, release)));
@@ -126,7 +127,7 @@ impl Upgrade {
         link.flush_control();
     }
 
-    /// Takes in the level and the releases that a peer has told.
+    /// Handles the active version and the releases that a peer has sent.
     pub(crate) fn on_releases(
         &self,
         driver: &Driver,
@@ -138,14 +139,15 @@ impl Upgrade {
         let nodes = node.nodes().others().map(|known| known.node.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = nodes.collect();
         wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
-        // A forgotten process that returns is linked before it is a member again.
+        // A forgotten process that returns is linked before it is in the list of nodes again.
         wanted.extend(links.mesh().links().iter().map(|link| link.incarnation()));
         let mut releases = self.releases.lock();
         releases.extend(received.processes);
         releases.retain(|process, _| wanted.contains(process));
         drop((releases, node));
         if received.protocol > *self.speaks.end() {
-            // The next handshake is refused, and tells both sides what to do.
+            // This release cannot read the peer's version. After the link is closed, the next
+            // handshake is refused with an error that tells both sides what to do.
             link.close();
         } else {
             self.follow(links, received.protocol);
@@ -171,10 +173,10 @@ impl Upgrade {
         self.raise(links, protocol).map(|()| protocol)
     }
 
-    /// Raises the level: on disk, here, and then on the peers.
+    /// Raises the active version: first on disk, then in memory, and then on the peers. Blocks.
     fn raise(&self, links: &Links, protocol: u16) -> Result<(), String> {
         let is_done = || protocol <= self.protocol();
-        // A disk that hangs keeps the lock.
+        // Check before taking the lock, which a thread may keep for long if the disk hangs.
         if is_done() {
             return Ok(());
         }
@@ -205,12 +207,14 @@ impl Upgrade {
     }
 }
 
-/// Writes the level, so that a power cut leaves either the old or the new one.
+/// Saves the active version atomically, so that a power cut leaves either the old or the new value.
 pub(crate) fn save_protocol(dir: &Path, protocol: u16) -> io::Result<()> {
     disk::save(&dir.join(FILE), format!("{protocol}\n").as_bytes())
 }
 
-/// Returns the level that finishes an upgrade, given the release of each member by its name.
+/// Returns the version to which an upgrade can be finished: the highest that any of `nodes` speaks,
+/// or the active version `protocol` if none is higher. Fails with the names of the nodes that do
+/// not speak that version, or whose release is unknown.
 fn target_protocol(protocol: u16, nodes: &[(String, Option<Release>)]) -> Result<u16, String> {
     let highest = nodes.iter().filter_map(|(_, release)| Some(release.as_ref()?.highest));
     let Some(goal) = highest.max().filter(|goal| *goal > protocol) else { return Ok(protocol) };
@@ -225,8 +229,8 @@ fn target_protocol(protocol: u16, nodes: &[(String, Option<Release>)]) -> Result
     }
     Err(format!(
         "not every node supports protocol version {goal}, so the cluster stays at version \
-         {protocol}: {}. Make sure that each of these nodes runs the new release and can be reached, \
-         and try again",
+         {protocol}: {}. Make sure that each of these nodes runs the new release and can be \
+         reached, and try again",
         behind.join(", ")
     ))
 }

@@ -1,8 +1,23 @@
-//! The memory of a node: the limit of its data, and the budget of its clients.
+//! The memory limit of a node, and the memory budget of its clients.
 //!
-//! Data is what the tables hold. Everything that clients make the node hold besides is in their
-//! accounts. Only data counts for eviction and for the refusal of writes, so no buffer displaces a
-//! key (`docs/internals/decisions/one-budget-for-all-clients.md`).
+//! If client buffers counted as data, a client that only reads could make the cluster evict keys.
+//! If they had no limit, that client could make the system kill the node. So the node divides its
+//! memory into three parts:
+//!
+//! - **Data** is what the tables use. Only data counts against the limit, and so only data causes
+//!   eviction or the refusal of writes; see [`Memory::pressure`].
+//! - **Accounts** cover what clients make the node use, such as requests and unsent replies. Each
+//!   client has an [`Account`], and all accounts share one budget. When they exceed it, the largest
+//!   are closed, as with `maxmemory-clients` in Redis.
+//! - **Loans** cover large removals. Each removed element is a write, so `LTRIM` on a full node
+//!   needs memory before it frees any. A [`Loan`] takes that memory from the gap between the node's
+//!   limit and the system's.
+//!
+//! For example, with a limit of 800 MiB and 500 MiB of data, the clients' budget is 400 MiB: the
+//! 300 MiB that the data leaves, plus a reserve of an eighth of the limit.
+//!
+//! The counters are relaxed atomics, so all sums are approximate while other threads run.
+//! `docs/internals/memory.md` has the alternatives that were rejected.
 
 pub(crate) mod warnings;
 
@@ -17,15 +32,13 @@ use tombolo_core::MAX_RECORD;
 use tombolo_data::MemoryPressure;
 use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 
-// MERGED: The memory limit of a node, and the sums of its accounts.
-
-/// Bytes that clients may always hold, however low the limit is.
+/// Bytes that clients may always use, however low the limit is.
 const MIN_CLIENT_RESERVE: usize = 8 << 20;
 
-/// Bytes that removals may borrow however low the limit is, if the process may have them.
+/// Bytes that removals may borrow however low the limit is, provided that the system grants them.
 const MIN_LOAN_LIMIT: usize = 512 << 20;
 
-/// Returns the bytes of the records of this process.
+/// Returns the number of bytes that are allocated for records in this process.
 #[inline]
 fn records() -> usize {
     tombolo_platform::current().own_records(allocated_records())
@@ -33,8 +46,12 @@ fn records() -> usize {
 
 /// The memory limit of a node, which all its tables check.
 ///
-/// Only writes of this node's clients are refused. Writes that come from peers are always taken in,
-/// because all nodes must hold the same data. So the limit has to leave room for them.
+/// Only the writes of this node's clients are refused. Writes from peers are always applied,
+/// because all nodes must have the same data. So the limit must leave some memory free for those
+/// writes.
+///
+/// Invariant: while no account is being updated, `claimed` is the sum of [`AccountState::size`]
+/// over `accounts`, and `closing` is the number of closed accounts among them.
 #[derive(Default)]
 pub(crate) struct Memory {
     /// Memory limit in bytes, at which writes that need more memory are refused. `u64::MAX` means
@@ -42,7 +59,7 @@ pub(crate) struct Memory {
     limit: AtomicU64,
     /// Bytes allocated for anything but records and clients, as of the last measurement.
     non_record_bytes: AtomicU64,
-    /// Bytes that the buffers of clients and links may have taken then.
+    /// Estimate of the bytes in the buffers of clients and links, as of the last measurement.
     buffers: AtomicUsize,
     /// Resident bytes that are not allocated, as of the last measurement.
     fragmentation: AtomicUsize,
@@ -54,9 +71,10 @@ pub(crate) struct Memory {
     opened: AtomicU64,
     /// Sum of the bytes of all accounts, the promised ones included.
     claimed: AtomicUsize,
-    /// Held by an account between its look at the room and its claim.
+    /// Held by [`Account::try_set_usage`] between its test of the budget and its claim, so that two
+    /// large claims cannot both pass the test.
     admission_lock: Mutex<()>,
-    /// Sum of the promised bytes.
+    /// Sum of the bytes that accounts have announced, but not allocated yet.
     promised: AtomicUsize,
     /// Bytes that the system grants to the process; 0 if that is unknown.
     granted: AtomicUsize,
@@ -84,12 +102,14 @@ impl Memory {
         self.limit.store(limit.unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Measures the data, and closes accounts if it has left them too little. `queued` bytes wait
-    /// for peers. The node does so about ten times a second.
+    /// Measures the memory outside of records, and closes accounts if the data has left too little
+    /// for them. `queued` is the number of bytes that wait to be sent to peers. The node calls this
+    /// about ten times a second.
     pub(crate) fn measure(&self, queued: usize) {
         let claimed = self.claimed.load(Relaxed);
-        // A buffer is copied on its way, and may outlast its account for a moment. Counting too
-        // little data is the lesser evil: the sum of all memory is limited all the same.
+        // Count each buffer twice, because it is copied on its way, and may briefly outlive its
+        // account. This can underestimate the data, which is the lesser evil: the clients' budget
+        // still limits the total.
         let buffers =
             self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
         self.buffers.store(2 * buffers, Relaxed);
@@ -99,8 +119,8 @@ impl Memory {
         self.enforce_budget();
     }
 
-    /// Returns the number of bytes of the data. The part outside of records is from the last
-    /// measurement, because every write calls this and measuring is slow.
+    /// Returns the size of the data in bytes. The part outside of records comes from the last
+    /// measurement, because every write calls this method, and measuring is slow.
     #[inline]
     pub(crate) fn used(&self) -> u64 {
         records() as u64 + self.non_record_bytes.load(Relaxed)
@@ -111,19 +131,20 @@ impl Memory {
         records()
     }
 
-    /// Does the same as [`Memory::used`] with a new measurement. A sync can fill the headroom
-    /// between two looks.
+    /// Like [`Memory::used`], but measures anew. A sync can use up the free memory between two
+    /// periodic measurements.
     pub(crate) fn used_now(&self) -> u64 {
         let buffers = self.buffers.load(Relaxed).max(2 * self.claimed.load(Relaxed));
         (records() + allocated_elsewhere().saturating_sub(buffers)) as u64
     }
 
-    /// Returns the shortage of memory. Every write asks for it.
+    /// Returns the memory pressure, which every write checks.
     #[inline]
     pub(crate) fn pressure(&self) -> MemoryPressure {
         let limit = self.limit.load(Relaxed);
         match self.used() {
-            // Tables that evict leave a part of the limit to those that do not.
+            // Eviction starts at 31/32 of the limit, so that tables without eviction can use the
+            // rest.
             used if used < limit - limit / 32 => MemoryPressure::None,
             used if used < limit => MemoryPressure::High,
             used if used < limit.saturating_add(limit / 16) => MemoryPressure::Full,
@@ -131,8 +152,8 @@ impl Memory {
         }
     }
 
-    /// Returns the number of bytes that a single transaction, request or answer may take. A peer
-    /// with the same limit closes a link that brings more.
+    /// Returns the maximum size in bytes of a single transaction, request or reply. A peer with the
+    /// same limit closes a link on which a larger one arrives.
     #[inline]
     pub(crate) fn max_request_bytes(&self) -> usize {
         usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
@@ -158,18 +179,18 @@ impl Memory {
     }
 }
 
-/// Loans for transactions that remove data
-/// (`docs/internals/decisions/removals-divide-or-borrow.md`).
+/// Loans for transactions that remove data.
 impl Memory {
     pub(crate) fn set_granted(&self, bytes: u64) {
         self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);
     }
 
-    /// Returns the bytes that may be lent in all. Neither the data nor the clients can claim them.
+    /// Returns the maximum size of all loans together, in bytes. This is memory that neither the
+    /// data nor the clients may use.
     fn lendable(&self) -> usize {
         let limit = self.limit.load(Relaxed).max(self.used()) as usize;
         let usual = limit.saturating_add(self.reserved_for_clients());
-        // The code and the gaps in the heaps need some of the memory too.
+        // Leave a sixteenth for the program's code and for fragmentation.
         let available = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
         // Other programs may share the machine.
         available.min(limit.max(MIN_LOAN_LIMIT))
@@ -183,7 +204,7 @@ impl Memory {
 
 /// The budget of clients.
 impl Memory {
-    /// Returns the bytes that all accounts hold.
+    /// Returns the bytes that all accounts use, excluding those that are only promised.
     pub(crate) fn client_bytes(&self) -> usize {
         self.claimed.load(Relaxed).saturating_sub(self.promised.load(Relaxed))
     }
@@ -193,28 +214,31 @@ impl Memory {
         self.closed.load(Relaxed)
     }
 
-    /// Returns the bytes that clients may hold however large the data is.
+    /// Returns the bytes that clients may use, however large the data is.
     #[inline]
     pub(crate) fn reserved_for_clients(&self) -> usize {
         ((self.limit.load(Relaxed) / 8) as usize).max(MIN_CLIENT_RESERVE)
     }
 
-    /// Returns the bytes that clients may hold now.
+    /// Returns the current budget of all clients together, in bytes: their reserve, plus the part
+    /// of the limit that nothing else uses.
     fn budget(&self) -> usize {
         let reserved = self.reserved_for_clients();
-        // The system counts gaps too. A few are normal, and the default limit leaves room for them.
+        // The system's limit also counts fragmentation. Some of that is normal, and the default
+        // memory limit allows for it.
         let fragmentation = self.fragmentation.load(Relaxed).saturating_sub(reserved / 2);
         let others =
             records() + allocated_elsewhere().saturating_sub(self.client_bytes()) + fragmentation;
         (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
     }
 
-    /// Returns the bytes that clients may take beside those that they have.
+    /// Returns the unused part of the clients' budget, in bytes.
     pub(crate) fn left_for_clients(&self) -> usize {
         self.budget().saturating_sub(self.claimed.load(Relaxed))
     }
 
-    /// Returns true while closed accounts keep the clients over their budget.
+    /// Returns true while the budget is exhausted, and closed accounts have yet to free their
+    /// memory.
     pub(crate) fn is_being_freed(&self) -> bool {
         self.closing.load(Relaxed) > 0 && self.left_for_clients() == 0
     }
@@ -239,7 +263,7 @@ impl Memory {
         self.closing.fetch_sub(entry.is_closed.load(Relaxed).into(), Relaxed);
     }
 
-    /// Sets the bytes of an account, and closes accounts if there is no room for them.
+    /// Sets the usage of an account. If that exceeds the budget, closes the largest accounts.
     #[inline]
     fn update_account(&self, entry: &AccountState, bytes: usize, promised: usize) {
         if entry.bytes.load(Relaxed) == bytes && entry.promised.load(Relaxed) == promised {
@@ -273,7 +297,8 @@ impl Memory {
         let mut claimed: usize = open.iter().map(|(size, _)| size).sum();
         open.retain(|(size, entry)| claimed > budget && *size > 0 && entry.on_close.is_some());
         open.sort_unstable_by_key(|(size, _)| Reverse(*size));
-        // Half of the reserve is safe from peers. Otherwise a large packet would close everyone.
+        // The accounts of peers cannot be closed. Leave the clients half of their reserve anyway,
+        // because otherwise one large packet from a peer would close every client.
         let mut closable: usize = open.iter().map(|(size, _)| size).sum();
         open.retain(|(size, entry)| {
             let closes = claimed > budget && closable > self.reserved_for_clients() / 2;
@@ -289,13 +314,12 @@ impl Memory {
     }
 }
 
-// MERGED: Accounts of the memory that clients make a node hold.
-
-/// The memory that one client makes a node hold, such as its requests and unsent replies; from
-/// [`Node::account`](crate::Node::account).
+/// The memory that one client makes a node use, such as its requests and unsent replies. Create it
+/// with [`Node::account`](crate::Node::account).
 ///
-/// All accounts share one budget: an eighth of the node's memory limit, and what the data leaves of
-/// the limit. If they exceed it, the largest are closed. Dropping an account gives its bytes back.
+/// All accounts share one budget: an eighth of the node's memory limit, plus the part of the limit
+/// that the data does not use. If they exceed the budget, the largest accounts are closed. Dropping
+/// an account returns its bytes to the budget.
 pub struct Account {
     memory: Arc<Memory>,
     entry: Arc<AccountState>,
@@ -306,7 +330,7 @@ pub struct Account {
 struct AccountState {
     number: u64,
     bytes: AtomicUsize,
-    /// Bytes that are not allocated yet.
+    /// Bytes that the client has announced, but not allocated yet.
     promised: AtomicUsize,
     is_closed: AtomicBool,
     /// `None` if the account is never closed.
@@ -326,7 +350,8 @@ impl fmt::Debug for Account {
 }
 
 impl Account {
-    /// Opens an account. `on_close` is called if the budget closes it, by any thread.
+    /// Opens an account. If the account is closed to meet the budget, any thread may call
+    /// `on_close`.
     pub(crate) fn open(memory: &Arc<Memory>, on_close: impl Fn() + Send + Sync + 'static) -> Self {
         Account {
             memory: Arc::clone(memory),
@@ -335,18 +360,20 @@ impl Account {
         }
     }
 
-    /// Opens an account that is never closed, for what the clients of other nodes make this hold.
+    /// Opens an account that is never closed. It is for memory that the clients of other nodes make
+    /// this node use, which this node cannot refuse.
     pub(crate) fn of_peers(memory: &Arc<Memory>) -> Account {
         Account { memory: Arc::clone(memory), entry: memory.add_account(None), loan: None }
     }
 
-    /// Says that the client holds `bytes` bytes in all. That may close other accounts. While the
-    /// budget is far from used up, it costs an atomic addition.
+    /// Records that the client now uses `bytes` bytes in total. This may close other accounts.
+    /// While the budget is far from exhausted, the call costs a few atomic operations and takes no
+    /// lock.
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are
-    /// over their budget and none holds more. The caller must free the memory then.
+    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the clients exceeded their
+    /// budget and it was among the largest. The caller must then free the memory.
     #[inline]
     pub fn set_usage(&self, bytes: usize) -> io::Result<()> {
         self.set_usage_and_promise(
@@ -355,9 +382,10 @@ impl Account {
         )
     }
 
-    /// Does the same as [`Account::set_usage`], before work that cannot be interrupted. Returns false,
-    /// and changes nothing, if `bytes` are many and the budget has no room for them. Closing the
-    /// account of other such work would not free its memory in time.
+    /// Like [`Account::set_usage`], for work that cannot be interrupted. If `bytes` is large and
+    /// does not fit into the budget, this returns false and changes nothing. Closing another
+    /// account would not help: that account may belong to such work too, and would not free its
+    /// memory in time.
     pub fn try_set_usage(&self, bytes: usize) -> bool {
         if bytes <= self.memory.reserved_for_clients() / 8 {
             return self.set_usage(bytes).is_ok();
@@ -367,16 +395,17 @@ impl Account {
         more <= self.memory.left_for_clients() && self.set_usage(bytes).is_ok()
     }
 
-    /// Does the same as [`Account::set_usage`], for a client that will allocate `promised` bytes more.
+    /// Like [`Account::set_usage`], for a client that is about to allocate another `promised`
+    /// bytes.
     #[inline]
     pub(crate) fn set_usage_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
         self.memory.update_account(&self.entry, bytes, promised);
         if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
-    /// Leaves `bytes` bytes out of every further [`Account::set_usage`]; 0 ends that. It is for memory
-    /// that cannot be refused any more, such as the answer to a write that is made. Removals can
-    /// borrow that much less meanwhile.
+    /// Treats `bytes` bytes as a loan, which later calls of [`Account::set_usage`] do not charge to
+    /// the account. 0 ends the loan. Use this for memory that can no longer be refused, such as the
+    /// reply to a committed write. Meanwhile, removals can borrow that much less.
     pub fn set_borrowed(&mut self, bytes: usize) {
         self.loan = (bytes > 0).then(|| Loan::new(&self.memory, bytes));
     }
@@ -394,9 +423,8 @@ impl Drop for Account {
     }
 }
 
-// MERGED: Memory that is borrowed beyond the node's limit for a short time.
-
-/// Memory that counts neither as data nor for the budget of clients, until the loan is dropped.
+/// Memory that is borrowed beyond the node's limit for a short time. It counts neither as data nor
+/// against the clients' budget. Dropping the loan repays it.
 pub(crate) struct Loan {
     memory: Arc<Memory>,
     bytes: usize,
@@ -413,7 +441,8 @@ impl Loan {
         self.bytes
     }
 
-    /// Raises the loan to at least `bytes` bytes. Returns false if the process has too few.
+    /// Raises the loan to at least `bytes` bytes. Returns false, and changes nothing, if the node
+    /// cannot lend that much.
     pub(crate) fn raise_to(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let add = |lent: usize| lent.checked_add(more).filter(|all| *all <= self.memory.lendable());

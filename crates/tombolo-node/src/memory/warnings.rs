@@ -1,17 +1,17 @@
-//! Warnings about the memory of a node.
+//! The texts of the warnings about memory, which the log and the status share.
 
 use tombolo_status::MemoryStatus;
 
 /// Percentage of the memory limit at which a node starts to warn.
 pub(crate) const WARN_PERCENT: u64 = 80;
 
-/// Returns the memory warning as a suffix for the verdict line; empty if there is none.
+/// Returns the memory warning as a suffix for the status's summary line; empty if there is none.
 pub(crate) fn summary_suffix(memory: &MemoryStatus, has_evicting_table: bool) -> String {
     warning(memory, has_evicting_table).map_or_else(String::new, |warning| format!("; {warning}"))
 }
 
-/// Returns a warning if the memory is full or nearly so. `has_evicting_table` is true if a table has an
-/// eviction policy: such a node is meant to run with its memory nearly full.
+/// Returns a warning if the memory is full or nearly so. `has_evicting_table` is true if a table
+/// has an eviction policy: such a node is meant to run with its memory nearly full.
 pub(crate) fn warning(memory: &MemoryStatus, has_evicting_table: bool) -> Option<String> {
     let percent = memory.percent().filter(|percent| *percent >= WARN_PERCENT)?;
     let next = if percent >= 100 {
@@ -27,7 +27,7 @@ pub(crate) fn warning(memory: &MemoryStatus, has_evicting_table: bool) -> Option
     Some(format!("memory is {percent} % full ({used} of {limit}): {next}"))
 }
 
-/// Returns the warning of a node that runs short of memory before it has all tables.
+/// Returns the warning for a node whose memory is nearly full before its initial sync has ended.
 pub(crate) fn warning_while_joining(memory: &MemoryStatus) -> String {
     let used = mebibytes(memory.used);
     let limit = mebibytes(memory.limit.unwrap_or_default());
@@ -37,7 +37,7 @@ pub(crate) fn warning_while_joining(memory: &MemoryStatus) -> String {
     )
 }
 
-/// Returns the alarm for a table that is kept apart from that of `peer`, because `node` lacks
+/// Returns the alarm for a table that cannot merge with the copy on `peer`, because `node` lacks
 /// `bytes` of memory.
 pub(crate) fn cannot_merge(table: &str, peer: &str, node: &str, bytes: u64) -> String {
     let missing = mebibytes(bytes);

@@ -1,4 +1,8 @@
-//! Administrative operations.
+//! The operations of an operator, such as altering a table, approving a merge or removing a node.
+//!
+//! Most operations are commands to the node's state machine in `tombolo-core`, which tells the
+//! peers. A change to a strict table is an entry in the Raft log instead, so it needs a majority,
+//! and its method is asynchronous.
 
 use super::{Node, check_fields};
 use crate::callback::policy::registered_name;
@@ -29,8 +33,8 @@ impl<'n> Admin<'n> {
         self.alter_with(name, |_| config.clone()).await
     }
 
-    /// Alters a table as [`Admin::alter`] does, to the declaration that `change` makes of its
-    /// present one. For a strict table it is called again if another alteration comes first.
+    /// Like [`Admin::alter`], but `change` computes the new configuration from the current one. For
+    /// a strict table, `change` is called again if another alteration commits first.
     ///
     /// # Errors
     ///
@@ -46,12 +50,13 @@ impl<'n> Admin<'n> {
     ) -> Result<(), AdminError> {
         loop {
             let table = self.latest(name).await?;
-            // Read first: an alteration in between must be noticed.
+            // Read the versions before the configuration, so that an alteration between the two
+            // reads makes this attempt fail.
             let versions = table.config_history();
             let old = table.config();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
-            // A program declares its typed tables without naming their encoding.
+            // An application configures its typed tables without naming their encoding.
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
             }
@@ -94,12 +99,13 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name of the resolver or version function of a policy, if no member that this
-    /// node has met has registered it.
+    /// Returns the name of the resolver or version function that `policy` needs, if neither this
+    /// node nor any node that it has met has registered that function.
     pub fn missing_function(self, policy: &Policy) -> Option<&str> {
         let engine = self.node.engine();
         let name = registered_name(policy)?;
-        // A definition brings its function, and declares its table with it.
+        // A function of a `Definition` is registered only when its table opens, after the
+        // handshakes that announce the other functions.
         let is_in_use = |table: &RawTable| {
             registered_name(&table.config().policy) == Some(name)
                 && !table.resolution_passes().is_function_missing()
@@ -109,7 +115,8 @@ impl<'n> Admin<'n> {
         (!is_known).then_some(name)
     }
 
-    /// Looks up a table. A strict one has all changes that were acknowledged before.
+    /// Looks up a table. For a strict table, waits until this node has applied all changes that
+    /// were acknowledged before the call.
     async fn latest(self, name: &str) -> Result<RawTable, AdminError> {
         self.node.wait_until_table_known(Some(name)).await.map_err(AdminError::NoMajority)?;
         loop {
@@ -124,14 +131,15 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name by which the node machine knows a table.
+    /// Returns the name under which the node's state machine knows a table.
     fn original_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
         table.as_ref().map_or(name, |table| table.original_name()).to_owned()
     }
 
-    /// Tells the node how many bytes the system grants to its process. Long calls that remove data
-    /// may then borrow what the memory limit leaves of them. By default nothing is borrowed.
+    /// Tells the node how many bytes the system allows its process to use. A large transaction that
+    /// removes data may then borrow memory between the node's limit and this one. By default,
+    /// nothing can be borrowed.
     pub fn set_granted_memory(self, bytes: u64) {
         self.node.engine().tables().memory().set_granted(bytes);
     }
@@ -146,8 +154,8 @@ impl<'n> Admin<'n> {
     }
 
     /// Makes this node [ready](Node::wait_for_ready) only once it serves the table `name`, which
-    /// need not exist yet. Without this, a table that is created after the node has joined does not
-    /// count. Call it before a health check can ask.
+    /// need not exist yet. Otherwise, readiness ignores tables that are created after the node has
+    /// joined. Call this before the first health check can arrive.
     pub fn require_table(self, name: &str) {
         self.node.engine().tables().require(name);
     }
@@ -199,7 +207,7 @@ impl<'n> Admin<'n> {
     /// automatically after [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after).
     pub fn forget(self, name: &str) -> Result<(), AdminError> {
         let forgotten = self.node.engine().command(|node, _| node.forget(name));
-        // A voter outlasts the member that the time has forgotten.
+        // A node that was forgotten after `forget_after` may still be a Raft voter.
         let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::UnknownNode { .. }));
         if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
     }

@@ -1,4 +1,12 @@
-//! The numbers by which a server's clients select strict tables. The log keeps them.
+//! Assigns Redis database numbers to strict tables.
+//!
+//! A Redis client chooses a table with `SELECT 7`. All nodes must agree whether 7 means a strict
+//! table. Otherwise node A could commit writes to the strict table, while node B creates an
+//! ordinary table `db7` for its own clients.
+//!
+//! The Raft log therefore stores the numbers. Before a number is assigned, [`Admin::reserve`] makes
+//! every node stop creating tables under it. No reservation is needed if all nodes were configured
+//! to keep the number for strict tables ([`Admin::is_promised_strict`]).
 
 use super::admin::Admin;
 use super::{CreateError, check_table};
@@ -8,39 +16,40 @@ use tombolo_core::TableConfig;
 use tombolo_platform::timer::timeout;
 
 impl Admin<'_> {
-    /// Returns the name of the strict table that has a number.
+    /// Returns the name of the strict table with this database number, if there is one.
     pub fn strict_table_of(self, number: u8) -> Option<String> {
         self.node.handle.strict.table_of_number(number)
     }
 
-    /// Returns the reason why a number may be that of a strict table, although this node knows of
-    /// none. The node must not give its clients another table under that number then.
+    /// Returns a reason if the number may belong to a strict table that this node does not know
+    /// yet. The node must then not give its clients any other table under that number.
     pub fn may_be_strict(self, number: u8) -> Option<String> {
         self.node.handle.strict.why_number_unknown(number)
     }
 
-    /// Returns true if the [doubt](Admin::may_be_strict) about a number also concerns a table that
-    /// this node has under it: a peer has told that the number is a strict table's. A restore
-    /// can leave a `db7` beside the strict database 7.
+    /// Returns true if a peer has reported that the number belongs to a strict table. This node
+    /// must then not serve even an existing table under that number. For example, a restore can
+    /// leave an ordinary table `db7` beside the strict database 7.
     pub fn is_reported_strict(self, number: u8) -> bool {
         self.node.handle.strict.is_number_hinted(number)
     }
 
-    /// Returns true if a number needs no reservation: this node has
-    /// [promised](crate::NodeBuilder::strict_numbers) it, and no member has been met that has not.
+    /// Returns true if the number needs no reservation, because this node and all nodes that it has
+    /// met have [promised](crate::NodeBuilder::strict_numbers) to keep it for a strict table.
     pub fn is_promised_strict(self, number: u8) -> bool {
         let mut names = self.node.other_nodes_where(|_| true);
         names.push(self.node.name().to_owned());
         !names.iter().any(|name| self.node.engine().membership().lacks_strict_number(name, number))
     }
 
-    /// Makes every member [doubt](Admin::may_be_strict) a number, until the result is used or
-    /// dropped. This node then knows all tables that the members had before.
+    /// Reserves a number, so that [`Admin::may_be_strict`] returns a reason on every node until the
+    /// reservation is used or dropped. Afterwards this node knows all tables that the other nodes
+    /// had before the reservation.
     ///
     /// # Errors
     ///
-    /// [`CreateError::NoMajority`] also if a member is away, unless it has said goodbye and will
-    /// ask the log when it returns.
+    /// [`CreateError::NoMajority`], also if a single node is unreachable. The exception is a node
+    /// that has shut down cleanly, and will consult the Raft log when it returns.
     ///
     /// # Cancel safety
     ///
@@ -50,8 +59,8 @@ impl Admin<'_> {
         Ok(self.node.handle.strict.reserve(number, self.node.ack.1).await?)
     }
 
-    /// Creates a strict table unless it exists, and gives it a number, by one entry of the log. A
-    /// number needs a reservation, unless it is [kept](Admin::is_promised_strict).
+    /// Creates a strict table unless it exists, and assigns it a number, in one entry of the Raft
+    /// log. The number needs a reservation, unless it is [promised](Admin::is_promised_strict).
     ///
     /// # Errors
     ///
@@ -63,7 +72,7 @@ impl Admin<'_> {
     ///
     /// # Panics
     ///
-    /// If the declaration is not strict.
+    /// If `config` is not that of a strict table.
     pub async fn create_strict(
         self,
         name: &str,
@@ -80,7 +89,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// As that; [`CreateError::NoMajority`] also if the table is dropped meanwhile.
+    /// As [`Admin::create_strict`]. [`CreateError::NoMajority`] also means that the table was
+    /// dropped meanwhile.
     ///
     /// # Cancel safety
     ///
@@ -113,8 +123,8 @@ impl Admin<'_> {
         timeout(self.node.ack.1, self.node.prepare_strict()).await.unwrap_or_else(late)
     }
 
-    /// Waits until the strict tables or their numbers differ from those of the version `known`.
-    /// Returns the new version. The first is 0.
+    /// Waits until the catalog of the strict tables and their numbers has another version than
+    /// `known`, and returns that version. The first version is 0.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,11 @@
-//! The hooks for nodes that are down, and the value that they get.
+//! Calls the application's `on_node_down` hooks.
+//!
+//! A hook cleans up after a node, for example by deleting the sessions of node B. Usually this node
+//! sees B go down, and the engine emits a [`CleanupGuard`] for that moment. But B may also have
+//! gone down before this process started, or before it ever linked with B. [`UnseenDowns`] finds
+//! such processes by polling, so that their data is cleaned up too.
+//!
+//! Each hook has a task of its own, and gets one event at a time.
 
 use super::Node;
 use crate::callback::events::{CleanupGuard, Hook};
@@ -10,10 +17,11 @@ use std::sync::Arc;
 use tombolo_core::{NodeId, PeerState};
 use tombolo_platform::timer::sleep;
 
-/// Number of looks for which a process that was never up here may still turn out to be.
+/// Number of polls before the hook is called for a process that this node has never seen up. The
+/// process may be running, and merely not linked yet.
 const GRACE_POLLS: usize = 3;
 
-/// Number of looks after which a hook no longer waits for tables that are being filled.
+/// Number of polls after which the hook is called even if some table is still in its initial sync.
 const MAX_SYNC_WAIT_POLLS: usize = 60;
 
 /// Tells the hook of [`NodeBuilder::on_node_down`](crate::NodeBuilder::on_node_down) which node is
@@ -38,8 +46,8 @@ impl NodeDownEvent {
 }
 
 impl Node {
-    /// Starts the calls of a hook. Call it before the first link, while the members are those of
-    /// the snapshots.
+    /// Starts the task that calls `hook`. Call this before the node has any link, so that the nodes
+    /// that were loaded from the snapshots are still all known.
     pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
@@ -67,9 +75,9 @@ impl Node {
     }
 }
 
-/// The processes that are down, although this one has not seen them go.
+/// Tracks the processes that are down, although this process did not see them go down.
 struct UnseenDowns {
-    /// For each of them, the number of looks that have found it so.
+    /// For each such process, the number of polls that have found it not up.
     waiting: BTreeMap<NodeId, usize>,
     /// The processes for which the hook was called.
     notified: BTreeSet<NodeId>,
@@ -86,7 +94,7 @@ impl UnseenDowns {
         self.notified.insert(id.clone());
     }
 
-    /// Returns a guard for each process that is due.
+    /// Updates the counts, and returns a guard for each process for which the hook is now due.
     fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
         let machine = engine.driver().lock();
         let mut presence = membership::node_states(&machine, engine.me());
@@ -98,7 +106,8 @@ impl UnseenDowns {
         }
         self.waiting.retain(|id, _| !presence.get(id).is_some_and(|state| state.is_up()));
         self.waiting.values_mut().for_each(|polls| *polls += 1);
-        // A guard spares the records that arrive after it was made.
+        // A guard protects the records that arrive after it was made. If it were made during an
+        // initial sync, the hook could not remove the old records that are still to come.
         let is_synced = || engine.tables().all().iter().all(|table| table.is_writable());
         let is_due =
             |polls: usize| polls >= MAX_SYNC_WAIT_POLLS || polls >= GRACE_POLLS && is_synced();

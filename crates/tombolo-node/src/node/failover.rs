@@ -29,7 +29,7 @@ impl Node {
         let site = self.failover_site();
         let voters = self.deciding_voters();
         // After a fault between sites, the nodes of a site regain the strict tables one by one.
-        // The clients of zonal tables must not be disconnected for that.
+        // With the failover scope `site`, that must not disconnect the clients of zonal tables.
         if site.is_none()
             && let Some(why) = self.strict_obstacle(voters.is_some())
         {
@@ -103,8 +103,8 @@ impl Node {
         (!voters.is_empty()).then_some(voters)
     }
 
-    /// Returns the reason why this node does not serve the strict tables, if clients should avoid
-    /// the node for it: because the tables are `required`, or a peer serves them.
+    /// Returns the reason why this node cannot serve the strict tables, if clients should therefore
+    /// avoid it. They should if the strict tables are `required`, or if a peer can serve them.
     fn strict_obstacle(&self, required: bool) -> Option<String> {
         let strict = &self.handle.strict;
         strict.has_tables().then_some(())?;
@@ -113,7 +113,8 @@ impl Node {
         (required || strict.serving_nodes().iter().any(can_take_over)).then_some(why)
     }
 
-    /// Returns this node, and the members in `site` or in the cluster that have not surely ended.
+    /// Returns the names of this node and of all others that may still be running, in `site` or
+    /// else in the entire cluster.
     fn possibly_running(&self, site: Option<&[String]>) -> Vec<String> {
         let node = self.engine().driver().lock_for(None);
         let others = node.nodes().others().map(|known| &known.node.id);
@@ -122,8 +123,8 @@ impl Node {
         in_scope.map(|id| id.name.clone()).chain([self.name().to_owned()]).collect()
     }
 
-    /// Returns the members of this node's site, if clients fail over only among those. `None` if
-    /// the failover scope is the cluster, or if the cluster has one site.
+    /// Returns the nodes of this node's site, if clients fail over only among those. Returns `None`
+    /// if the failover scope is the cluster, or if the cluster has only one site.
     pub fn failover_site(&self) -> Option<Vec<String>> {
         match self.engine().admission().local().profile.failover_scope {
             FailoverScope::Cluster => None,
@@ -131,21 +132,22 @@ impl Node {
         }
     }
 
-    /// Returns the members of this node's site, if the cluster has a zonal table and several sites.
+    /// Returns the nodes of this node's site, if the cluster has a zonal table and several sites.
     pub fn site_nodes(&self) -> Option<Vec<String>> {
         let has_zonal_tables = self.engine().driver().lock_for(None).has_zonal_tables();
         self.own_site_among_several().filter(|_| has_zonal_tables)
     }
 
-    /// Returns the names of the members in this node's site, itself included, as far as it has met
-    /// them. `None` if the cluster has no other site.
+    /// Returns the names of the nodes that are known to be in this node's site, including this
+    /// node. Returns `None` if the cluster has no other site.
     fn own_site_among_several(&self) -> Option<Vec<String>> {
         let engine = self.engine();
         let sites = engine.membership().sites();
         let own = sites.get(self.name())?;
         let near = sites.iter().filter(|(_, site)| *site == own).map(|(name, _)| name.clone());
         let near: Vec<String> = near.collect();
-        // A node that has joined during a cut does not know the site of the absent members.
+        // A node that joined during a partition does not know the sites of the unreachable nodes.
+        // If it has a site itself, it assumes that they are in another one.
         let node = engine.driver().lock_for(None);
         let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let has_others = node.nodes().others().any(|known| is_far(&known.node.id.name));

@@ -1,4 +1,9 @@
-//! Upkeep of collections: the rules of `tombolo-data` free what readers do not see any more.
+//! The task that frees the elements of collections that readers no longer see.
+//!
+//! For example, `DEL` of a large hash writes only one range tombstone, and the hash's elements stay
+//! in memory (rule "Range tombstones"). The elements of an expired collection stay too
+//! (rule "Expired collections"). `tombolo-data` decides what can be freed. This task schedules that
+//! work in short steps, so that writers get the table's lock in between.
 
 use crate::engine::Engine;
 use crate::schedule::TimeSlice;
@@ -9,8 +14,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Cleans the tables that have collections, in short steps, until the node ends. A table with more
-/// to do goes to the end of the queue, so that it does not hold up the others.
+/// Collects the garbage of the tables that have collections, until the node stops. After each step,
+/// a table with more garbage goes to the end of the queue, so that it does not delay the others.
 pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
     loop {
         engine.tables().collection_gc_due().await;
@@ -30,7 +35,7 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
             if step.needs_leader && table.is_strict() {
                 strict.request_garbage_collection(&table);
             } else if step.needs_leader {
-                // An `eventual` table has no leader before somebody needs one.
+                // An `eventual` table has no leader until one is needed, so request one.
                 let Ok(()) = engine
                     .command(|node, now| Ok::<_, Infallible>(node.collect_leases(now, table.id())));
             }

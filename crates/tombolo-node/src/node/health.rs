@@ -1,4 +1,8 @@
-//! Members, pings, and waiting until the node is ready.
+//! The methods of [`Node`] that report on the cluster: its nodes, pings, and readiness.
+//!
+//! The server's health checks and an application's tests build on these methods. The waiting ones
+//! poll their condition, and report what was still missing when they time out.
+//! `status_report::readiness` writes those messages.
 
 use super::Node;
 use crate::clock::monotonic;
@@ -131,8 +135,8 @@ impl Node {
                 missing.insert(link.peer().name.clone());
             }
         }
-        // The answers cover what the peers have written. This node's own writes need
-        // acknowledgements.
+        // The replies prove that this node has the peers' writes. For the other direction, the
+        // peers must acknowledge this node's writes.
         for (table, seq) in tables.iter().zip(written) {
             let left = timeout.saturating_sub(called.elapsed());
             let receipt = table.receipt(seq);
@@ -161,15 +165,17 @@ impl Node {
         self.wait_until(timeout, || self.missing()).instrument(span).await
     }
 
-    /// Returns true once the node has joined a cluster or begun one. It then knows all tables that
-    /// its peers had. Strict tables may be served before.
+    /// Returns true once the node has joined a cluster or bootstrapped one. The node then knows all
+    /// tables that its peers had. It may serve strict tables even before that.
     pub fn has_joined(&self) -> bool {
         self.engine().driver().has_joined()
     }
 
-    /// Returns the reason why the cluster may have a table that this node lacks: `only` that one,
-    /// or any. That is so until the node has joined, and has the strict tables that its files and
-    /// its peers name.
+    /// Returns a reason if the cluster may have a table that this node does not know yet. With
+    /// `only`, the question concerns just the table of that name.
+    ///
+    /// Callers use this before they report that a table does not exist. There is a reason until the
+    /// node has joined, and has opened all strict tables that its files and its peers name.
     pub fn may_lack_table(&self, only: Option<&str>) -> Option<String> {
         if only.is_some_and(|name| self.raw_table(name).is_some()) {
             return None;
@@ -180,11 +186,11 @@ impl Node {
         self.handle.strict.may_lack(only)
     }
 
-    /// Waits until [`Node::may_lack_table`] has no reason any more.
+    /// Waits until [`Node::may_lack_table`] returns `None`.
     ///
     /// # Errors
     ///
-    /// The reason that is left after the timeout for acknowledgements.
+    /// The reason that still applies after the node's `ack_timeout`.
     ///
     /// # Cancel safety
     ///
@@ -251,11 +257,11 @@ impl Node {
     }
 }
 
-/// Waits until the peer has answered a request made at `begun` or later, or the link is down.
+/// Waits until the peer has replied to a ping that was sent at the monotonic time `begun` or later,
+/// or until the link is closed.
 async fn replied_since(link: &Arc<Link>, begun: u64) {
     loop {
-        // Register for the notification first, so that an answer right after the test is not
-        // missed.
+        // Register for the notification first, so that a reply right after the test is not missed.
         let refreshed = link.next_data_pong();
         if link.fresh_until() >= begun {
             return;

@@ -1,4 +1,20 @@
-//! The handle of a node.
+//! [`Node`], the handle through which an application or the server uses a running node.
+//!
+//! A `Node` has almost no state. Its methods call into the [`Engine`], which owns the links, the
+//! tables and the background tasks. The node and its open tables share one [`Handle`], and the
+//! engine stops when the last of them is dropped.
+//!
+//! This file opens tables, and has the status, the memory limit, and publish and subscribe. The
+//! other methods are grouped by topic:
+//!
+//! | module | topic |
+//! |---|---|
+//! | `health` | the list of nodes, pings, and readiness |
+//! | `failover` | whether clients should use this node during a partition |
+//! | `admin`, `database_numbers` | the operations of an operator |
+//! | `shutdown` | leaving the cluster, and removing a node from it |
+//! | `down_hooks`, `orphans` | cleaning up after a node that is down |
+//! | `garbage_collection` | freeing the deleted and expired elements of collections |
 
 pub(crate) mod admin;
 #[cfg(feature = "strict")]
@@ -43,7 +59,8 @@ const DEFAULT_UNREAD_LIMIT: usize = 32 << 20;
 #[derive(Clone)]
 pub struct Node {
     pub(crate) handle: Arc<Handle>,
-    /// Acknowledgement that writes of typed tables wait for, and their timeout.
+    /// The acknowledgements that a write waits for by default, and the timeout of that wait.
+    /// Administrative operations use the same timeout.
     pub(crate) ack: (Ack, Duration),
     pub(crate) snapshots: Option<Arc<SnapshotManager>>,
 }
@@ -167,17 +184,19 @@ impl Node {
         &self.engine().me().name
     }
 
-    /// Sets the procedure with this name, which [`RawTable::call`](crate::RawTable::call) runs
-    /// on the leader of a table. It gets a transaction and the argument of the call, and returns
-    /// the answer. Set the same one on every node of the program, right after the start. Names that
-    /// begin with `tombolo.` are reserved.
+    /// Registers a procedure, which [`RawTable::call`](crate::RawTable::call) runs on the leader of
+    /// a table. The procedure gets a transaction and the argument of the call, and returns the
+    /// reply. Register the same procedure on every node right after the start, because any node may
+    /// become the leader. Names that begin with `tombolo.` are reserved.
     ///
-    /// The other requests of the table wait for the procedure. If another writer changes a key that
-    /// it has read, or if it cannot edit its keys in place, it runs again with a new transaction.
-    /// So it must have no effects besides its writes. If it panics, nothing is written.
+    /// The table's other requests wait while the procedure runs. The procedure runs again with a
+    /// new transaction if another writer changes a key that it has read, or if it cannot edit its
+    /// keys in place. So it must have no effects besides its writes. If it panics, nothing is
+    /// written.
     ///
-    /// Do not keep a [`Node`] or a table in the procedure: the node would never end. Nor use one,
-    /// because the procedure may run under their locks.
+    /// Do not capture a [`Node`] or a table in the procedure, because that reference would keep the
+    /// node running for ever. Do not call their methods either, because the procedure may run under
+    /// their locks.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -217,19 +236,20 @@ impl Node {
         self.engine().procedures().set(name, &(Arc::new(procedure) as _));
     }
 
-    /// Lets this node decide the conflicts of tables with [`Policy::Lua`](crate::Policy::Lua).
-    /// Without an interpreter it shows their newest values, and refuses writes that depend on them.
+    /// Sets the interpreter that resolves the conflicts of tables with
+    /// [`Policy::Lua`](crate::Policy::Lua). Without an interpreter, the node shows the newest value
+    /// of a conflicting key, and refuses writes that depend on that value.
     pub fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
         self.engine().tables().functions.set_interpreter(Arc::new(interpreter));
     }
 
-    /// Opens or creates a table of bytes, and waits until it takes writes.
+    /// Opens or creates a table of bytes, and waits until the table accepts writes.
     ///
-    /// Before a new table opens, each linked node has 1.5 s to report its declaration of the table,
-    /// unless it falls silent.
-    /// If two nodes create it differently at the same time, one declaration holds on every node,
-    /// and the other caller gets [`CreateError::Mismatch`]. A strict table is created by an entry
-    /// of the log, which takes a majority.
+    /// Before a new table opens, each linked node that is responsive has 1.5 s to report its own
+    /// configuration of the table. If nodes A and B create the table at the same time with
+    /// different configurations, the same one wins on every node, and the other caller gets
+    /// [`CreateError::Mismatch`]. A strict table is created by an entry in the Raft log, which
+    /// needs a majority of the voters.
     ///
     /// # Errors
     ///
@@ -272,8 +292,8 @@ impl Node {
             if opened == Err(WriteError::Stopped) {
                 return Err(CreateError::Stopped);
             }
-            // Loop to compare the declarations again: a peer's may have replaced this node's
-            // meanwhile.
+            // Compare the configurations again, because a peer's may have replaced this node's
+            // during the wait.
         }
     }
 
@@ -334,14 +354,14 @@ impl Node {
         status
     }
 
-    /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`
-    /// if the node keeps none.
+    /// Returns the part of the [status](Node::status) that describes the snapshots, which is
+    /// cheaper than the entire status. Returns `None` if the node has no data directory.
     pub fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
         self.snapshots.as_deref().map(SnapshotManager::status)
     }
 
-    /// Returns the number of writes of records that this node has in no snapshot. Those of strict
-    /// tables do not count, because their log has them. Takes the lock of each table.
+    /// Returns the number of writes that this node has not saved in a snapshot yet. Writes to
+    /// strict tables do not count, because they are in the Raft log. Takes the lock of each table.
     pub fn unsaved_writes(&self) -> u64 {
         let tables = self.engine().tables().all();
         let merging = tables.iter().filter(|table| !table.is_strict());
@@ -361,8 +381,8 @@ impl Node {
         self.engine().tables().memory_status()
     }
 
-    /// Opens an account for the memory that a client of a server makes this node hold. `on_close`
-    /// is called, by any thread, if the account is closed; it must make the client free its memory.
+    /// Opens an [`Account`] for the memory that one client of a server uses. If the node closes the
+    /// account, any thread may call `on_close`, which must make the client free its memory.
     pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
         Account::open(self.engine().tables().memory(), on_close)
     }
@@ -385,8 +405,9 @@ impl Node {
         self.engine().links().topics().publish_here(topic.as_ref(), message.as_ref())
     }
 
-    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
-    /// a caller of [`Node::publish_here`] that has left out messages.
+    /// Disconnects the subscribers on this node whose subscriptions may match a topic that begins
+    /// with `prefix`. A caller of [`Node::publish_here`] uses this after it has dropped messages,
+    /// so that no subscriber misses a message without noticing.
     pub fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
         self.engine().links().topics().interrupt(prefix.as_ref());
     }
@@ -422,31 +443,32 @@ impl Node {
         self.engine().links().topics().subscriber_counts(false)
     }
 
-    /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
-    /// that are in reach only through others.
+    /// Like [`Node::topics`], but returns only the topics that begin with `prefix`, and counts only
+    /// the subscribers on this node and on directly linked nodes.
     pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().links().topics().subscriber_counts_of_linked(prefix.as_ref())
     }
 
-    /// Returns each pattern that is subscribed to, on any node in reach, with its number of
-    /// subscribers.
+    /// Returns every pattern that has subscribers on any node that this node can reach, with its
+    /// number of subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().links().topics().subscriber_counts(true)
     }
 
-    /// Returns a new set of topics that stay within this process.
+    /// Returns a new namespace of topics whose messages are not sent to other nodes.
     pub fn local_topics(&self) -> LocalTopics {
         LocalTopics::beside(self.engine().links().topics())
     }
 
     // Pauses of the process
 
-    /// Waits while the node is behind after a pause of its process, such as the migration of its
-    /// virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
-    /// lack writes that were acknowledged. Reads of tables never wait for this by themselves.
+    /// Waits until the node has caught up after a pause of its process, such as the migration of
+    /// its virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
+    /// lack acknowledged writes. Reads of tables never wait for this by themselves.
     ///
-    /// It usually takes a round trip. A peer without a link is given up after the
-    /// [`node_timeout`](crate::NodeBuilder::node_timeout), and a sync after five of them.
+    /// Catching up usually takes one round trip. The node stops waiting for a peer without a link
+    /// after the [`node_timeout`](crate::NodeBuilder::node_timeout), and for a sync after five
+    /// times that timeout.
     ///
     /// # Cancel safety
     ///
@@ -454,7 +476,7 @@ impl Node {
     pub async fn wait_while_behind(&self) {
         let pauses = self.engine().mesh().pauses();
         loop {
-            // Register first, so that an end right after the test is not missed.
+            // Register for the notification first, so that one right after the test is not missed.
             let caught_up = pauses.caught_up();
             if !pauses.is_behind(monotonic()) {
                 return;
@@ -463,10 +485,10 @@ impl Node {
         }
     }
 
-    /// Returns true if a request that was `received` at that time may have waited through a pause of
-    /// the process, as of `now`. A server should then call [`Node::wait_while_behind`], and drop
-    /// the request if its client has left. Both times are readings of the steady clock of
-    /// `tombolo-platform`. Takes no lock.
+    /// Returns true if a client's request, which the server noticed at the time `received`, may
+    /// have waited through a pause of the process. The server should then call
+    /// [`Node::wait_while_behind`], and drop the request if its client has left. `received` and
+    /// `now` are readings of the monotonic clock of `tombolo-platform`. Takes no lock.
     #[inline]
     pub fn may_have_delayed(&self, received: Duration, now: Duration) -> bool {
         self.engine()
@@ -484,8 +506,9 @@ fn check_table(name: &str, config: &TableConfig) -> Result<(), CreateError> {
     config.check().map_err(CreateError::Invalid)
 }
 
-/// Checks the fields that the policy names. A field that is written like a path must be a valid
-/// one; any other name is that of a registered function. The second key of a bag must be a path.
+/// Checks the fields that the table's policy names. A field that contains `:` or starts with `/`
+/// must be a valid [`Path`]. Any other text is the name of a registered function. The secondary key
+/// of a bag must always be a path.
 fn check_fields(config: &TableConfig) -> Result<(), String> {
     let is_path = |field: &str| field.starts_with('/') || field.contains(':');
     let policy = &config.policy;

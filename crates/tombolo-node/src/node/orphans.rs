@@ -1,7 +1,24 @@
-//! Removing orphans: the records that belong to a process which is down or has ended.
+//! Removes *orphans*: records that name a node whose process is down or has ended.
 //!
-//! A record names only a node. It is an orphan if this node had it while no process of that name
-//! was up. A running process knows best when it began, so it removes the orphans of its own name.
+//! Suppose that the table `sessions` maps each user to the node that has the user's connection, and
+//! that node B has written `ada -> B`. If B crashes, the record must go. But B may restart and
+//! write `bob -> B`, and that record must stay, although it names the same node. A record names
+//! only a node, not one of its processes.
+//!
+//! So a record of B is an orphan only if this node already had it at a time when no process called
+//! B was up. One task for each table polls the table's version vector, and then the states of the
+//! peers. From two consecutive [`Observation`]s, the [`CleanupPlanner`] derives for each absent
+//! name the [`StaleWrites`]. The [`OrphanCleaner`] scans the table for stale records, asks the
+//! application's function whether they belong to that name, and deletes those that do.
+//!
+//! Two cases need more care:
+//!
+//! - B may be running on the other side of a network partition. Unless B is known to have ended,
+//!   only a node that is linked with a majority removes B's records.
+//! - B may restart before any peer notices that it was down. Each process therefore also removes
+//!   the records of its own name that were written before it started.
+//!
+//! Invariant: a record that is written again between the scan and the delete is not deleted.
 
 use crate::clock::now;
 use crate::engine::Engine;
@@ -21,23 +38,28 @@ use tombolo_data::{Order, Records, Transaction};
 use tombolo_platform::timer::sleep;
 use tombolo_store::OwnedRecord;
 
-/// Number of records of one step of a search.
+/// Number of records that one step of a search scans.
 const SEARCH_PAGE_SIZE: usize = 1_024;
 
-/// Factor by which the rest after a search is longer than the search, if only running nodes write.
+/// Ratio of the pause after a search to the duration of that search. While only running nodes
+/// write, this limits the searches to about 1 % of a CPU.
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 
-/// Number of looks for which a majority must last if this node was not in it before. While a split
-/// heals, a majority is linked before the rest.
+/// Number of polls for which a node that regains a majority waits before it removes the records of
+/// an unreachable peer. While a partition heals, a majority is linked before the remaining nodes
+/// are.
 const HEALING_POLLS: u32 = 10;
 
-/// Returns true if a key and its value belong to one of the named nodes.
+/// The application's function. Returns true if a key and its value belong to one of the named
+/// nodes.
 type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
 
-/// Keys of records, each with the writes that it held.
+/// The keys of orphans, each with the dots of the versions that the search found.
 type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
 
-/// Removes the orphans of a table until it is dropped, or the node ends.
+/// Starts a task that removes the records of nodes that are down, until the table is dropped or the
+/// node stops. `belongs` gets the names of such nodes, a key and its value, and returns true if the
+/// record belongs to one of those nodes.
 pub fn remove_orphans(
     raw: &RawTable,
     belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
@@ -47,27 +69,33 @@ pub fn remove_orphans(
     raw.engine().runtime().spawn(running.run_until_cancelled_owned(cleaner.run()));
 }
 
-/// The writes of a table, and the state of the processes just afterwards.
+/// The version vector of a table, and the states of the peers right after that vector was read.
 #[derive(Default)]
 struct Observation {
     seen: Arc<VersionVector>,
     presence: BTreeMap<NodeId, PeerState>,
 }
 
-/// The writes that cannot be meant for a running process of one name.
+/// The writes that cannot refer to the running process of one node name, if there is such a
+/// process.
 enum StaleWrites {
-    /// The writes that this node had while the process was not up.
+    /// The process is down or has ended. Contains the writes that this node had while it was not
+    /// up.
     Seen(Arc<VersionVector>),
-    /// The writes that this node had before it knew a successor, and all of the ended process.
+    /// The process `ended` was replaced by the process `by`. All values of `ended` are stale, and
+    /// so are the writes in `seen`, which this node had before it knew of `by`, except those of
+    /// `by`.
     Replaced { seen: Arc<VersionVector>, ended: Incarnation, by: Incarnation },
-    /// The writes before this time of the table, at which this process began.
+    /// The name is this node's own. Contains the table's time at which this process started.
+    /// Earlier writes are stale.
     Before(Millis),
 }
 
 impl StaleWrites {
     fn contains(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
         let is_by = |process| entry.owner() == process || entry.dot.origin == process;
-        // A renewal keeps the owner of its value, whoever has asked for it.
+        // A TTL update keeps the owner of the value, although another process may have made the
+        // update.
         let is_value_of = |process| entry.owner() == process && entry.meta.original.is_none();
         match self {
             StaleWrites::Seen(seen) => seen.covers(entry.dot),
@@ -83,20 +111,22 @@ impl StaleWrites {
     }
 }
 
-/// The names to clean up after.
+/// The node names whose records are to be removed, each with the writes that are stale for it.
 type CleanupPlan = BTreeMap<String, StaleWrites>;
 
-/// Makes plans from consecutive looks.
+/// Makes a [`CleanupPlan`] from each two consecutive observations.
 #[derive(Default)]
 struct CleanupPlanner {
     before: Observation,
-    /// For each silent process, the number of looks for which a majority must still last.
+    /// For each peer that is unreachable but may be running, the number of further polls for which
+    /// this node must have a majority before it removes the peer's records.
     majority_countdown: BTreeMap<NodeId, u32>,
 }
 
 impl CleanupPlanner {
-    /// A process must be away at two looks. The links of a split do not all end at one moment, and
-    /// the writes of a new process may arrive before the news of it.
+    /// Returns the plan for the processes that are absent in both this observation and the previous
+    /// one. One observation is not enough: the links of a partition do not all break at the same
+    /// moment, and the writes of a new process may arrive before the news that it has started.
     fn plan(&mut self, engine: &Engine, observation: Observation) -> CleanupPlan {
         let mut plan = CleanupPlan::new();
         self.majority_countdown
@@ -132,14 +162,14 @@ impl CleanupPlanner {
     }
 }
 
-/// Returns true if this node is linked with a majority of the members.
+/// Returns true if this node is linked with a majority of the cluster's nodes.
 fn is_majority(engine: &Engine) -> bool {
-    // A node that has stopped no longer tells its failure detector that links end.
+    // The failure detector of a stopped node does not learn that its links have closed.
     !engine.mesh().has_ended()
         && engine.driver().lock().liveness().is_linked_with_majority(&engine.me().name)
 }
 
-/// The clean-up of one table.
+/// The task that removes the orphans of one table.
 #[derive(Clone)]
 struct OrphanCleaner {
     raw: RawTable,
@@ -181,8 +211,8 @@ impl OrphanCleaner {
         }
     }
 
-    /// Returns the state whose change calls for a search at once: the names of the plan, and the
-    /// writes of processes that are not up.
+    /// Returns a value whose change triggers a search at once, without the usual pause: the names
+    /// in the plan, and the writes of processes that are not up.
     fn trigger(
         &self,
         plan: &CleanupPlan,
@@ -196,7 +226,8 @@ impl OrphanCleaner {
         (plan.keys().cloned().collect(), others.collect())
     }
 
-    /// Removes all orphans. Returns the time of the search, without that of the removals.
+    /// Scans the entire table, and removes its orphans. Returns the time that the scan took,
+    /// excluding the deletes.
     async fn sweep(&self, plan: Arc<CleanupPlan>) -> Duration {
         let mut cursor = 0;
         let mut work = Duration::ZERO;
@@ -244,7 +275,7 @@ impl OrphanCleaner {
             return false;
         }
         let shown = match self.raw.records().conflict(stored, self.raw.now()) {
-            // An unresolved key stays.
+            // A key with an unresolved conflict is never removed.
             Some(all) => self.raw.records().decide(stored, &all).unwrap_or(None),
             None => self.raw.get_record(stored).map(|kept| kept.entry().to_entry()),
         };

@@ -1,4 +1,19 @@
-//! The end of a node.
+//! The clean shutdown of a node, and the permanent removal of a node from its cluster.
+//!
+//! A node that simply exits can lose data and stall its peers. For example, node A acknowledges a
+//! write with `Ack::Local` and exits before B has received it. And if A was the leader, B's clients
+//! wait until B notices that A is gone. So [`Node::leave`] takes these steps in order:
+//!
+//! 1. Put back the elements that cancelled pops have removed.
+//! 2. Hand over the Raft leadership of the strict tables.
+//! 3. Send the peers this node's writes, and then its published messages.
+//! 4. Say goodbye, and wait until the peers have released this node from its requests.
+//! 5. Stop the engine, and write the last snapshots.
+//!
+//! Each wait for a peer has a timeout, so that an unreachable peer cannot prevent the shutdown.
+//!
+//! A node that an operator *removes* shuts down in the same way, but first marks its data
+//! directory, so that it cannot rejoin by accident.
 
 use super::Node;
 use crate::clock::monotonic;
@@ -29,9 +44,12 @@ impl Node {
         self.leave_for(StopReason::Left).await;
     }
 
+    /// Starts the shutdown in a task of its own, unless it has started already, and waits for its
+    /// end.
     pub(super) async fn leave_for(&self, reason: StopReason) {
         let left = CancellationToken::new();
-        // Set before the task begins, which may stop the node at once: `stopped` must then wait.
+        // Set `left` before the task starts. The task may stop the engine at once, and `stopped`
+        // must then wait for the rest of the shutdown.
         if self.handle.left.set(left.clone()).is_ok() {
             let done = left.drop_guard();
             let node = self.clone();
@@ -41,10 +59,11 @@ impl Node {
             });
         }
         self.handle.left.wait().cancelled().await;
-        // The task has not run if the program has ended the node's runtime.
+        // The task has not run if the application has shut down the node's runtime.
         self.engine().stop(StopReason::Left);
     }
 
+    /// Takes the steps of the shutdown; see the module's overview.
     async fn depart(&self, reason: StopReason) {
         let engine = self.engine();
         if engine.life().has_ended() {
@@ -63,7 +82,8 @@ impl Node {
         self.handle.strict.hand_over().await;
         let begun = tokio::time::Instant::now();
         self.hand_over_writes().await;
-        // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
+        // Published messages were being sent during the handover, so they share its timeout. A
+        // supervisor may kill the process if the last snapshot comes too late.
         let left = HANDOVER_TIMEOUT.saturating_sub(begun.elapsed());
         if self.flush_while(left, || engine.links().topics().is_delivering()).await {
             tracing::warn!(
@@ -74,7 +94,8 @@ impl Node {
         self.lead_until_peers_reply(HANDOVER_TIMEOUT.saturating_sub(begun.elapsed())).await;
         let linked = engine.mesh().links();
         engine.say_goodbye();
-        // A request that this node took along would be uncertain.
+        // If this node stopped with a peer's request still open, that peer could not tell whether
+        // the request took effect.
         self.flush_while(SHUTDOWN_FLUSH_TIMEOUT, || !engine.driver().lock().is_released()).await;
         if self.snapshots.is_none() {
             warn_if_data_is_lost(engine, linked.iter().map(|link| link.peer()));
@@ -88,7 +109,7 @@ impl Node {
         }
     }
 
-    /// Keeps leading until each peer has answered or its link has ended, for at most `limit`.
+    /// Keeps leading until each peer has replied to a ping or lost its link, for at most `limit`.
     ///
     /// The next election may need every peer. For example, A leaves while B is suspended. C alone
     /// is no majority without B, so its clients would wait until the link to B has timed out.
@@ -127,8 +148,8 @@ impl Node {
         }
     }
 
-    /// Flushes the queues to the peers while `is_pending` returns true, for at most `limit`. Returns
-    /// true if the limit was reached.
+    /// Flushes the queues to the peers while `is_pending` returns true, for at most `limit`.
+    /// Returns true if the limit was reached.
     async fn flush_while(&self, limit: Duration, mut is_pending: impl FnMut() -> bool) -> bool {
         let engine = self.engine();
         let begun = tokio::time::Instant::now();
@@ -159,7 +180,8 @@ impl Node {
 
     // Permanent removal of a node
 
-    /// Makes the node leave once it learns that it was removed. `dir` is its data directory.
+    /// Starts a task that shuts the node down once it learns that it was removed. `dir` is the
+    /// node's data directory.
     pub(crate) fn leave_when_removed(&self, dir: Option<PathBuf>) {
         let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
         self.engine().spawn(async move {
@@ -211,7 +233,7 @@ impl Node {
     }
 }
 
-/// Refuses the data directory of a node that was removed.
+/// Fails if `dir` is the data directory of a node that was removed.
 pub(crate) fn check_not_removed(dir: &Path) -> Result<(), StartError> {
     let file = dir.join(REMOVED_MARKER);
     if !disk::exists(&file) {
@@ -222,10 +244,9 @@ pub(crate) fn check_not_removed(dir: &Path) -> Result<(), StartError> {
     Err(StartError::Unreadable { file, reason: reason.to_owned() })
 }
 
-// MERGED: The last words of a node that takes its data with it.
-
-/// Logs an error if a node without a data directory has records, and none of the peers stays that
-/// were `linked` before its goodbye.
+/// Logs an error if this node has records, and all peers that were `linked` before its goodbye are
+/// leaving too. It is called only for a node without a data directory, whose records may then be
+/// lost.
 fn warn_if_data_is_lost<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
         let node = engine.driver().lock();

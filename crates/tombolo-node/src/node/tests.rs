@@ -1,4 +1,4 @@
-//! Nodes at moments that a program cannot choose.
+//! Tests of a node in states that an application cannot bring about through the public API.
 
 use super::Node;
 use crate::backup::BackupError;

@@ -26,10 +26,10 @@ const BLOCK_BYTES: usize = 256 << 10;
 /// Largest size of a block in bytes: the largest record added to an almost full block.
 const MAX_BLOCK_BYTES: usize = MAX_FRAME + BLOCK_BYTES;
 
-/// Version of snapshots. The next release must read it too.
+/// The format version of snapshots. The next release must still read it.
 const SNAPSHOT_VERSION: u16 = 6;
 
-/// Version of backups. All later releases must read it.
+/// The format version of backups. All later releases must still read it.
 const BACKUP_VERSION: u16 = 5;
 
 /// Type of the content of a container.
@@ -86,10 +86,13 @@ pub enum Damage {
     Content(String),
 }
 
-/// Writes a container.
+/// Writes a container to memory, block by block. The caller appends its data to
+/// [`ContainerWriter::raw`], and moves the finished bytes from `out` to their destination.
 pub(crate) struct ContainerWriter {
+    /// The uncompressed bytes of the current block.
     raw: Vec<u8>,
     blocks: u64,
+    /// A hash over the checksums of all finished blocks, for the trailer.
     chain: u64,
 }
 
@@ -110,7 +113,8 @@ impl ContainerWriter {
         &mut self.raw
     }
 
-    /// Ends the block if it is long enough. Data appended between two calls is never split.
+    /// Ends the block if it has reached [`BLOCK_BYTES`]. Data that was appended between two calls
+    /// is never split between blocks.
     pub(crate) fn end_block_if_full(&mut self, out: &mut Vec<u8>) {
         if self.raw.len() >= BLOCK_BYTES {
             self.end_block(out);
@@ -173,7 +177,8 @@ impl ContainerReader {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the next block, unpacked. `None` until all its bytes have been pushed.
+    /// Returns the next block, decompressed. Returns `None` until all its bytes have been pushed,
+    /// and after the trailer.
     pub(crate) fn next(&mut self) -> Result<Option<Vec<u8>>, Damage> {
         if !self.begun && !self.begin()? {
             return Ok(None);
@@ -228,6 +233,7 @@ impl ContainerReader {
         }
     }
 
+    /// Reads and checks the prelude. Returns false if it is not complete yet.
     fn begin(&mut self) -> Result<bool, Damage> {
         let rest = &self.bytes[self.at..];
         // Refuse a foreign file by its first bytes, even if it is shorter than a prelude.

@@ -1,12 +1,12 @@
 //! Decides whether this release may use a data directory, before anything in it is changed.
 //!
-//! A release must not touch a directory that it cannot read. For example, an operator installs
-//! this release over 0.3.0 and restarts the node. The start fails, and the operator needs the
-//! directory exactly as it was, in order to start 0.3.0 again and make a backup.
+//! A release must not touch a directory that it cannot read. For example, an operator installs this
+//! release over 0.3.0 and restarts the node. The start fails, and the operator needs the directory
+//! exactly as it was, in order to start 0.3.0 again and make a backup.
 //!
-//! The file `level` identifies the formats in a directory: it has the protocol version that the
-//! node writes (see [`upgrade`]). [`prepare`] reads this file before the directory is locked, and
-//! refuses a version that this release does not speak.
+//! The file `level` identifies the formats in a directory: it contains the protocol version that
+//! the node writes (see [`upgrade`]). [`prepare`] reads this file before the directory is locked,
+//! and refuses a version that this release does not support.
 //!
 //! Invariant: since 0.4.0, `level` is the first file that a node writes to a new directory. Older
 //! releases did not always write it. So a directory that has other files of a node, but no `level`,
@@ -41,7 +41,7 @@ pub fn check_data_dir(dir: &Path) -> Result<(), StartError> {
 
 /// Returns the protocol version at which a node starts with the data directory `dir`.
 ///
-/// A new directory is created, and gets the lowest version of `speaks`. A directory that is refused
+/// A new directory is created, and gets the lowest `supported` version. A directory that is refused
 /// stays unchanged.
 pub(crate) fn prepare(dir: &Path, supported: &RangeInclusive<u16>) -> Result<u16, StartError> {
     if let Some(version) = inspect(dir, supported)? {

@@ -1,4 +1,9 @@
-//! What a node keeps in its data directory: snapshots of tables, and their file format.
+//! The files that a node keeps in its data directory, apart from the Raft log.
+//!
+//! - `data_dir` decides whether this release may use a directory at all.
+//! - `snapshot` saves the tables periodically, and loads them at the next start.
+//! - `snapshot_file` is the format of one snapshot.
+//! - `container` is the checksummed and compressed envelope of snapshots and backups.
 
 pub(crate) mod container;
 pub(crate) mod data_dir;

@@ -1,8 +1,25 @@
-//! Snapshots: files from which a restarted node fills its tables.
+//! Saves a node's tables to snapshot files, and loads them when the node restarts.
 //!
-//! A snapshot is a table at one moment, in the form of a sync response (rule 4). The node's next
-//! process replays it like a first sync. A blocking thread writes the file from a capture, while
-//! writers continue. The file replaces the previous snapshot once it is complete and on disk.
+//! Tables live in memory, so without snapshots a cluster whose nodes all stop would lose its data.
+//! A snapshot is one table at one moment, stored as a sync response (rule "Syncs"). Suppose that
+//! node A saves `rooms`, accepts ten more writes, and crashes. A's next process replays the file as
+//! if a peer had sent it, and then gets the ten writes from its peers by an ordinary sync.
+//!
+//! [`SnapshotManager::run`] saves each changed table at every interval. A blocking thread writes
+//! the file from a copy-on-write snapshot, while writers continue. At the start,
+//! [`SnapshotManager::check`] verifies all files before [`SnapshotManager::load`] uses any.
+//!
+//! Invariant: a file replaces the previous snapshot only once it is complete and on disk.
+//!
+//! The records of a strict table are in the Raft log. Its snapshot has only its configuration and
+//! the membership, and tells the next process that the name is taken.
+//!
+//! The manager keeps two more files:
+//!
+//! - `tables.dropped` lists the dropped tables (rule "Dropped tables"). Without it, a cluster that
+//!   starts from its snapshots could bring a table back.
+//! - `sites` has the site of each node. Without it, a node that starts while it is cut off could
+//!   not count the majority of its site.
 
 pub use super::container::Damage;
 pub(crate) use super::container::{ContainerKind, ContainerReader, ContainerWriter};
@@ -36,27 +53,21 @@ use tombolo_platform::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::SnapshotStream;
 
-/// Bytes of replaced records that may wait for the disk, beyond a share for the table's size.
-/// That share lets a snapshot outlast a write which replaces the whole table at once.
+/// Records that are overwritten during a snapshot stay in memory until they are saved. They may
+/// take this many bytes, plus twice the table's size. So a snapshot survives even a write that
+/// replaces the entire table.
 const MIN_COPY_BUDGET: usize = 64 << 20;
 
 const TOO_SLOW: &str = "the table changes much faster than the disk can write it; use a faster \
                         disk";
 
-/// Name of the file. Each line has the name of a member, a tab, and its site.
+/// The file with the sites. Each line has the name of a node, a tab, and the node's site.
 const SITES_FILE: &str = "sites";
 
-// MERGED: Filling the tables of a starting node from the snapshots of its previous process.
-
-// MERGED: The list of dropped tables on disk (rule 14). Without it, a cluster that starts from its
-// snapshots could bring a table back.
-
-// MERGED: The sites of the members on disk. Without them, a node that starts while it is cut off
-// could not count the majority of its site.
-
-/// Writes the snapshots of a node.
+/// Owns the snapshot files in a node's data directory.
 pub(crate) struct SnapshotManager {
     dir: PathBuf,
+    /// The interval between two snapshots of a table that changes.
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
     lock: Mutex<Option<Box<dyn File>>>,
@@ -68,14 +79,14 @@ pub(crate) struct SnapshotManager {
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
     status: Mutex<SnapshotStatus>,
-    /// The newest snapshot of each table.
+    /// The newest snapshot of each table, by the table's original name and its id.
     newest: Mutex<BTreeMap<(String, TableId), NewestSnapshot>>,
 }
 
 struct NewestSnapshot {
     path: PathBuf,
     summary: TableSnapshot,
-    /// Number of all writes that the table had seen then.
+    /// The total number of writes that the table had seen at the time of the snapshot.
     writes: u64,
 }
 
@@ -86,18 +97,18 @@ struct SavedState {
     seen: VersionVector,
     fingerprint: u64,
     config_version: u8,
-    /// A hash of the members that are forgotten.
+    /// A hash of the nodes that are forgotten.
     forgotten: u64,
 }
 
-/// The treatment of a table that is catching up, and may hold parts of transactions.
+/// Whether to save a table that is catching up, and so may contain parts of transactions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CatchingUp {
     Skip,
     Save,
 }
 
-/// The snapshots that passed the check.
+/// The files of a data directory that have passed [`SnapshotManager::check`].
 pub(crate) struct CheckedSnapshots {
     dropped: Vec<Dropped>,
     checked: Vec<(PathBuf, CheckedSnapshot)>,
@@ -108,7 +119,7 @@ impl CheckedSnapshots {
         self.checked.is_empty()
     }
 
-    /// Returns the names of the tables that the log of the strict tables has created.
+    /// Returns the names of the strict tables that have a snapshot.
     pub(crate) fn strict_names(&self) -> BTreeSet<String> {
         let names = self.checked.iter().filter_map(|(_, checked)| strict_name(checked));
         names.map(str::to_owned).collect()
@@ -149,6 +160,7 @@ impl SnapshotManager {
         summary
     }
 
+    /// Records the newest snapshot of a table, which has the writes that `seen` covers.
     fn note(&self, table: &RawTable, summary: TableSnapshot, seen: &VersionVector) {
         let path = path_of(&self.dir, &table.full_name());
         let newest = NewestSnapshot { path, summary, writes: writes_in(seen) };
@@ -165,11 +177,13 @@ impl SnapshotManager {
         loop {
             tokio::select! {
                 _ = next.tick() => self.save(&engine).await,
-                // The declaration of a strict table must be as durable as its records.
+                // Save at once: the configuration of a strict table must be as durable as its
+                // records.
                 () = engine.tables().strict_table_created() => {
                     _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict()).await;
                 }
-                // Otherwise a crash would undo an alteration, or bring back a forgotten member.
+                // Save at once, or a crash would undo an alteration, or bring back a forgotten
+                // node.
                 names = engine.tables().to_save() => {
                     let is_named = move |table: &RawTable| names.contains(table.name());
                     _ = self.save_if(&engine, CatchingUp::Skip, is_named).await;
@@ -196,7 +210,8 @@ impl SnapshotManager {
         let _ = self.save_if(engine, CatchingUp::Skip, |_| true).await;
     }
 
-    /// Writes snapshots of the changed tables that are `meant`.
+    /// Writes snapshots of the changed tables that `is_selected` accepts. If one fails, the others
+    /// are still written, and the last error is returned.
     pub(crate) async fn save_if(
         self: &Arc<Self>,
         engine: &Arc<Engine>,
@@ -219,10 +234,10 @@ impl SnapshotManager {
     ) -> io::Result<()> {
         let _saving = task::block_on(self.saving.read());
         let mut failed = None;
-        // A directory that takes no file also fails the snapshots below, which report the error.
+        // If the directory is not writable, the snapshots below fail too, and report the error.
         let _ = engine.upgrade().replace_missing_file();
         self.save_sites(engine);
-        // Skip tables that are being filled: they may have fewer records than their last snapshot.
+        // Skip tables in their initial sync: they may have fewer records than their last snapshot.
         let is_due =
             |table: &RawTable| is_selected(table) && (table.is_writable() || table.is_strict());
         let began = monotonic_system_time();
@@ -275,7 +290,8 @@ impl SnapshotManager {
         errors.insert(table, error.clone());
     }
 
-    /// Checks every snapshot from beginning to end. Changes no file.
+    /// Verifies every snapshot from beginning to end, and that it belongs to one of `clusters`.
+    /// Changes no file.
     pub(crate) fn check(&self, clusters: &[String]) -> Result<CheckedSnapshots, StartError> {
         let mut checked = Vec::new();
         for path in files_ending_with(&self.dir, ENDING).map_err(|error| self.failed(error))? {
@@ -287,7 +303,8 @@ impl SnapshotManager {
         Ok(CheckedSnapshots { dropped, checked })
     }
 
-    /// Creates the tables, and fills each from its snapshot. Changes no file unless all are loaded.
+    /// Creates the tables, and loads each from its snapshot. Only if all are loaded, removes
+    /// unfinished snapshots and those of dropped tables.
     pub(crate) fn load(
         &self,
         engine: &Arc<Engine>,
@@ -345,7 +362,7 @@ impl SnapshotManager {
         StartError::Snapshots { dir: self.dir.clone(), error }
     }
 
-    /// Writes the list, and then removes the snapshots of the tables that are gone.
+    /// Writes the list of dropped tables, and then removes their snapshots.
     fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
         let _saving = task::block_on(self.saving.write());
         self.errors.lock().retain(|id, _| engine.table(*id).is_some());
@@ -369,7 +386,7 @@ impl SnapshotManager {
         Ok(())
     }
 
-    /// Writes the list after a drop, on a thread that may block.
+    /// Runs [`SnapshotManager::save_dropped`] on a blocking thread, and logs its error.
     async fn note_dropped(self: &Arc<Self>, engine: &Arc<Engine>) {
         let manager = Arc::clone(self);
         let running = Arc::clone(engine);
@@ -381,7 +398,7 @@ impl SnapshotManager {
         }
     }
 
-    /// Writes the file if it has changed. A cluster without zones needs none.
+    /// Writes [`SITES_FILE`] if the sites have changed. A cluster without zones needs no such file.
     fn save_sites(&self, engine: &Engine) {
         let sites = engine.membership().sites();
         let text: String = sites.iter().map(|(name, site)| format!("{name}\t{site}\n")).collect();
@@ -395,7 +412,8 @@ impl SnapshotManager {
         }
     }
 
-    /// Reads the file, if that is possible: each link tells the site of its peer anyway.
+    /// Reads [`SITES_FILE`]. Errors are ignored, because each handshake also tells the site of its
+    /// peer.
     fn load_sites(&self, engine: &Engine) {
         let text = disk::read_to_string(self.dir.join(SITES_FILE)).unwrap_or_default();
         engine.membership().restore_sites(text.lines().filter_map(|line| line.split_once('\t')));
@@ -406,14 +424,17 @@ fn writes_in(seen: &VersionVector) -> u64 {
     seen.iter().fold(0, |total, (_, writes)| total.saturating_add(writes))
 }
 
-/// Returns the number of writes to `table` since its newest snapshot, if a keeper has one.
+/// Returns the number of writes to `table` that its newest snapshot lacks. Without a snapshot,
+/// those are all writes.
 pub(crate) fn unsaved_writes(manager: Option<&SnapshotManager>, table: &RawTable) -> u64 {
     let key = (table.original_name().to_owned(), table.id());
     let saved = manager.and_then(|manager| Some(manager.newest.lock().get(&key)?.writes));
     writes_in(&table.peek_core(|table| table.seen())).saturating_sub(saved.unwrap_or(0))
 }
 
-/// Writes a snapshot of a table if it changed. Only its beginning takes the table's lock.
+/// Writes a snapshot of a table, unless its state still equals `before`. Returns the saved state
+/// and the file's size in bytes, or `None` if nothing was written. The table is locked only while
+/// the snapshot begins.
 fn save_table(
     engine: &Engine,
     table: &RawTable,
@@ -430,8 +451,8 @@ fn save_table(
         let config_version = history.current();
         let gone = nodes.iter().filter(|node| node.is_forgotten());
         let forgotten = gone.fold(0, |all, node| all ^ node.id.incarnation().0);
-        // The state is that of the recording's moment. Otherwise a change between the two would
-        // count as saved.
+        // Read the state under the same lock that begins the snapshot. Otherwise a change between
+        // the two could count as saved.
         let (state, stream) = table.peek_core(|machine| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
             if table.is_strict() {
@@ -450,9 +471,10 @@ fn save_table(
                 config_version,
                 forgotten,
             };
-            // A table that is catching up keeps its last whole snapshot, unless the node has
-            // stopped with writes that it may be alone to have. A zonal one may be catching up for
-            // as long as another site is away.
+            // A table that is catching up keeps its last transaction-consistent snapshot, with
+            // three exceptions. The caller may insist. A zonal table may be catching up for as long
+            // as another site is down. And a stopping node may have the only copy of its latest
+            // writes.
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || config.is_zonal()
@@ -462,7 +484,8 @@ fn save_table(
             (state, is_due.then(|| SnapshotStream::begin(machine, copy_budget)))
         });
         let Some(stream) = stream else { return Ok(None) };
-        // Entries of a new epoch would need a declaration that the file does not have.
+        // Start again if the table was altered meanwhile: its records could have a configuration
+        // version that the file does not define.
         if config_and_nodes(engine, table).is_none_or(|(again, _)| again != declare) {
             continue;
         }
@@ -487,13 +510,15 @@ fn header(engine: &Engine) -> Header {
     }
 }
 
-/// Returns the declaration of a table, as a message, and the members.
+/// Returns a table's configuration as a `Declare` message, and the membership. `None` if the table
+/// was dropped.
 fn config_and_nodes(
     engine: &Engine,
     table: &RawTable,
 ) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
     let node = engine.driver().lock();
-    // The file of a table that the log owns has the members, and says that the name is taken.
+    // The state machine does not know the configuration of a strict table, so take it from the
+    // table.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_dropped()).then(|| table.declare());
     Some((node.declared(table.id()).or_else(logged)?, node.nodes().to_gossip()))
@@ -527,11 +552,13 @@ fn files_ending_with(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Returns the name of a snapshot's table, if the table is strict: only the log creates those.
+/// Returns the name of a snapshot's table if the table is strict. Only the Raft log may create such
+/// a table.
 fn strict_name(checked: &CheckedSnapshot) -> Option<&str> {
     checked.config.is_strict().then(|| split_name(&checked.name).0)
 }
 
+/// Creates a table, and replays its snapshot. Returns the table and the number of loaded records.
 fn load(
     engine: &Arc<Engine>,
     path: &Path,
@@ -571,7 +598,7 @@ fn dropped_list_path(dir: &Path) -> PathBuf {
     dir.join("tables.dropped")
 }
 
-/// Reads the list. It is empty if no table was ever dropped.
+/// Reads the list of dropped tables. It is empty if no table was ever dropped.
 fn read_dropped_list(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, SnapshotError> {
     let mut found = Vec::new();
     let walked = for_each_message(file, clusters, &mut |message| {

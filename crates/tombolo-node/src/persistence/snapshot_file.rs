@@ -1,4 +1,13 @@
-//! The file of a snapshot: the recorded sync (rule 4) of one table, in a container.
+//! Writes and reads one snapshot file.
+//!
+//! The file is a container (see `container.rs`). Its first block has the [`Header`]. The other
+//! blocks have messages of the wire protocol, in this order:
+//!
+//! 1. `Declare`, with the table's name and configuration.
+//! 2. `Membership`, with the nodes that the writer knew.
+//! 3. A sync response (rule "Syncs"): one `Begin`, any number of `Chunk`s, and one `End`.
+//!
+//! The list of dropped tables uses the same container and header, with a single `Dropped` message.
 
 use super::container::{ContainerKind, ContainerReader, ContainerWriter, Damage};
 use crate::error::StartError;
@@ -46,7 +55,8 @@ pub(super) enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Returns the error that ends the start, with the remedy.
+    /// Returns the error with which the node refuses to start because of `file`, including the
+    /// remedy.
     pub(super) fn at(&self, file: &Path) -> StartError {
         let remedy = match self {
             SnapshotError::Io(_) => "Check the owner of the file, and the disk",
@@ -63,8 +73,8 @@ impl SnapshotError {
     }
 }
 
-/// Returns the path of a table's snapshot. Characters that some file system refuses are replaced in
-/// the name of the table. The number of the table keeps the paths distinct.
+/// Returns the path of a table's snapshot. The file name has up to 40 characters of the table's
+/// name, with `_` for any that a file system might refuse. The table's id keeps the paths distinct.
 pub(super) fn path_of(dir: &Path, table: &str) -> PathBuf {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '_' };
     let mut name: String = table.chars().take(40).map(plain).collect();
@@ -132,7 +142,7 @@ enum Stage {
     End,
 }
 
-/// Checks a snapshot from beginning to end. Nothing of it is used yet.
+/// Verifies a snapshot from beginning to end, without loading its records.
 pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot, SnapshotError> {
     let mut table = None;
     let mut nodes = Vec::new();
@@ -141,7 +151,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
         ConcurrentStore::check_pages(&message).map_err(invalid_content)?;
         stage = match (stage, message) {
             (Stage::Table, Message::Declare { name, config, history }) => {
-                // A copy of a snapshot under another name would fill the table a second time.
+                // A copy of a snapshot under another file name would load the table a second time.
                 if path.file_name() != path_of(path, &name).file_name() {
                     return Err(SnapshotError::OtherTable(name));
                 }
@@ -168,8 +178,8 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
     Ok(CheckedSnapshot { header, name, config, history, nodes })
 }
 
-/// Passes every message of a file to `see`, if the file is of one of the `clusters`. An error may
-/// follow after any message, for example if the file was cut off.
+/// Passes every message of a file to `visit`, and returns the header. Fails if the file belongs to
+/// none of `clusters`. An error may follow after any message, for example if the file is truncated.
 pub(super) fn for_each_message(
     path: &Path,
     clusters: &[String],
@@ -217,6 +227,7 @@ pub(crate) fn message(bytes: &[u8]) -> Result<Option<(Message, &[u8])>, Damage> 
     }
 }
 
+/// Returns the error for content that is invalid although its checksums are right.
 pub(crate) fn invalid_content(error: impl ToString) -> Damage {
     Damage::Content(error.to_string())
 }

@@ -1,4 +1,8 @@
-//! Messages that wait for one subscriber.
+//! The bounded queue of messages for one subscriber.
+//!
+//! A publisher never waits for a subscriber. So a subscriber that stops reading would make its
+//! queue grow for ever. As with `client-output-buffer-limit` in Redis, such a subscriber is *cut
+//! off* instead: its inbox ends, and reports that messages were missed.
 
 use crate::memory::{Account, Memory};
 use parking_lot::{Mutex, MutexGuard};
@@ -22,7 +26,10 @@ pub struct Published {
     pub message: Arc<[u8]>,
 }
 
-/// A bounded queue of messages.
+/// The messages that one subscriber has not read yet, up to `limit` bytes.
+///
+/// The messages and the subscriptions count against the node's memory limit through `account`.
+/// Under memory pressure the node may close the account, which cuts off the subscriber.
 pub(super) struct Inbox {
     limit: usize,
     state: Mutex<InboxState>,
@@ -35,11 +42,12 @@ struct InboxState {
     bytes: usize,
     /// Sum of the weights of the subscriptions.
     weight: usize,
-    /// The other processes whose messages have come, until they end.
+    /// The other processes from which this inbox has received a message. If one of them crashes,
+    /// its last messages may be lost, so the subscriber is cut off.
     sources: Vec<u64>,
     /// True if the inbox accepts no more messages.
     ended: bool,
-    /// True if the inbox ended because it exceeded its limit, or missed a message.
+    /// True if the inbox has ended because the subscriber may have missed a message.
     cut_off: bool,
     waker: Option<Waker>,
 }
@@ -53,7 +61,7 @@ impl Inbox {
         })
     }
 
-    /// Sum of the weights of the subscriptions; `None` once the subscriber is cut off.
+    /// Returns the total weight of the subscriptions, or `None` once the subscriber is cut off.
     pub(super) fn weight(&self) -> Option<usize> {
         let waiting = self.state.lock();
         (!waiting.cut_off).then_some(waiting.weight)
@@ -66,15 +74,16 @@ impl Inbox {
         self.update_account(waiting);
     }
 
-    /// Brings the account up to date, after releasing the lock: that may cut off any inbox.
+    /// Releases the lock, and reports the inbox's memory to its account. The lock must be released
+    /// first, because the report may cut off any inbox, including this one.
     fn update_account(&self, waiting: MutexGuard<'_, InboxState>) {
         let bytes = waiting.bytes + waiting.weight;
         drop(waiting);
-        // A closed account cuts its inbox off by itself.
+        // The error can be ignored: closing the account has already cut off the inbox.
         let _ = self.account.set_usage(bytes);
     }
 
-    /// Drops all messages, and accepts no more.
+    /// Cuts off the subscriber, and drops its queued messages to free their memory.
     pub(super) fn cut_off(&self) {
         let mut waiting = self.state.lock();
         waiting.messages = VecDeque::new();
@@ -84,20 +93,22 @@ impl Inbox {
         self.end();
     }
 
-    /// Accepts no more messages, because one is missing. Those before the gap can still be read.
+    /// Cuts off the subscriber because a message is missing. Unlike after [`Inbox::cut_off`], the
+    /// messages before the gap can still be read.
     pub(super) fn interrupt(&self) {
         self.state.lock().cut_off = true;
         self.end();
     }
 
-    /// Forgets a process. Returns true if a message has come from it.
+    /// Forgets a process that has ended. Returns true if this inbox has received a message from it.
     pub(super) fn remove_source(&self, process: u64) -> bool {
         self.state.lock().sources.extract_if(.., |source| *source == process).count() > 0
     }
 
-    /// Adds a message, or cuts the inbox off if it would exceed its limit. `source` is the process
-    /// of the publisher, if that is another one. The caller must hold no lock, because the
-    /// subscriber is woken.
+    /// Adds a message, or cuts off the subscriber if the message would exceed the limit. `source`
+    /// is the publisher's process, unless that is this process.
+    ///
+    /// The caller must not have taken any lock, because this wakes the subscriber.
     pub(super) fn offer(&self, message: Published, source: Option<u64>) {
         let mut waiting = self.state.lock();
         if waiting.ended {

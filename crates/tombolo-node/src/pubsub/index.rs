@@ -1,4 +1,14 @@
-//! Subscriptions by topic and by pattern.
+//! Finds the subscriptions that match a topic, and bounds their cost.
+//!
+//! A node has one [`SubscriptionIndex`] for its own subscribers, and one for each peer. A topic is
+//! looked up in a map, but each pattern must be matched against every published topic. So a client
+//! could slow down all publishers in the cluster with many patterns like `*aaaaaaab`.
+//!
+//! Each subscription therefore has a [`weight`], which covers both its memory and its matching
+//! work, and the total weight on a node is limited. A very long topic is refused if matching it
+//! would exceed [`MAX_MATCH_WORK`].
+//!
+//! Throughout this module, the parameter `pattern` says whether `name` is a pattern or a topic.
 
 use crate::blocking::block_in_place;
 use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
@@ -11,30 +21,33 @@ use tombolo_core::glob;
 /// Longest name of a topic or pattern that can be subscribed to.
 const NAME_LIMIT: usize = 4 * 1024;
 
-/// Highest limit of the [weights](weight) of all subscriptions on one node. Every linked node keeps
-/// their names, too.
+/// Upper limit on the total [`weight`] of the subscriptions on one node. It also protects the other
+/// nodes, which store the names too.
 pub(super) const WEIGHT_LIMIT: usize = 64 << 20;
 
-/// Weight of a subscription beside its name, which is about its memory in bytes.
+/// The weight of a subscription apart from its name. This is about its memory in bytes.
 const OVERHEAD: usize = 256;
 
-/// Length of a topic's name up to which all patterns that a node admits are matched against it.
+/// Length in bytes up to which a topic is always matched against all patterns.
 const ALWAYS_MATCHED_LENGTH: usize = 128;
 
-/// Number of comparisons for which one message may be matched: some tenths of a second.
+/// Largest number of byte comparisons for matching one longer topic. They take some tenths of a
+/// second.
 const MAX_MATCH_WORK: usize = ALWAYS_MATCHED_LENGTH * 2 * WEIGHT_LIMIT / OVERHEAD;
 
-/// Number of comparisons beyond which matching is done aside.
+/// Number of byte comparisons above which matching runs in `block_in_place`, so that it does not
+/// delay other tasks.
 const MAX_INLINE_MATCH_WORK: usize = 1 << 19;
 
-/// False if a star may be in a class or after a backslash, where it has no special meaning.
+/// Returns true if the pattern has no `[` and no backslash, so that every `*` is a wildcard.
 fn is_plain(pattern: &[u8]) -> bool {
     !pattern.iter().any(|byte| matches!(byte, b'[' | b'\\'))
 }
 
-/// Returns the most comparisons that a name takes for each byte of a topic.
+/// Returns the worst-case number of comparisons that matching `name` takes for each byte of a
+/// topic. That is 0 if `name` is not a pattern.
 fn steps(pattern: bool, name: &[u8]) -> usize {
-    // Only the part after a star is tried again at every byte.
+    // The matcher backtracks only to the last `*`, so the longest part after a `*` sets the cost.
     let longest = || name.split(|byte| *byte == b'*').skip(1).map(<[u8]>::len).max();
 
     let after_first = || name.iter().position(|byte| *byte == b'*').map(|at| name.len() - at);
@@ -46,7 +59,8 @@ fn steps(pattern: bool, name: &[u8]) -> usize {
 
 /// Returns the cost of a subscription: its memory, and the work of matching its pattern.
 pub(super) fn weight(pattern: bool, name: &[u8]) -> usize {
-    // In a usual name, a try of a plain pattern ends after half of the name on average.
+    // A part of a plain pattern cannot match beyond the end of the topic. So for a topic of
+    // `ALWAYS_MATCHED_LENGTH` bytes, one attempt compares at most half of them on average.
     let most = if is_plain(name) { ALWAYS_MATCHED_LENGTH / 2 + 1 } else { usize::MAX };
     2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, most)
 }
@@ -68,14 +82,16 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), SubscribeError> {
     if name.len() > NAME_LIMIT { Err(SubscribeError::TooLong(name.len())) } else { Ok(()) }
 }
 
-/// Locks an index for reading. A change may be waiting for a long reader.
+/// Locks an index for reading. The wait can be long, because a queued writer may itself be waiting
+/// for a reader that matches patterns. A long wait moves to `block_in_place`.
 pub(super) fn read<S>(
     index: &RwLock<SubscriptionIndex<S>>,
 ) -> RwLockReadGuard<'_, SubscriptionIndex<S>> {
     index.try_read_for(BLOCK_IN_PLACE_THRESHOLD).unwrap_or_else(|| block_in_place(|| index.read()))
 }
 
-/// Locks an index for a change. Readers may be matching patterns, which takes long.
+/// Locks an index for writing. The wait can be long, because readers may be matching patterns. A
+/// long wait moves to `block_in_place`.
 pub(super) fn write<S>(
     index: &RwLock<SubscriptionIndex<S>>,
 ) -> RwLockWriteGuard<'_, SubscriptionIndex<S>> {
@@ -84,7 +100,10 @@ pub(super) fn write<S>(
         .unwrap_or_else(|| block_in_place(|| index.write()))
 }
 
-/// One value of the type `S` for each topic, and for each pattern.
+/// A map from topics and patterns to values of type `S`. The values are inboxes for this node's
+/// subscriptions, and subscriber counts for those of a peer.
+///
+/// Invariant: `weight` and `steps` are the sums over all names in the two maps.
 pub(super) struct SubscriptionIndex<S> {
     topics: BTreeMap<Arc<[u8]>, S>,
     patterns: BTreeMap<Arc<[u8]>, S>,
@@ -110,7 +129,7 @@ impl<S> SubscriptionIndex<S> {
         if pattern { &self.patterns } else { &self.topics }
     }
 
-    /// Returns the names that begin with `prefix`, without a look at the others.
+    /// Returns the topics or patterns that start with `prefix`. This is a range scan.
     pub(super) fn with_prefix<'a>(
         &'a self,
         pattern: bool,
@@ -124,14 +143,16 @@ impl<S> SubscriptionIndex<S> {
         if pattern { &mut self.patterns } else { &mut self.topics }
     }
 
-    /// Returns the value of a name, which is created if it is new.
+    /// Returns the value for a name, and creates it if the name is new. Fails if the name is too
+    /// long, or the index is full.
     pub(super) fn entry(&mut self, pattern: bool, name: &[u8]) -> Result<&mut S, SubscribeError>
     where
         S: Default,
     {
         check_name(name)?;
         if !self.all(pattern).contains_key(name) {
-            // Subscribers that were cut off keep their names for a moment.
+            // Allow twice the limit, because the subscriptions of a subscriber that was cut off
+            // stay in the index until that subscriber is dropped.
             if self.weight + weight(pattern, name) > 2 * WEIGHT_LIMIT {
                 return Err(SubscribeError::TooMany);
             }
@@ -152,7 +173,8 @@ impl<S> SubscriptionIndex<S> {
         }
     }
 
-    /// Returns true if the patterns can be matched against `topic` within the limit of work.
+    /// Returns true if the patterns can be matched against `topic` without exceeding the limit on
+    /// matching work.
     pub(super) fn can_match(&self, topic: &[u8]) -> bool {
         topic.len() <= ALWAYS_MATCHED_LENGTH || self.steps * topic.len() <= MAX_MATCH_WORK
     }
@@ -163,7 +185,7 @@ impl<S> SubscriptionIndex<S> {
         if let Some(exact) = self.topics.get(topic) {
             found(None, exact);
         }
-        // Patterns do not match private topics, which are for programs that know their names.
+        // A topic that starts with a zero byte is private, and matches no pattern.
         if topic.first() == Some(&0) || !self.can_match(topic) {
             return;
         }

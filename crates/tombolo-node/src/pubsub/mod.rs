@@ -1,13 +1,22 @@
-//! Messages between programs: published to a topic on one node, and delivered to the subscribers of
-//! that topic on all nodes in reach.
+//! Pub/Sub across the cluster: a message that is published on one node is delivered to the
+//! subscribers of its topic on all reachable nodes. A *topic* is what Redis calls a channel.
 //!
-//! A subscriber gets every message, or is cut off. Each process has a stream of numbered items to
-//! every other, over their link or through other nodes. Every queue is bounded: a message that does
-//! not fit into a stream becomes a gap, which cuts off its subscribers. Messages travel on a lane
-//! of their own, so that they never hold up replication.
+//! Suppose that a client subscribes to `news` on node A, and another client publishes on node B:
 //!
-//! Each node tells its peers how many subscribers it has for each topic. So a message goes only to
-//! nodes with subscribers, and the publisher learns how many there are.
+//! 1. A adds the subscriber's [`Inbox`] to its index, and tells all peers that `news` now has one
+//!    subscriber on A.
+//! 2. B looks up `news` in its copy of each peer's subscriber counts. So B sends the message only
+//!    to A, and can tell the publisher the number of receivers.
+//! 3. A puts the message into the inbox, from which the [`Subscriber`] reads it.
+//!
+//! Each process has a reliable, ordered *stream* to every other process (see [`outbox`]). A stream
+//! uses the topics connection of their link, so it never delays replication. If A and B have no
+//! link, other nodes relay the stream.
+//!
+//! Invariant: a subscriber never misses a message silently. Every queue is bounded, so a message
+//! may have to be dropped, for example during a partition. B then sends a *gap* for `news` instead,
+//! and A *cuts off* the subscribers of `news`. Their streams end, so they know that they must
+//! subscribe again and reload their data.
 
 mod inbox;
 mod index;
@@ -42,10 +51,12 @@ use tombolo_core::Incarnation;
 use tombolo_platform::timer;
 use tombolo_wire::{Frame, LENGTH_BYTES, MAX_RECORD, Subscribers};
 
-/// Highest limit of the bytes of messages that wait for one peer.
+/// Upper limit on the bytes of messages that wait for one peer. A node with little memory has a
+/// lower limit.
 const WAITING_LIMIT: usize = 32 << 20;
 
-/// Beginning of the topics of Tombolo's own server. They carry signals, and have no gaps.
+/// Prefix of the topics that Tombolo's server uses internally. They carry only signals, so a lost
+/// message does not cut off their subscribers.
 const INTERNAL_PREFIX: &[u8] = b"\0tombolo:";
 
 /// Largest number of processes that a node keeps streams for.
@@ -64,38 +75,41 @@ pub enum PublishError {
     TooLong(usize),
 }
 
-/// Inboxes of the subscribers of one topic or pattern, by their numbers.
+/// The inboxes of the subscribers of one topic or pattern, by subscriber number.
 type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 
-/// The subscriptions of this node and of its peers.
+/// The Pub/Sub state of a node: its own subscriptions, and those of its peers.
 ///
-/// Lock order: the stream from a peer, the order of its control items, `local`, `routes`,
-/// `forgotten`, `peers`, the outbox of a peer, then the queue of a link or an inbox.
+/// Lock order: a peer's `incoming`, its `control_order`, `local`, `routes`, `forgotten`, `peers`, a
+/// peer's `outbox`, and last the queue of a link or an inbox.
 pub(crate) struct Topics {
     /// The incarnation of this process.
     me: u64,
     mesh: Arc<Mesh>,
     memory: Arc<Memory>,
-    /// Sum of the weights of the subscriptions on this node.
+    /// Sum of the [weights](weight) of the subscriptions on this node.
     weight: AtomicUsize,
+    /// The subscriptions on this node.
     local: RwLock<SubscriptionIndex<Inboxes>>,
-    /// The route to each process in reach, as the failure detector has last reported it.
+    /// The route to each reachable process, as the failure detector has last reported it.
     routes: Mutex<BTreeMap<u64, PeerRoute>>,
-    /// The processes that were peers. As in a version vector, each keeps some bytes for ever.
+    /// The stream positions of former peers, in case they return. As in a version vector, each
+    /// process keeps a small entry for ever.
     forgotten: Mutex<BTreeMap<u64, StreamPosition>>,
     peers: RwLock<Vec<Arc<PubsubPeer>>>,
+    /// The [early copies](EarlyCopy) that have arrived, and wait to be applied.
     early_copies: EarlyQueue,
-    /// Wakes [`Topics::run`].
+    /// Wakes [`Topics::maintain_streams`] when a route changes, or an empty outbox gets an item.
     maintenance_needed: Arc<Notify>,
-    /// Time after which a peer that has not answered a probe counts as unresponsive.
+    /// Time after which a peer that has not replied to a ping counts as unresponsive.
     probe_timeout: Duration,
-    /// Each caller that waits for the answers of peers holds a clone.
+    /// Each running call of [`Topics::settled`] owns a clone, so the reference count counts them.
     waiters: Arc<()>,
-    /// Notified when such a wait begins.
+    /// Notified when [`Topics::settled`] starts to wait for peers.
     wait_began: Notify,
     /// The inboxes of all subscribers, also of those without a topic.
     subscribers: Mutex<Inboxes>,
-    /// Number of the latest subscriber.
+    /// The number for the next subscriber.
     latest: AtomicU64,
 }
 
@@ -125,7 +139,8 @@ impl Topics {
         }
     }
 
-    /// Publishes a message on all nodes. Returns the number of subscribers that it is sent to.
+    /// Publishes a message on all nodes. Returns the number of subscribers that it is sent to. It
+    /// does not wait for the delivery, and does not count subscribers that get a gap instead.
     pub(crate) fn publish(&self, topic: &[u8], message: &[u8]) -> Result<usize, PublishError> {
         let size = topic.len() + message.len();
         if size > MAX_RECORD {
@@ -160,7 +175,8 @@ impl Topics {
         self.deliver(topic, message, None)
     }
 
-    /// Does the same for a message of any process. `source` is that process, if it is another one.
+    /// Puts a message into the inboxes of the matching subscribers on this node, and returns their
+    /// number. `source` is the publisher's process, unless that is this process.
     fn deliver(&self, topic: &[u8], message: &[u8], source: Option<u64>) -> usize {
         let source = source.filter(|_| !topic.starts_with(INTERNAL_PREFIX));
         let mut receivers = Vec::new();
@@ -178,7 +194,8 @@ impl Topics {
         count
     }
 
-    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`.
+    /// Cuts off the subscribers on this node whose subscriptions may match a topic with this
+    /// `prefix`.
     pub(crate) fn interrupt(&self, prefix: &[u8]) {
         let local = read(&self.local);
         let patterns =
@@ -188,8 +205,8 @@ impl Topics {
         interrupt_all(&inboxes);
     }
 
-    /// Notes that no more messages will come from a process. If it `may_have_lost` some, the
-    /// subscribers that have had one of its messages are cut off.
+    /// Records that no more messages will come from a process. If it `may_have_lost` its last
+    /// messages, the subscribers that have received any message from it are cut off.
     pub(crate) fn end_source(&self, process: u64, may_have_lost: bool) {
         let mut inboxes = self.subscribers.lock().clone();
         inboxes.retain(|_, inbox| inbox.remove_source(process) && may_have_lost);
@@ -206,12 +223,14 @@ impl Topics {
         self.peers.read().iter().filter(|peer| are(peer)).cloned().collect()
     }
 
-    /// Returns the topics or patterns of all nodes in reach, each with its number of subscribers.
+    /// Returns the subscribed topics, or else the patterns, of this node and all reachable nodes.
+    /// Each comes with its number of subscribers.
     pub(crate) fn subscriber_counts(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
         self.count(&self.peers_that(PubsubPeer::is_reachable), patterns, b"")
     }
 
-    /// Does the same for the topics of this node and the linked ones that begin with `prefix`.
+    /// Returns the subscribed topics with this `prefix` on this node and the directly linked nodes.
+    /// Each comes with its number of subscribers.
     pub(crate) fn subscriber_counts_of_linked(&self, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
         self.count(&self.peers_that(PubsubPeer::is_linked), false, prefix)
     }
@@ -230,7 +249,7 @@ impl Topics {
         all
     }
 
-    /// Returns the number of subscribers to the topic by its name, on all nodes in reach.
+    /// Returns the number of subscribers of `topic` on all reachable nodes, not counting patterns.
     pub(crate) fn subscribers(&self, topic: &[u8]) -> usize {
         let here = read(&self.local).all(false).get(topic).map_or(0, BTreeMap::len);
         let there = self
@@ -261,7 +280,11 @@ impl Topics {
         Ok(())
     }
 
-    /// Cuts off the heaviest subscriber if there is no room for a subscription of `requester`.
+    /// Checks that a new subscription of this `weight` fits into the node's limit.
+    ///
+    /// If it does not fit, the subscriber with the highest total weight is cut off. If no
+    /// subscriber would be heavier than `requester`, the subscription is refused instead. So one
+    /// greedy client cannot keep all others from subscribing.
     fn evict_for_subscription(
         &self,
         requester: &Inbox,
@@ -295,8 +318,8 @@ impl Topics {
         self.announce_count(pattern, name, left);
     }
 
-    /// Tells all peers the number of this node's subscribers. The caller holds the lock of `local`,
-    /// so that the numbers arrive in their order.
+    /// Tells all peers the new number of this node's subscribers of a topic or pattern. The caller
+    /// must have locked `local` for writing, so that the updates are sent in order.
     fn announce_count(&self, pattern: bool, name: &[u8], count: usize) {
         let peers = self.peers.read();
         if !peers.is_empty() {
@@ -327,8 +350,8 @@ impl Topics {
 
     // Peers: routes, incoming frames and background work
 
-    /// Routes messages along the [`paths`](tombolo_core::Liveness::paths) of the failure detector.
-    /// `remote` are the processes in other sites.
+    /// Routes the streams along the failure detector's [`paths`](tombolo_core::Liveness::paths).
+    /// Each path leads from this process to another. `remote` has the processes in other sites.
     pub(crate) fn set_paths(
         &self,
         paths: impl Iterator<Item = Vec<Incarnation>>,
@@ -350,13 +373,14 @@ impl Topics {
         });
     }
 
-    /// Makes subscriptions wait for none of the peers that writers skip.
+    /// Stops [`Topics::settled`] from waiting for the `skipped` peers. These are the peers that
+    /// writers do not wait for either.
     pub(crate) fn set_skipped(&self, skipped: &BTreeSet<Incarnation>) {
         let peers = self.peers.read().clone();
         peers.iter().for_each(|it| it.set_skipped(skipped.contains(&Incarnation(it.process))));
     }
 
-    /// Applies `change` to the routes, and gives each process its route.
+    /// Applies `change` to the routes, and passes each peer its new route.
     fn reroute(&self, change: impl FnOnce(&mut BTreeMap<u64, PeerRoute>)) {
         let local = read(&self.local);
         let mut routes = self.routes.lock();
@@ -372,13 +396,13 @@ impl Topics {
         self.peers.read().iter().find(|peer| peer.process == process).map(Arc::clone)
     }
 
-    /// Returns true if messages can travel between this node and a process.
+    /// Returns true if there is a route to the process, directly or through other nodes.
     pub(crate) fn reaches(&self, process: u64) -> bool {
         self.peer(process).is_some_and(|peer| peer.is_reachable())
     }
 
-    /// Makes a process a peer, unless it is one. `local` stays locked until it is listed, so that
-    /// it misses no change of a subscription.
+    /// Creates the streams for a process, unless they exist, and queues all subscriptions for it.
+    /// The caller keeps `local` locked, so that the new peer misses no change of a subscription.
     fn add_peer(&self, local: &SubscriptionIndex<Inboxes>, process: u64) {
         let mut forgotten = self.forgotten.lock();
         if self.peer(process).is_some() || self.peers.read().len() >= MAX_PEERS {
@@ -398,19 +422,20 @@ impl Topics {
         self.peers.write().push(Arc::new(peer));
     }
 
-    /// Takes in an envelope that has arrived on `link`. `None` if the frame is malformed, or no
-    /// envelope.
+    /// Handles an [envelope](EnvelopeHeader) that has arrived on `link`: processes it if this node
+    /// is the receiver, and else relays it. Returns `None` if the frame is not a valid envelope.
     pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
         let Frame::Published { topic, message } = frame else { return None };
         let header: EnvelopeHeader<'_> =
             postcard::from_bytes(topic.strip_prefix(ENVELOPE_PREFIX)?).ok()?;
         let here = header.path.iter().position(|process| *process == self.me)?;
-        // This also refuses a path with a circle.
+        // The previous hop must be the peer of `link`. This also stops an envelope whose path has a
+        // cycle, because `here` is the first occurrence of this process.
         header.path[..here].last().filter(|from| **from == link.incarnation().0)?;
         let Some(next) = header.path.get(here + 1) else {
             return self.on_step(header.path[0], header.step, message);
         };
-        // The sender repeats what a relay drops.
+        // Without a link to the next hop, drop the envelope. The sender will retransmit it.
         let Some(onward) = self.mesh.link(Incarnation(*next)) else { return Some(()) };
         if !matches!(header.step, StreamStep::Early { .. }) {
             onward.publish(header.packet(message));
@@ -428,13 +453,15 @@ impl Topics {
             return Some(());
         }
         let mut taken = Some(());
-        // A step may arrive before the gossip about its sender. The sender then repeats the step.
+        // A step may arrive before the gossip from which this node learns of its sender. It is
+        // dropped then, and the sender retransmits it.
         if let Some(peer) = self.peer(from) {
             peer.on_step(step, bytes, |kind| taken = self.on_item(&peer, kind, bytes));
         }
         taken
     }
 
+    /// Handles an item of the stream from `peer`. Returns `None` if the item is malformed.
     fn on_item(&self, peer: &PubsubPeer, kind: ItemKind, bytes: &[u8]) -> Option<()> {
         match kind {
             ItemKind::Message | ItemKind::Control => {
@@ -445,7 +472,7 @@ impl Topics {
             ItemKind::Restart => {
                 peer.forget_subscribers();
                 announce_all(&read(&self.local), peer);
-                // The answers to earlier pings may be among the dropped items.
+                // The pongs for earlier pings may be among the items that the peer has dropped.
                 peer.ping();
                 self.interrupt(b"");
             }
@@ -466,18 +493,19 @@ impl Topics {
         Some(())
     }
 
-    /// Waits until this node and the [awaited](crate::pubsub::peer) peers in `scope` know each
-    /// other's subscriptions.
+    /// Waits until this node and the peers in `scope` know each other's subscriptions. The module
+    /// [`peer`] explains which peers are not waited for.
     async fn settled(&self, scope: PeerScope) {
         let _waiter = Arc::clone(&self.waiters);
-        // The other peers get the subscriptions at once too, ahead of the caller's next writes.
+        // The peers that are not waited for also get the subscriptions at once, ahead of the
+        // caller's next writes.
         self.peers_that(PubsubPeer::is_reachable)
             .iter()
             .filter(|peer| !peer.is_awaited(scope))
             .for_each(|peer| peer.expedite());
         let mut pinged = BTreeSet::new();
         loop {
-            // Further processes may have come into reach during the previous round.
+            // Further processes may have become reachable during the previous iteration.
             let mut peers = self.peers.read().clone();
             peers.retain(|peer| peer.is_awaited(scope) && pinged.insert(peer.process));
             if peers.is_empty() {
@@ -491,8 +519,11 @@ impl Topics {
         }
     }
 
-    /// Waits for the subscriptions that the peers have confirmed without this node, because this
-    /// node was not running. The next messages that are published here then find them.
+    /// Waits until this node knows its peers' subscriptions, for at most
+    /// [`SUBSCRIPTION_SYNC_TIMEOUT`].
+    ///
+    /// Call this after a start or a pause. The peers did not wait for this node meanwhile, so they
+    /// may have confirmed subscriptions that the next message from this node must reach.
     pub(crate) async fn learn_subscriptions(&self) {
         let _ = timer::timeout(SUBSCRIPTION_SYNC_TIMEOUT, self.settled(PeerScope::AllSites)).await;
     }
@@ -507,12 +538,14 @@ impl Topics {
         self.wait_began.notified().await;
     }
 
-    /// Returns true while subscribers in reach lack messages of this node.
+    /// Returns true while a reachable peer has not acknowledged all messages and gaps from this
+    /// node.
     pub(crate) fn is_delivering(&self) -> bool {
         self.peers.read().iter().any(|peer| peer.outbox.lock().is_delivering())
     }
 
-    /// Returns the bytes of the messages that wait for the slowest peer. The others share them.
+    /// Returns the bytes of the messages that wait for the slowest peer. That approximates their
+    /// total memory, because the outboxes share one copy of each message.
     pub(crate) fn waiting(&self) -> usize {
         self.peers.read().iter().map(|peer| peer.outbox.lock().message_bytes()).max().unwrap_or(0)
     }
@@ -534,7 +567,7 @@ impl Topics {
         }
     }
 
-    /// Forgets lost peers, and asks for acknowledgements.
+    /// Regularly forgets lost peers, and requests the missing acknowledgements. Never returns.
     async fn maintain_streams(&self) {
         loop {
             self.forget(Instant::now());
@@ -550,7 +583,8 @@ impl Topics {
         }
     }
 
-    /// Frees the memory of the peers that are [given up](PubsubPeer::try_forget).
+    /// Frees the state of the peers that [can be forgotten](PubsubPeer::try_forget), and cuts off
+    /// the subscribers that have received messages from them.
     pub(crate) fn forget(&self, now: Instant) {
         let routes = self.routes.lock();
         let mut forgotten = self.forgotten.lock();
@@ -564,7 +598,7 @@ impl Topics {
         drop((forgotten, routes));
         removed.iter().for_each(|process| self.end_source(*process, true));
         if !removed.is_empty() {
-            // A process that is still in reach gets new streams.
+            // A forgotten process that is still reachable gets new streams.
             self.reroute(|_| {});
         }
     }
@@ -581,13 +615,14 @@ fn may_match_prefix(pattern: &[u8], prefix: &[u8]) -> bool {
     literal.zip(prefix).all(|(ours, theirs)| ours == theirs)
 }
 
-/// Returns the inboxes that a gap in these subscriptions concerns.
+/// Returns the inboxes of these subscriptions, except those of internal topics.
 fn inboxes_of<'a>(names: impl Iterator<Item = (&'a Arc<[u8]>, &'a Inboxes)>) -> Inboxes {
     let concerned = names.filter(|(name, _)| !name.starts_with(INTERNAL_PREFIX));
     concerned.flat_map(|(_, inboxes)| inboxes.clone()).collect()
 }
 
-/// Cuts subscribers off. The caller must not hold the lock of the index, because they are woken.
+/// Cuts off the subscribers, because they may have missed a message. The caller must not have
+/// locked the index, because waking a subscriber may run code of the application.
 fn interrupt_all(inboxes: &Inboxes) {
     let count = inboxes.values().filter(|inbox| !inbox.is_cut_off()).count();
     inboxes.values().for_each(|inbox| inbox.interrupt());
@@ -600,9 +635,7 @@ fn interrupt_all(inboxes: &Inboxes) {
     }
 }
 
-// MERGED: The topics of this node among those of the others: links, arriving frames, and upkeep.
-
-/// Tells a peer of all subscriptions.
+/// Queues the subscriber counts of all topics and patterns on this node for `peer`.
 fn announce_all(local: &SubscriptionIndex<Inboxes>, peer: &PubsubPeer) {
     for pattern in [false, true] {
         for (name, inboxes) in local.all(pattern) {

@@ -1,4 +1,28 @@
-//! The sending end of the stream to one process: go-back-N, over a route that may change.
+//! The sending end of a Pub/Sub stream, and the stream's wire format.
+//!
+//! TCP alone does not make delivery reliable. Suppose that node A sends messages to node C through
+//! node B. B may crash, its queue may overflow, or A may get a direct link to C, while messages are
+//! in flight.
+//!
+//! So a stream uses [go-back-N](https://en.wikipedia.org/wiki/Go-Back-N_ARQ) from end to end. It
+//! consists of numbered *items*, such as messages and changes of subscriptions ([`ItemKind`]). A
+//! keeps each item in its [`Outbox`] until C acknowledges it. C accepts only the next item in
+//! order. While acknowledgements are missing, A sends probes. If C's reply shows a loss, or if the
+//! route changes, A starts a new *attempt* at the first unacknowledged item.
+//!
+//! # Early copies
+//!
+//! Suppose that node B has published 30 MB for a subscriber on node A, over a link of 20 Mbit/s. A
+//! client subscribes on A, so A sends B the subscription and a ping. B's pong is an item of the
+//! same stream as the 30 MB, and would keep the client waiting for 12 s.
+//!
+//! So a node sends an *early copy* of such *control items* on the control connection, which has no
+//! backlog. The items also stay in the stream, which retransmits what is lost. The receiver applies
+//! whichever copy comes first. Each early copy names the control item before it, and is ignored
+//! unless that item has been applied.
+//!
+//! Invariant: the control items of a stream are applied once and in order, and never after a later
+//! message. So a pong proves that all earlier subscriptions are known.
 
 use crate::transport::link::Link;
 use bytes::Bytes;
@@ -9,7 +33,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Bytes of items that are sent ahead of the acknowledgements. This bounds what a relay holds.
+/// Bytes of items that may be sent but unacknowledged. This also bounds what a relay has to buffer.
 pub(super) const WINDOW: usize = 4 << 20;
 
 /// Bytes of early copies that are queued on a control connection at once. The limit keeps a flood
@@ -19,22 +43,23 @@ const MAX_BURST: usize = 64 << 10;
 /// Bytes of early copies that may wait to be applied. Further items arrive only in their stream.
 const MAX_QUEUED: usize = 4 << 20;
 
+/// The topic of every envelope starts with this prefix, which the encoded header follows.
 pub(super) const ENVELOPE_PREFIX: &[u8] = b"\0tombolo:>";
 
-/// A topic, or with `true` a pattern.
+/// The name of a topic, or of a pattern if the flag is true.
 pub(super) type Subscription = (bool, Bytes);
 
-/// Returns the bytes of memory that an item with this content takes.
+/// Returns the approximate memory of an item with this content, in bytes.
 pub(super) fn size(bytes: &[u8]) -> usize {
     bytes.len() + 96
 }
 
-/// The way to a process.
+/// The route to a process.
 #[derive(Clone)]
 pub(super) struct PeerRoute {
     /// The link of the first hop.
     pub(super) link: Arc<Link>,
-    /// All processes on the way, with both ends.
+    /// The incarnations of all processes on the route, including both ends.
     pub(super) path: Vec<u64>,
     /// True if the process is in another site.
     pub(super) is_remote: bool,
@@ -46,38 +71,44 @@ impl PartialEq for PeerRoute {
     }
 }
 
-/// The progress of the [early copies](EarlyCopy). All fields are numbers of items.
+/// Which control items were sent as early copies. All fields are item numbers.
 #[derive(Default)]
 struct EarlyProgress {
     /// The control items below this number have been copied in the present attempt.
     next: u64,
-    /// The number that follows the item which was copied last, or 0.
+    /// One more than the number of the item that was copied last, or 0. The next copy carries it.
     after: u64,
     /// The control items below this number are to be copied now.
     due: u64,
-    /// Somebody waits for the control items below this number.
+    /// A caller waits for the control items below this number. They become due at the next probe.
     ///
     /// Invariant: `due <= awaited <= Outbox::next()`.
     awaited: u64,
 }
 
-/// The items that a process has not acknowledged. The caller flushes what it queues on a link.
+/// The items that the receiver has not acknowledged yet.
+///
+/// The methods only queue packets on the route's link. The caller must flush that link.
 #[derive(Default)]
 pub(super) struct Outbox {
     items: VecDeque<(ItemKind, Bytes)>,
     /// Number of the first of `items`.
     first: u64,
-    /// Number of times that the sending began anew at the first of `items`.
+    /// Number of times that sending has restarted at the first unacknowledged item.
     attempt: u64,
-    /// Number of the items that were sent in this attempt, and their size.
+    /// How many of `items` were sent in this attempt. `in_flight` is their total size.
+    ///
+    /// Invariant: `sent <= items.len()`.
     sent: usize,
     in_flight: usize,
-    /// Size of the messages, and of all other items.
+    /// The total size of the messages in `items`. `other_bytes` is that of all other items.
     message_bytes: usize,
     other_bytes: usize,
-    /// Size of the largest item that may still be waiting.
+    /// The size of the largest item that may still be waiting. It is exempt from the limit, so that
+    /// one huge message does not cause gaps for the messages behind it.
     largest: usize,
-    /// The subscriptions with a gap that was not sent yet. That gap stands for later losses too.
+    /// The subscriptions for which a gap is queued, but not sent yet. That gap covers later losses
+    /// too, so no second gap is queued.
     gaps: BTreeSet<Subscription>,
     route: Option<PeerRoute>,
     early: EarlyProgress,
@@ -109,13 +140,14 @@ impl Outbox {
         self.other_bytes
     }
 
-    /// Returns true if the process is in reach, and its subscribers still lack an item.
+    /// Returns true if the receiver is reachable, and has not acknowledged all items other than
+    /// control items.
     pub(super) fn is_delivering(&self) -> bool {
         self.route.is_some() && self.items.iter().any(|(kind, _)| *kind != ItemKind::Control)
     }
 
-    /// Returns true if the process is in reach, and less than `limit` bytes of messages wait beside
-    /// the largest one.
+    /// Returns true if the receiver is reachable, and fewer than `limit` bytes of messages wait,
+    /// not counting the largest item.
     pub(super) fn has_capacity(&self, limit: usize) -> bool {
         self.route.is_some() && self.message_bytes < limit + self.largest
     }
@@ -124,7 +156,8 @@ impl Outbox {
         &self.gaps
     }
 
-    /// Notes that the subscribers of a subscription miss a message.
+    /// Queues a gap, which tells the receiver that the subscribers of a subscription miss a
+    /// message.
     pub(super) fn push_gap(&mut self, (pattern, name): Subscription) {
         if self.gaps.insert((pattern, name.clone())) {
             self.push(ItemKind::Gap { pattern }, name);
@@ -149,6 +182,7 @@ impl Outbox {
         }
     }
 
+    /// Starts a new attempt, which retransmits all unacknowledged items.
     fn go_back(&mut self) {
         self.attempt += 1;
         self.sent = 0;
@@ -158,8 +192,10 @@ impl Outbox {
         self.send_items();
     }
 
-    /// Lets the control items so far overtake any backlog. If no message waits in this stream, they
-    /// are copied only if they stay unacknowledged between two calls of [`Outbox::probe`].
+    /// Lets the queued control items overtake any backlog, as early copies.
+    ///
+    /// If no message waits in this stream, the items will probably arrive soon anyway. They are
+    /// then copied only if they stay unacknowledged between two calls of [`Outbox::probe`].
     pub(super) fn expedite(&mut self) {
         self.early.awaited = self.next();
         debug_assert!(self.early.due <= self.early.awaited);
@@ -169,7 +205,7 @@ impl Outbox {
         }
     }
 
-    /// Sends as many of the due copies as the control connection takes.
+    /// Sends the early copies that are due, up to [`MAX_BURST`] bytes.
     fn send_early_copies(&mut self) {
         let Some(PeerRoute { link, path, .. }) = &self.route else { return };
         // A restart makes the receiver forget all subscriptions, so nothing may overtake it.
@@ -193,6 +229,7 @@ impl Outbox {
         }
     }
 
+    /// Sends the next unsent items, as far as [`WINDOW`] allows.
     fn send_items(&mut self) {
         while self.route.is_some()
             && self.in_flight < WINDOW
@@ -210,14 +247,14 @@ impl Outbox {
         }
     }
 
-    /// Sends a step, if the process is in reach. It may be lost on its way.
+    /// Sends a step if the receiver is reachable. The step may be lost on the way.
     pub(super) fn send(&self, step: StreamStep, bytes: &[u8]) {
         if let Some(PeerRoute { link, path, .. }) = &self.route {
             link.publish(EnvelopeHeader { path: path[..].into(), step }.packet(bytes));
         }
     }
 
-    /// Asks for an acknowledgement, and sends the early copies that are due. Returns false if no
+    /// Requests an acknowledgement, and sends the early copies that are due. Returns false if no
     /// acknowledgement is missing.
     pub(super) fn probe(&mut self) -> bool {
         self.send_early_copies();
@@ -231,7 +268,8 @@ impl Outbox {
 
     pub(super) fn on_ack(&mut self, received: u64, failed: Option<u64>) {
         self.release(received);
-        // Every probe of an attempt reports its failure, and only the first report counts.
+        // Several probes of one attempt may report the same loss. Only the first report restarts
+        // the stream, because the restart changes `attempt`.
         if failed == Some(self.attempt) { self.go_back() } else { self.send_items() }
     }
 
@@ -242,7 +280,7 @@ impl Outbox {
         {
             self.first += 1;
             *self.bytes_of(kind) -= size(&bytes);
-            // An earlier attempt may have come further than this one.
+            // The acknowledgement may cover items that only an earlier attempt has sent.
             if self.sent > 0 {
                 self.sent -= 1;
                 self.in_flight -= size(&bytes);
@@ -259,30 +297,31 @@ impl Outbox {
     }
 }
 
-// MERGED: Envelopes: the frames of the topics lane that can be repeated and relayed.
-//
-// An envelope is a published message whose topic is [`ENVELOPE_PREFIX`] and a head.
-
-/// The head of an envelope. Processes are named by their incarnations.
+/// The header of an *envelope*, the frame that carries one step of a stream along its route.
+///
+/// On the wire, an envelope is a `Published` frame. Its topic is [`ENVELOPE_PREFIX`] plus this
+/// header, and its message is the content of the item, if any.
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
 pub(super) struct EnvelopeHeader<'a> {
-    /// All processes from the sender to the receiver.
+    /// The incarnations of all processes from the sender to the receiver.
     pub(super) path: Cow<'a, [u64]>,
     /// A step of the stream between the first and the last process of `path`.
     pub(super) step: StreamStep,
 }
 
-/// A step of a stream, whose items are numbered from 0.
+/// One protocol message of a stream. The items of a stream are numbered from 0.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Debug)]
 pub(super) enum StreamStep {
-    /// An item. The message of the envelope has its bytes.
+    /// An item. Its content is the message of the envelope.
     Item { number: u64, kind: ItemKind },
-    /// Asks for an acknowledgement. It follows all items below `sent` on their path.
+    /// Requests an acknowledgement. The probe follows the items below `sent` on the same route, so
+    /// any of them that the receiver lacks was lost.
     Probe { sent: u64, attempt: u64 },
-    /// The items below `received` have arrived. The next one was lost in the attempt `failed`.
+    /// The items below `received` have arrived. If `failed` is set, the next item was lost in that
+    /// attempt.
     Ack { received: u64, failed: Option<u64> },
-    /// An [early copy](crate::pubsub::outbox) of a control item. It follows the control items below
-    /// `after`.
+    /// An [early copy](crate::pubsub::outbox) of a control item. It may be applied only after the
+    /// control items below `after`.
     Early { number: u64, after: u64 },
 }
 
@@ -291,11 +330,12 @@ pub(super) enum StreamStep {
 pub(super) enum ItemKind {
     /// A frame with a published message.
     Message,
-    /// A frame with a number of subscribers, a ping or its answer.
+    /// A frame with a subscriber count, a ping or a pong.
     Control,
     /// The name of a topic or pattern whose subscribers miss a message.
     Gap { pattern: bool },
-    /// No bytes. The sender has dropped all earlier items, and the receiver's subscriptions.
+    /// No content. The sender had forgotten the receiver, and has dropped all earlier items and the
+    /// receiver's subscriptions. The receiver must send its subscriptions again.
     Restart,
 }
 
@@ -316,20 +356,6 @@ impl EnvelopeHeader<'_> {
     }
 }
 
-// MERGED: Lets subscriptions, and the pings that confirm them, overtake a backlog of messages.
-//
-// Suppose that node B has published 30 MB for a subscriber on node A, over a link of 20 Mbit/s.
-// A client subscribes on A, so A sends B the subscription and a ping. B's answer is an item of the
-// same stream as the 30 MB, and would keep the client waiting for 12 s.
-//
-// So a node sends an *early copy* of these control items on the control connection, which has no
-// backlog. The items also stay in the stream, which repeats what is lost. The receiver applies
-// whichever copy comes first. Each early copy names the control item before it, and is ignored
-// unless that item has been applied.
-//
-// Invariant: the control items of a stream are applied once and in their order, and never after a
-// later message. So the answer to a ping proves that all earlier subscriptions are known.
-
 /// Returns the bytes of early copies that `link` can take now.
 pub(super) fn free_bytes(link: &Link) -> usize {
     MAX_BURST.saturating_sub(link.control().waiting() as usize)
@@ -340,7 +366,8 @@ pub(super) fn send_early_copy(link: &Link, header: &EnvelopeHeader<'_>, bytes: &
     link.control().push_message(|out| header.encode(out, bytes));
 }
 
-/// The receiver's position among the control items of one stream.
+/// Makes the receiver apply each control item once and in order, although an item may arrive both
+/// in the stream and as an early copy.
 pub(super) struct ControlOrder {
     /// All control items below this number have been applied. Locked while an item is applied.
     applied: Mutex<u64>,
@@ -351,8 +378,8 @@ impl ControlOrder {
         ControlOrder { applied: Mutex::new(number) }
     }
 
-    /// Calls `apply` if the item `number` is new, and the items below `after` have been applied.
-    /// The sender has no control item from `after` up to `number`.
+    /// Calls `apply` if the item `number` is new, and all control items below `after` have been
+    /// applied. The sender guarantees that no control item lies in `after..number`.
     pub(super) fn apply(&self, after: u64, number: u64, apply: impl FnOnce()) {
         let mut applied = self.applied.lock();
         if (after..=number).contains(&*applied) {

@@ -1,4 +1,25 @@
-//! Another process: its subscriptions, and the streams to it and from it.
+//! The Pub/Sub state for one other process: its subscriptions, and the streams in both directions.
+//!
+//! # Confirming a subscription
+//!
+//! A node sends a message only to the peers that it knows to have subscribers. Suppose that a
+//! client subscribes on node A, and another client then publishes on node B. B must know the
+//! subscription by then. So A sends B a ping behind the subscription, and confirms the subscription
+//! to the client when B's pong arrives.
+//!
+//! If A waited for every peer, one suspended machine or one distant site would delay all
+//! subscriptions. A therefore waits only as a writer does:
+//!
+//! - A does not wait for a peer in another site.
+//! - A does not wait for a peer that the [failure detector](tombolo_core::Liveness) tells writers
+//!   to skip.
+//! - The failure detector cannot probe a peer that A reaches only through other nodes. A stops
+//!   waiting for such a peer once a pong is later than the probe timeout, and waits again after the
+//!   next pong.
+//!
+//! Invariant: a peer that was not waited for still gets the subscription before every message that
+//! is published on A afterwards, because both are items of one stream. So if a client on A
+//! subscribes to `replies` and then publishes a request, the reply always finds that subscriber.
 
 use super::index::{SubscriptionIndex, WEIGHT_LIMIT, read, write};
 use super::outbox::{
@@ -23,7 +44,7 @@ pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     bytes.into_boxed_slice().into()
 }
 
-/// The numbers of the next items of both streams: all that stays of a forgotten process.
+/// The numbers of the next items in both directions. This is all that is kept of a forgotten peer.
 #[derive(Clone, Copy, Default)]
 pub(super) struct StreamPosition {
     sent: u64,
@@ -37,20 +58,20 @@ struct IncomingStream {
     unacknowledged: usize,
 }
 
-/// A process that is in reach, or was so lately.
+/// Another process that is reachable, or was reachable within [`PUBSUB_PEER_EXPIRY`].
 pub(super) struct PubsubPeer {
     pub(super) process: u64,
-    /// Locked while an item is delivered, because two links may bring items at once. `None` once
-    /// the process is forgotten.
+    /// Stays locked while an item is delivered, because after a change of route two links may bring
+    /// items at once. `None` once the peer is forgotten.
     incoming: Mutex<Option<IncomingStream>>,
     pub(super) control_order: ControlOrder,
     /// Number of the peer's subscribers for each topic and pattern.
     index: RwLock<SubscriptionIndex<usize>>,
-    /// The memory of `index`.
+    /// Counts the memory of `index` against the node's limit.
     account: Account,
     pub(super) outbox: Mutex<Outbox>,
     contact: watch::Sender<PeerContact>,
-    /// Wakes the task that asks for acknowledgements.
+    /// Wakes the task that requests acknowledgements.
     maintenance_needed: Arc<Notify>,
 }
 
@@ -77,13 +98,16 @@ impl PubsubPeer {
         self.contact.borrow().lost.is_none()
     }
 
-    /// Returns true if the process has a link with this node, and its subscriptions are known.
+    /// Returns true if the peer has a direct link with this node, and its subscriptions are
+    /// current.
     pub(super) fn is_linked(&self) -> bool {
         let is_direct = self.outbox.lock().route().is_some_and(|route| route.path.len() == 2);
         let contact = self.contact.borrow();
         is_direct && contact.has_replied(contact.returned)
     }
 
+    /// Sets the route, or `None` if the peer is unreachable. If a peer with subscriptions becomes
+    /// reachable again, it is pinged, because its subscriptions may have changed.
     pub(super) fn set_route(&self, route: Option<PeerRoute>) {
         match (self.is_reachable(), &route) {
             (true, None) => self.contact.send_modify(|it| it.lost = Some(Instant::now())),
@@ -111,8 +135,9 @@ impl PubsubPeer {
         let has_changed = self
             .contact
             .send_if_modified(|it| std::mem::replace(&mut it.is_skipped, is_skipped) != is_skipped);
-        // When the link of a suspended peer times out, the peer is indirect for a moment. This ping
-        // is overdue by then, so that subscriptions do not wait for the peer a second time.
+        // When the link to a suspended peer times out, the peer seems to be reachable through other
+        // nodes for a moment. This ping is overdue by then, so subscriptions do not wait for the
+        // peer a second time.
         if has_changed && is_skipped {
             self.ping();
         }
@@ -123,20 +148,21 @@ impl PubsubPeer {
         self.contact.borrow().is_awaited(scope)
     }
 
-    /// Ends the streams if the process has been out of reach for long, or if too many changes of
-    /// subscriptions wait for it.
+    /// Ends the streams and returns their positions, if the peer has been unreachable for
+    /// [`PUBSUB_PEER_EXPIRY`], or if too many changes of subscriptions wait for it.
     pub(super) fn try_forget(&self, now: Instant) -> Option<StreamPosition> {
         let is_gone = self.contact.borrow().lost.is_some_and(|at| at + PUBSUB_PEER_EXPIRY <= now);
         if !is_gone && self.outbox.lock().other_bytes() <= WEIGHT_LIMIT {
             return None;
         }
-        // Waiting would break the lock order. The next round tries again.
+        // Waiting for this lock would break the lock order. The maintenance task tries again later.
         let received = self.incoming.try_lock()?.take()?.received;
         self.set_route(None);
         Some(StreamPosition { sent: self.outbox.lock().next(), received })
     }
 
-    /// Locks the outbox for new items.
+    /// Locks the outbox in order to add items. If it is empty, this wakes the maintenance task,
+    /// which will request their acknowledgement.
     fn lock_outbox_for_push(&self) -> MutexGuard<'_, Outbox> {
         let outbox = self.outbox.lock();
         if outbox.is_empty() {
@@ -149,8 +175,11 @@ impl PubsubPeer {
         self.lock_outbox_for_push().push(kind, bytes);
     }
 
-    /// Sends the peer's subscribers of `topic` a message. They get a gap instead if they are out of
-    /// reach, or `limit` bytes wait for them. Returns the number of those that get the message.
+    /// Sends a message to the peer's subscribers of `topic`, and returns their number. `frame`
+    /// encodes the message, and is called only if there are subscribers.
+    ///
+    /// If the peer is unreachable, or `limit` bytes already wait for it, this queues a gap instead
+    /// and returns 0. The message is also dropped if a queued gap will cut off all its subscribers.
     pub(super) fn publish(
         &self,
         topic: &[u8],
@@ -181,7 +210,8 @@ impl PubsubPeer {
         0
     }
 
-    /// Takes in a step. Calls `deliver` if it is the next item.
+    /// Handles a step from the peer, and acknowledges items when that is due. Calls `deliver` if
+    /// the step is the next item. An item out of order is dropped, and the sender retransmits it.
     pub(super) fn on_step(&self, step: StreamStep, bytes: &[u8], deliver: impl FnOnce(ItemKind)) {
         let Some(incoming) = &mut *self.incoming.lock() else { return };
         let failed = match step {
@@ -224,24 +254,25 @@ impl PubsubPeer {
         link.flush_topics();
     }
 
-    /// Sends the subscriptions and pings so far at once, [ahead](crate::pubsub::outbox) of any
+    /// Sends the queued subscriptions and pings at once, [ahead](crate::pubsub::outbox) of any
     /// backlog.
     pub(super) fn expedite(&self) {
         self.outbox.lock().expedite();
         self.flush();
     }
 
-    /// Returns true if the peer's patterns can be matched against `topic` within the limit of work.
+    /// Returns true if the peer's patterns can be matched against `topic` without exceeding the
+    /// limit on matching work.
     pub(super) fn can_match(&self, topic: &[u8]) -> bool {
         read(&self.index).can_match(topic)
     }
 
-    /// Returns the number of the peer's subscribers to the topic by its name.
+    /// Returns the number of the peer's subscribers of `topic`, not counting patterns.
     pub(super) fn subscribers_of(&self, topic: &[u8]) -> usize {
         read(&self.index).all(false).get(topic).copied().unwrap_or(0)
     }
 
-    /// Adds the peer's subscribers to those of other nodes.
+    /// Adds the peer's subscriber counts to `all`, for the topics or patterns with this `prefix`.
     pub(super) fn add_counts_to(
         &self,
         patterns: bool,
@@ -272,8 +303,8 @@ impl PubsubPeer {
         let _ = self.account.set_usage(0);
     }
 
-    /// Pings the peer, to confirm that it has processed all subscriptions sent so far. Returns the
-    /// ping's number.
+    /// Pings the peer, and returns the ping's number. The pong confirms that the peer has processed
+    /// all subscriptions that were sent before.
     pub(super) fn ping(&self) -> u64 {
         let mut outbox = self.lock_outbox_for_push();
         let number = outbox.next() + 1;
@@ -319,27 +350,7 @@ impl PubsubPeer {
     }
 }
 
-// MERGED: Decides for which peers the confirmation of a subscription waits.
-//
-// A node sends a message only to the peers that it knows to have subscribers. Suppose that a
-// client subscribes on node A, and another client then publishes on node B. B must know the
-// subscription by then. So A sends B a ping behind the subscription, and confirms the subscription
-// when B has answered.
-//
-// If A waited for every peer, one suspended machine or one distant site would delay all
-// subscriptions. A therefore waits only as a writer does:
-//
-// - A does not wait for a peer in another site.
-// - A does not wait for a peer that the [failure detector](tombolo_core::Liveness) tells writers
-//   to skip.
-// - A cannot probe a peer that it reaches only through other nodes. A stops waiting for such a
-//   peer once a ping is as late as an overdue probe, and waits again after the next answer.
-//
-// Invariant: a peer that was not waited for still gets the subscription before every message that
-// is published on A afterwards, because both are items of one stream. So the reply to a request
-// that is published on A always finds its subscriber.
-
-/// The peers that a wait for subscriptions concerns.
+/// The peers that a subscription waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PeerScope {
     /// The peers in this node's site.
@@ -350,9 +361,10 @@ pub(super) enum PeerScope {
 
 /// The reachability of one peer, and the state of the pings in the stream to that peer.
 struct PeerContact {
-    /// The time since which the peer has been out of reach.
+    /// The time since which the peer has been unreachable. `None` while it has a route.
     lost: Option<Instant>,
-    /// Number of the ping at the peer's last return. Its subscriptions may be old until the answer.
+    /// The number of the ping that was sent when the peer last became reachable, or 0. Until its
+    /// pong arrives, this node's copy of the peer's subscriptions may be outdated.
     returned: u64,
     /// True if the peer is in another site.
     is_remote: bool,
@@ -364,12 +376,12 @@ struct PeerContact {
     pinged: u64,
     /// Number of the latest ping that the peer has answered.
     ponged: u64,
-    /// The time since which the peer has owed an answer, and has sent none.
+    /// The time since which this node has been waiting for a pong without getting any.
     waiting_since: Option<Instant>,
 }
 
 impl PeerContact {
-    /// Returns the contact of a peer that has no route yet.
+    /// Returns the state of a peer that has no route yet.
     fn new() -> PeerContact {
         PeerContact {
             lost: Some(Instant::now()),
@@ -385,7 +397,7 @@ impl PeerContact {
 
     fn on_ping_sent(&mut self, number: u64) {
         self.pinged = self.pinged.max(number);
-        // Another thread may have flushed the ping, and read its answer already.
+        // Another thread may have flushed the ping, and received its pong already.
         if !self.has_replied(number) {
             self.waiting_since.get_or_insert_with(Instant::now);
         }
@@ -406,8 +418,8 @@ impl PeerContact {
         is_in_scope && self.lost.is_none() && !self.is_skipped
     }
 
-    /// Returns the time at which the wait for an indirect peer ends. `None` for a linked peer,
-    /// which the failure detector judges.
+    /// Returns the time at which the wait for an indirect peer ends. Returns `None` for a directly
+    /// linked peer, because the failure detector decides when that peer is skipped.
     fn deadline(&self, probe_timeout: Duration) -> Option<Instant> {
         self.waiting_since.filter(|_| self.is_indirect).map(|since| since + probe_timeout)
     }

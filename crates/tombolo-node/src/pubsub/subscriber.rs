@@ -1,4 +1,4 @@
-//! The subscriber handle that programs use.
+//! The handles through which an application subscribes to topics.
 
 use super::peer::PeerScope;
 use super::{Inbox, Published, SubscribeError, Topics};
@@ -33,7 +33,7 @@ pub struct Subscriber {
     topics: Arc<Topics>,
     inbox: Arc<Inbox>,
     number: u64,
-    /// Names that the subscriber listens to: those of topics, then patterns.
+    /// The subscribed topics at index 0, and the subscribed patterns at index 1.
     names: [BTreeSet<Vec<u8>>; 2],
 }
 
@@ -190,16 +190,17 @@ impl Drop for Subscriber {
     }
 }
 
-// MERGED: Topics that stay within one process.
-
-/// Topics with names of their own, apart from those of the cluster. Their messages reach only
-/// their own subscribers. They have the same limits.
+/// A separate namespace of topics that stays within this process.
+///
+/// Its messages reach only its own subscribers: neither other nodes, nor the node's ordinary
+/// subscribers of the same topic. The limits are the same as for the cluster's topics.
 pub struct LocalTopics(Arc<Topics>);
 
 debug_as!(LocalTopics, it, subscribers: it.0.subscribers.lock().len());
 
 impl LocalTopics {
-    /// Makes topics that share the memory of `cluster`, and that no link is ever told of.
+    /// Creates topics that share the memory limit of `cluster`. They have no routes, so no peer
+    /// ever learns of them.
     pub(crate) fn beside(cluster: &Topics) -> LocalTopics {
         let topics = Topics::new(cluster.me, &cluster.mesh, &cluster.memory, cluster.probe_timeout);
         LocalTopics(Arc::new(topics))

@@ -1,4 +1,16 @@
-//! Upkeep of the tables: stable tombstones, expired values, and the records of dropped tables.
+//! The background work on a node's tables. The engine's tasks decide when each kind of work runs.
+//!
+//! - **Garbage collection** frees tombstones that every node has seen, expired values, and the
+//!   records of dropped tables: [`TableRegistry::collect_garbage`].
+//! - **Conflict resolution** applies a table's policy to keys that have concurrent values
+//!   (rule "Siblings"): [`TableRegistry::resolve_conflicts`].
+//! - **Memory monitoring** logs warnings, evicts keys if the writers do not keep up, and returns
+//!   free memory to the system: [`TableRegistry::watch_memory`].
+//! - **Compaction** defragments the heap of the records: [`TableRegistry::compact`].
+//!
+//! This work shares threads and table locks with the clients. So it proceeds in short steps, and
+//! releases the lock after each. Whatever may block, such as a conflict function of the
+//! application, runs on a blocking thread.
 
 use super::TableRegistry;
 use crate::callback::Callbacks;
@@ -19,38 +31,40 @@ use tombolo_platform::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
 
-/// Number of rounds of upkeep in which each table at rest is looked at once.
+/// Number of garbage collection rounds within which each idle table is visited once.
 const IDLE_CHECK_ROUNDS: usize = 100;
 
-/// Largest number of keys whose siblings are resolved in one run.
+/// Maximum number of keys that one conflict resolution pass handles.
 const MAX_KEYS_PER_PASS: usize = 256;
 
-/// Percentages of the limit at which a warning is logged.
+/// Percentages of the memory limit at which a warning is logged.
 const WARNING_THRESHOLDS: [u64; 3] = [80, 90, 100];
 
 /// Percentage points by which usage must fall below a threshold before its warning can repeat.
 const WARNING_HYSTERESIS: u64 = 5;
 
-/// Percentage of the limit at which a node gives up joining its cluster. Above 100, because the
-/// others can be full, and a node that starts fresh needs a little more than they do.
+/// Percentage of the memory limit at which a node stops trying to join its cluster. It is above
+/// 100, because the other nodes may be full, and a new node needs a little more memory than they
+/// do.
 const JOIN_ABORT_PERCENT: u64 = 125;
 
-/// Number of freed bytes above which memory is returned to the system.
+/// Minimum number of freed bytes for which it is worth returning memory to the system.
 const MIN_TRIM_BYTES: u64 = 2 << 20;
 
-/// The memory estimate is given only after one in this many expected records has arrived.
+/// The memory need of an initial sync is estimated only after 1/20 of the expected records has
+/// arrived.
 const ESTIMATE_SAMPLE_DIVISOR: u64 = 20;
 
-/// The tables at rest that wait for their turn. The memory of atomic operations grows old although
-/// nothing happens to a table.
+/// The tables that garbage collection visits in rotation, even if they have not changed. An idle
+/// table still has to forget the requests that it executed long ago.
 #[derive(Default)]
 pub(crate) struct IdleTables {
     tables: Vec<RawTable>,
-    /// Number of tables for each round.
+    /// Number of tables that each round visits.
     per_round: usize,
 }
 
-/// State that one look at the memory leaves for the next.
+/// The state that [`TableRegistry::watch_memory`] keeps between its calls.
 #[derive(Default)]
 pub(crate) struct MemoryMonitor {
     warnings: WarningState,
@@ -61,8 +75,8 @@ pub(crate) struct MemoryMonitor {
 }
 
 impl TableRegistry {
-    /// Does one round of upkeep, in short steps. A table with more to do goes to the end of the
-    /// queue, so that it does not hold up the others.
+    /// Does one round of garbage collection, on the tables that have requested it and on some idle
+    /// ones. The tables take turns in short steps, so that a large table does not delay the others.
     pub(crate) async fn collect_garbage(
         &self,
         life: &Lifecycle,
@@ -86,7 +100,8 @@ impl TableRegistry {
         }
     }
 
-    /// Frees the records of dropped tables. Programs and connections may hold such tables for long.
+    /// Frees the records of dropped tables. Waiting for their last handle would not do, because
+    /// applications and connections may keep one for a long time.
     fn wipe_dropped(&self, life: &Lifecycle) {
         let dropped = std::mem::take(&mut *self.index.dropped.lock());
         if dropped.is_empty() {
@@ -111,8 +126,12 @@ impl TableRegistry {
         });
     }
 
-    /// Resolves siblings of a table by its policy, on a thread that may block: the policy may call
-    /// resolvers of the program. [`Effect::ConflictResolver`](tombolo_core::Effect::ConflictResolver) explains `rank`.
+    /// Starts a pass that applies a table's conflict policy to the keys with siblings. The pass
+    /// runs on a blocking thread, because the policy may call the application. Does nothing if a
+    /// pass is already running.
+    ///
+    /// `rank` is this node's position among the nodes that may write resolutions: see
+    /// [`Effect::ResolveConflicts`](tombolo_core::Effect::ResolveConflicts).
     pub(crate) fn resolve_conflicts(
         &self,
         life: &Lifecycle,
@@ -128,7 +147,8 @@ impl TableRegistry {
         life.runtime().spawn_blocking(move || {
             // The siblings are copied, so that the policy runs while the table is not locked.
             let resolvable = table.with_core(|core| core.resolvable(now(), MAX_KEYS_PER_PASS));
-            // The nodes before this one may lack the function.
+            // The nodes of lower rank may lack the application's function. Step in if they have
+            // written nothing for a while.
             let is_next = |rank| {
                 table.conflict_resolver().calls_application
                     && table.resolution_passes().has_waited_for_rank(rank)
@@ -142,8 +162,8 @@ impl TableRegistry {
         });
     }
 
-    /// Acts on the last measurement: returns free memory, warns and evicts. Returns false if the
-    /// memory has no limit.
+    /// Acts on the last measurement of the memory: returns free memory to the system, logs
+    /// warnings, and evicts keys. Returns false if the node has no memory limit.
     pub(crate) fn watch_memory(
         &self,
         life: &Lifecycle,
@@ -165,15 +185,17 @@ impl TableRegistry {
             && warnings.should_warn(percent)
             && let Some(warning) = warning(&memory, self.has_evicting_table())
         {
-            // Say it early: the system may kill the process before it reaches `JOIN_ABORT_PERCENT`.
+            // Warn a joining node's operator early, because the system may kill the process before
+            // it reaches `JOIN_ABORT_PERCENT`.
             let warning = if is_joining { warning_while_joining(&memory) } else { warning };
             tracing::warn!("{warning}");
         }
-        // Eviction by writes is not keeping up, for example because the limit was lowered.
+        // Writers normally evict for themselves. Evict here if they do not keep up, for example
+        // because the limit was lowered.
         let has_risen = eviction_trigger.has_risen(self.memory.records(), limit);
         eviction_trigger.is_evicting = (eviction_trigger.is_evicting || has_risen && !is_joining)
             && self.memory.is_nearly_full()
-            // That is the part of the limit that `Memory::is_nearly_full` requires to be free.
+            // Evict the fraction of the limit that the check above requires to be free.
             && self.evictable_tables.evict(limit / 128);
         true
     }
@@ -195,15 +217,17 @@ impl TableRegistry {
         }
     }
 
-    /// Returns the reason to stop, if the memory is too small for a node that has yet to join.
+    /// Returns the reason to stop a joining node, if its memory is too small for the cluster's
+    /// data.
     pub(crate) fn out_of_memory_reason(&self) -> Option<StopReason> {
         let memory = self.memory_status();
         let over = memory.percent().is_some_and(|percent| percent >= JOIN_ABORT_PERCENT);
         over.then(|| StopReason::Memory { limit: memory.limit.unwrap_or_default() })
     }
 
-    /// Estimates the bytes that this node needs for the tables that it is being filled with. `None`
-    /// as long as too few records have arrived.
+    /// Estimates the bytes that this node will need at the end of its initial sync, by
+    /// extrapolating from the records received so far. Returns `None` until enough records have
+    /// arrived.
     pub(crate) fn expected_memory(&self, progress: &ProgressStatus) -> Option<u64> {
         let ProgressStatus { expected, received, .. } = *progress;
         let has_sample = received > 0 && received >= expected / ESTIMATE_SAMPLE_DIVISOR;
@@ -211,7 +235,8 @@ impl TableRegistry {
         has_sample.then(|| (all / u128::from(received)) as u64)
     }
 
-    /// Tells the peers which keys were used here, until the node ends.
+    /// Reports to the peers which keys were used on this node, for their eviction policies. Runs
+    /// until the node stops.
     pub(crate) async fn report_uses(&self) {
         loop {
             self.lists.keys_used.non_empty().await;
@@ -223,7 +248,8 @@ impl TableRegistry {
         }
     }
 
-    /// Moves records whenever the heap has too many gaps, until the node ends.
+    /// Defragments the heap whenever it has too many gaps, by moving the records of all tables.
+    /// Runs until the node stops.
     pub(crate) async fn compact(&self) {
         let mut round = 0;
         let mut turn = TimeSlice::new(COMPACTION_TIME_SLICE);
@@ -242,9 +268,9 @@ impl TableRegistry {
     }
 }
 
-// MERGED: The resolution of siblings (rule 8).
-
-/// Returns true if the policy decides the key. Writes the outcome only if this node `leads`.
+/// Applies the table's policy to the siblings of one key. Returns true if the policy has found a
+/// resolution, which this node writes only if it `leads`. If the policy leaves the key unresolved,
+/// every node raises an alarm.
 fn resolve_key(
     callbacks: &Callbacks,
     table: &RawTable,
@@ -256,6 +282,8 @@ fn resolve_key(
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
     let resolver = table.conflict_resolver();
+    // Leave the key for a later pass if the application may still register its function, or if an
+    // earlier call for this key hangs.
     let is_on_its_way =
         resolver.awaits_function() && !table.resolution_passes().is_function_missing();
     let is_early = is_on_its_way || resolvable.agree() && resolver.lacks_function();
@@ -269,8 +297,8 @@ fn resolve_key(
         resolver.decide(&resolvable.key, &siblings)
     };
     let key = String::from_utf8_lossy(&resolvable.key);
-    // The key may have changed while the policy was deciding. The table then ignores the
-    // verdict.
+    // The key may have changed while the policy was running. The core table then ignores the
+    // decision.
     match verdict {
         PolicyDecision::Unresolved(cause) => {
             if table.with_core(|core| core.alarm(resolvable, now(), &cause)) {
@@ -281,8 +309,8 @@ fn resolve_key(
             }
             return false;
         }
-        // Only one node of an island writes outcomes: those of two nodes would be siblings
-        // again.
+        // Only one node on each side of a partition writes resolutions. Those of two nodes would be
+        // siblings again.
         _ if !leads => {}
         PolicyDecision::Keep(at) => {
             if !resolvable.agree() && resolver.lacks_field(&siblings) {
@@ -293,9 +321,9 @@ fn resolve_key(
                 );
             }
             let kept = &resolvable.siblings[at];
-            // With a user function, rewrite the chosen value instead of deleting the others.
-            // Two nodes may choose differently, and each would delete the value that the other
-            // keeps.
+            // With a function of the application, write the chosen value again instead of deleting
+            // the others. Two nodes may choose differently, and each would then delete the value
+            // that the other keeps.
             let resolved = match (&kept.value, resolver.calls_application) {
                 (Some(value), true) => Resolution::Value { value, expires: kept.expires },
                 _ => table.peek_core(|core| core.keeping(kept)),
@@ -311,11 +339,8 @@ fn resolve_key(
     true
 }
 
-// MERGED: Monitoring of the node's memory: warnings, eviction, compaction, and the limit at which a
-// joining node gives up.
-
-/// Memory outside of the records that was used and is free, but may still belong to the process.
-/// Tombstones and the indexes of collections take such memory.
+/// Decides when to return free memory to the system. This concerns the general allocator, which has
+/// tombstones and the indexes of collections, for example, and not the heap of the records.
 #[derive(Default)]
 struct TrimTrigger {
     /// Peak usage in bytes since free memory was last returned to the system.
@@ -323,7 +348,8 @@ struct TrimTrigger {
 }
 
 impl TrimTrigger {
-    /// Returns true if the bytes `elsewhere` have fallen by a noticeable part of all `used` ones.
+    /// Returns true if the allocator's usage, `elsewhere`, has fallen from its peak by a noticeable
+    /// part of the node's total usage, `used`. Both are in bytes.
     fn is_due(&mut self, elsewhere: u64, used: u64) -> bool {
         self.peak = self.peak.max(elsewhere);
         let is_due = self.peak - elsewhere > MIN_TRIM_BYTES.max(used / 64);
@@ -334,8 +360,12 @@ impl TrimTrigger {
     }
 }
 
-/// The cause of eviction in the background. A node whose records do not grow must not begin with it
-/// only because it has become a leader: its deletes would reach the others after a split.
+/// Decides when to start evicting in the background: only if the records have grown, or the limit
+/// has fallen.
+///
+/// Being short of memory is not enough. Suppose that a small node B is cut off, and so becomes its
+/// own leader. If B then evicted, its deletes would reach the other nodes after the partition,
+/// although they have enough memory.
 #[derive(Default)]
 struct EvictionTrigger {
     records: usize,

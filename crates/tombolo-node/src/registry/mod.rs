@@ -1,4 +1,22 @@
-//! The tables of a node, with their memory and their upkeep.
+//! The set of a node's tables.
+//!
+//! Two parties need the tables. The core node, the state machine in `tombolo-core`, creates and
+//! drops them, and runs its steps on them. The node's tasks and the application look them up all
+//! the time, and must not wait for the core node's lock to do so. Both therefore share one
+//! lock-free index:
+//!
+//! | type | used by | purpose |
+//! |---|---|---|
+//! | [`TableIndex`] | both of the others | finds a table by id or by name |
+//! | [`RegistryHost`] | the core node, under its lock | adds, renames and removes tables |
+//! | [`TableRegistry`] | the engine's tasks | looks tables up, and waits for work on them |
+//!
+//! For example, when a peer announces the table `users`, the core node calls `TableHost::create` on
+//! the `RegistryHost`. From then on, the task that reads the link finds the table with
+//! [`TableRegistry::get`]. The periodic work on all tables is in [`maintenance`].
+//!
+//! Invariant: only the `RegistryHost` adds tables to the index or removes them, so the core node's
+//! lock orders all such changes. Every table that can be found by name can also be found by id.
 
 pub(crate) mod maintenance;
 
@@ -23,13 +41,13 @@ use tombolo_status::SyncStatus;
 use tombolo_store::{ConcurrentStore, KeyOrder, TableMemory};
 use tombolo_wire::{DumpPage, DumpPart, DumpRecord, DumpRequest};
 
-/// Maximum bytes of records in one part of a dump, unless a single record is larger.
+/// Bytes of records at which a page of a dump ends.
 const MAX_DUMP_PAGE_BYTES: usize = 256 * 1024;
 
-/// Number of dumps that can be under way. The one that has waited longest fails beyond that.
+/// Maximum number of dumps in progress. Beyond that, the dump that has been idle the longest fails.
 const MAX_OPEN_DUMPS: usize = 1_024;
 
-/// Every table of the node, and the work that waits for them.
+/// The engine's view of the node's tables, and of the work that is waiting for them.
 pub(crate) struct TableRegistry {
     pub(crate) functions: Arc<Functions>,
     index: Arc<TableIndex>,
@@ -39,14 +57,15 @@ pub(crate) struct TableRegistry {
     evictable_tables: Arc<EvictableTables>,
     /// Names of the tables that must open before the node is ready.
     required: Mutex<BTreeSet<String>>,
-    /// Names of the tables whose snapshots must not wait for their interval.
+    /// Names of the tables that must be saved to disk now, without waiting for the snapshot
+    /// interval.
     to_save: Mutex<BTreeSet<String>>,
     /// Notified when a name is added to `to_save`.
     wants_save: Notify,
     /// Notified when a table was dropped.
     dropped: Notify,
-    /// Status of the last sync of each table with each peer that changed anything. If none did, of
-    /// the first sync.
+    /// For the status: the last sync of each table with each peer that has changed anything, or the
+    /// first sync if none has.
     syncs: Mutex<BTreeMap<TableId, BTreeMap<String, SyncStatus>>>,
     dumps: Mutex<DumpCursors>,
 }
@@ -77,7 +96,8 @@ impl TableRegistry {
         self.index.by_name.pin().get(name).cloned()
     }
 
-    /// Returns all tables that have a name.
+    /// Returns the tables that can be found by name. That leaves out a strict table that is still
+    /// being loaded.
     pub(crate) fn all_named(&self) -> Vec<RawTable> {
         self.index.by_name.pin().values().cloned().collect()
     }
@@ -92,13 +112,13 @@ impl TableRegistry {
         ids.iter().filter_map(|id| tables.get(id).cloned()).collect()
     }
 
-    /// Returns the tables that count for the freshness of the node. A strict table is never synced,
-    /// so its age is not known.
+    /// Returns the tables that are repaired by syncs, which are those that count for the node's
+    /// freshness. The age of a strict table is not known.
     pub(crate) fn synced(&self) -> Vec<RawTable> {
         self.all().iter().filter(|table| table.is_replicated_by_ops()).cloned().collect()
     }
 
-    /// Returns the name of a table, or the empty one if it does not exist.
+    /// Returns the name of a table, or an empty string if the table does not exist.
     pub(crate) fn name_of(&self, id: TableId) -> String {
         self.get(id).map(|table| table.name().to_owned()).unwrap_or_default()
     }
@@ -107,12 +127,12 @@ impl TableRegistry {
         &self.memory
     }
 
-    /// Returns true if a large transaction holds one of the tables.
+    /// Returns true if a large transaction currently locks one of the tables.
     pub(crate) fn has_long_lock(&self) -> bool {
         self.lists.long_locks.any_running()
     }
 
-    /// Keeps the node from being ready until the table is open.
+    /// Keeps the node from reporting that it is ready until the table has opened.
     pub(crate) fn require(&self, name: &str) {
         self.required.lock().insert(name.to_owned());
     }
@@ -129,18 +149,21 @@ impl TableRegistry {
         required.iter().cloned().collect()
     }
 
-    /// Asks for a snapshot of a table now, because its declaration or the members have changed.
+    /// Requests an immediate snapshot of a table on disk, because its configuration or the
+    /// membership has changed.
     pub(crate) fn save_soon(&self, name: &str) {
         self.to_save.lock().insert(name.to_owned());
         self.wants_save.notify_one();
     }
 
-    /// Waits until tables are to be saved, and returns their names. A dropped call loses none.
+    /// Waits for a call of [`Self::save_soon`], and returns the names of the tables to save. It is
+    /// cancel safe.
     pub(crate) async fn to_save(&self) -> BTreeSet<String> {
         self.wants_save.notified().await;
         std::mem::take(&mut self.to_save.lock())
     }
 
+    /// Forgets the syncs of dropped tables, and wakes the task that waits in [`Self::dropped`].
     pub(crate) fn note_dropped(&self) {
         self.syncs.lock().retain(|id, _| self.get(*id).is_some());
         self.dropped.notify_one();
@@ -156,41 +179,43 @@ impl TableRegistry {
         self.index.strict_table_created.notified().await;
     }
 
-    /// Resolves once there has been a strict table.
+    /// Resolves once this node has, or has ever had, a strict table.
     #[cfg(feature = "strict")]
     pub(crate) fn had_strict(&self) -> impl Future<Output = ()> + use<> {
         self.index.has_strict.clone().cancelled_owned()
     }
 
-    /// Waits until a table has changed since the last tick.
+    /// Waits until a table has changed since the core node's last tick.
     pub(crate) async fn dirty(&self) {
         self.lists.dirty.non_empty().await;
     }
 
-    /// Waits until a table has changed, or has work left, since the last round of upkeep.
+    /// Waits until a table needs a round of garbage collection.
     pub(crate) async fn gc_due(&self) {
         self.lists.gc_due.non_empty().await;
     }
 
-    /// Waits until a table has writers that wait and may need a timer.
+    /// Waits until a table has writers that wait for acknowledgements, and may not have set a
+    /// timer.
     pub(crate) async fn awaiting_acks(&self) {
         self.lists.awaiting_acks.non_empty().await;
     }
 
-    /// Lets the writers that have waited since the last call set their timeouts. Returns their
-    /// tables.
+    /// Wakes the writers that have waited for acknowledgements since the previous call, so that
+    /// they set their timers. Returns the tables that had waiting writers.
     pub(crate) fn request_ack_timers(&self) -> Vec<RawTable> {
         let tables = self.with_ids(&self.lists.awaiting_acks.take());
         tables.iter().for_each(|table| table.acks().request_timers());
         tables
     }
 
-    /// Waits until a table has collections to clean.
+    /// Waits until a table needs the garbage collection of its collections.
     pub(crate) async fn collection_gc_due(&self) {
         self.lists.collection_gc_due.non_empty().await;
     }
 
-    /// Returns the tables with collections to clean, and empties that list.
+    /// Returns the tables that need the garbage collection of their collections, and empties that
+    /// list.
     pub(crate) fn take_collection_gc_due(&self) -> Vec<RawTable> {
         self.with_ids(&self.lists.collection_gc_due.take())
     }
@@ -218,12 +243,13 @@ impl TableRegistry {
         self.syncs.lock().get(&id).into_iter().flat_map(BTreeMap::values).cloned().collect()
     }
 
-    /// Releases all writers and readers that wait, because the node has ended.
+    /// Wakes all writers that wait for acknowledgements, because the node has stopped.
     pub(crate) fn release_all(&self) {
         self.all().iter().for_each(|table| table.acks().release_all());
     }
 
-    /// Returns the next part of a dump. It takes no lock of the table.
+    /// Responds to a peer that reads this node's replica with `RawTable::remote_dump`: returns the
+    /// next page of records. It does not take the table's lock.
     pub(crate) fn dump(&self, request: DumpRequest) -> DumpPart {
         let DumpRequest { table, call, cursor } = request;
         let from = self.dumps.lock().take(cursor);
@@ -231,7 +257,8 @@ impl TableRegistry {
             let mut bytes = 0;
             let mut records = Vec::new();
             let next = table.records().resume(&from, table.now(), |stored, entry| {
-                // Count the struct's size too, or a part could hold a million empty records.
+                // Count the size of the struct too, or a page could contain a million empty
+                // records.
                 bytes += stored.len() + size_of::<DumpRecord>();
                 table.visit_merging_counters(
                     stored,
@@ -254,17 +281,16 @@ impl TableRegistry {
     }
 }
 
-// MERGED: Registry of a node's tables, for its threads and for the node machine.
-
-/// The index of the tables. Only [`RegistryHost`] adds and removes them.
-/// Readers take no lock.
+/// Finds the tables of a node by id or by name, without a lock. Only [`RegistryHost`] adds and
+/// removes tables.
 #[derive(Default)]
 pub(crate) struct TableIndex {
     by_id: HashMap<TableId, RawTable>,
     by_name: HashMap<String, RawTable>,
-    /// The names that belong to strict tables. Other tables of these names are shadowed.
+    /// The names that belong to strict tables. Another table with such a name is *shadowed*: it
+    /// appears as `NAME~shadowed`.
     strict_names: Mutex<BTreeSet<String>>,
-    /// Cancelled once there has been a strict table.
+    /// Used as a latch: cancelled when the first strict table appears.
     has_strict: CancellationToken,
     /// Notified when a strict table is created.
     strict_table_created: Notify,
@@ -272,7 +298,7 @@ pub(crate) struct TableIndex {
     dropped: Mutex<Vec<RawTable>>,
 }
 
-/// The node machine's access to the tables.
+/// The core node's access to the tables, through the trait `TableHost`.
 pub(crate) struct RegistryHost {
     pub(crate) me: Incarnation,
     /// Seed of the order in which tables are scanned. It is the same on all nodes of the cluster,
@@ -284,7 +310,7 @@ pub(crate) struct RegistryHost {
 }
 
 impl RegistryHost {
-    /// Creates a table that has no name yet.
+    /// Creates a table that can be found by its id, but not yet by its name.
     fn add(&self, new: NewTable<'_>) -> RawTable {
         let NewTable { id, config, history, .. } = new;
         let order = match config.kind {
@@ -300,7 +326,7 @@ impl RegistryHost {
         table
     }
 
-    /// Lets a table be found by its name.
+    /// Makes a table findable by its name.
     fn name(&self, table: &RawTable) {
         self.index.by_name.pin().insert(table.name().to_owned(), table.clone());
         if table.is_strict() {
@@ -309,17 +335,21 @@ impl RegistryHost {
         }
     }
 
+    /// Returns true if the table's name currently leads to this very table.
     fn is_named(&self, table: &RawTable) -> bool {
         self.index.by_name.pin().get(table.name()).is_some_and(|it| it.is_same_table(table))
     }
 
+    /// Removes a table from the index, and closes it. The next garbage collection frees its
+    /// records.
     fn drop_table(&self, id: TableId) {
         let Some(table) = self.index.by_id.pin().remove(&id).cloned() else { return };
         if self.is_named(&table) {
             self.index.by_name.pin().remove(table.name());
         }
-        // The maps free removed entries in batches of each thread. Tables are dropped rarely, so
-        // without a flush the batch would keep this table in memory for good.
+        // The maps free removed entries in batches, separately for each thread. Tables are dropped
+        // rarely, so without a flush the batch might never fill, and would keep this table in
+        // memory.
         self.index.by_id.guard().flush();
         self.index.by_name.guard().flush();
         table.mark_dropped();
@@ -329,8 +359,8 @@ impl RegistryHost {
 
 #[cfg(feature = "strict")]
 impl RegistryHost {
-    /// Finds or creates a table of the log, and gives it a declaration. A new one has no name until
-    /// [`RegistryHost::name_strict`].
+    /// Finds or creates a strict table, sets its configuration, and opens it. A new table cannot be
+    /// found by name until [`RegistryHost::name_strict`].
     pub(crate) fn open_strict(&self, new: NewTable<'_>) -> RawTable {
         let found = self.index.by_id.pin().get(&new.id).filter(|it| it.is_strict()).cloned();
         let table = found.unwrap_or_else(|| self.add(new));
@@ -342,7 +372,8 @@ impl RegistryHost {
         table
     }
 
-    /// Withdraws the strict tables that are not among `kept`. Returns the names that they had.
+    /// Drops the strict tables that are not among `kept`. Returns the names of those that could be
+    /// found by name.
     pub(crate) fn retain_strict(&self, kept: &[&RawTable]) -> Vec<String> {
         let kept: BTreeSet<TableId> = kept.iter().map(|table| table.id()).collect();
         let all: Vec<_> = self.index.by_id.pin().values().cloned().collect();
@@ -354,12 +385,13 @@ impl RegistryHost {
         names
     }
 
-    /// Gives strict tables their names. Call [`RegistryHost::shadow`] afterwards.
+    /// Makes strict tables findable by their names. Call [`RegistryHost::shadow`] afterwards.
     pub(crate) fn name_strict(&self, tables: &[&RawTable]) {
         tables.iter().filter(|table| !self.is_named(table)).for_each(|table| self.name(table));
     }
 
-    /// Shadows the tables that merge and have one of `names`, and no others.
+    /// Reserves `names` for strict tables. Other tables with these names are renamed to
+    /// `NAME~shadowed`, and shadowed tables whose names are free again get them back.
     pub(crate) fn shadow(&self, names: BTreeSet<String>) {
         for table in self.index.by_id.pin().values().filter(|table| !table.is_strict()) {
             let is_shadowed = names.contains(table.original_name());
@@ -421,11 +453,11 @@ impl tombolo_core::TableHost for RegistryHost {
     }
 }
 
-// MERGED: Responses to peers that read this node's copy of a table.
-
-/// The places of the dumps under way. A place within a large collection does not fit into the
-/// number that peers send, so they get a number that stands for it. These numbers grow, as peers
-/// expect.
+/// The positions of the dumps in progress.
+///
+/// The protocol's cursor is a `u64`, which cannot express a position inside a large collection. So
+/// the real position stays here, and the peer gets a number that stands for it. The numbers grow,
+/// because a peer takes a cursor that does not grow as the end of the dump.
 #[derive(Default)]
 struct DumpCursors {
     cursors: BTreeMap<u64, WalkCursor>,
@@ -433,10 +465,12 @@ struct DumpCursors {
 }
 
 impl DumpCursors {
+    /// Removes and returns the position that `number` stands for. 0 starts a new dump.
     fn take(&mut self, number: u64) -> Option<WalkCursor> {
         if number == 0 { Some(WalkCursor::START) } else { self.cursors.remove(&number) }
     }
 
+    /// Stores a position, and returns the number that stands for it.
     fn keep(&mut self, cursor: WalkCursor) -> u64 {
         if self.cursors.len() == MAX_OPEN_DUMPS {
             self.cursors.pop_first();

@@ -1,4 +1,17 @@
-//! Assembles the [`Status`] of a node.
+//! Builds the [`Status`] of a node, which `tombolo status`, the dashboard and the metrics show.
+//!
+//! The status is this node's own view. Building it sends no message, so it also works during a
+//! network partition, when it is needed most. [`build`] reads the nodes, links and tables from the
+//! node's state machine under one lock, so that they agree with each other. It then adds the
+//! counters of the links and of each table. The core identifies a process by its incarnation, which
+//! [`NodeNames`] translates to a name.
+//!
+//! Three submodules draw conclusions for the operator:
+//!
+//! - `summary`: the state of the cluster, such as `healthy` or `split`, with a one-line
+//!   explanation.
+//! - `readiness`: why this node does not serve clients yet.
+//! - `risks`: settings that work now, but would do harm in a failure.
 
 pub(crate) mod readiness;
 pub(crate) mod risks;
@@ -29,15 +42,15 @@ use tombolo_status::{
 /// Response time in milliseconds at which a peer counts as slow.
 const SLOW_REPLY_MILLIS: u64 = 1_000;
 
-/// Gathers the status. `missing` and `minority` are the reasons why the node is not ready, and
-/// lacks a majority. `snapshots` is given if the node keeps any.
+/// Builds the status, except for its risks. `missing` lists why the node is not ready, and
+/// `minority` says why it lacks a majority. `snapshots` is `None` without a data directory.
 pub(crate) fn build(
     engine: &Engine,
     strict: Option<StrictStatus>,
     (missing, minority): (Vec<String>, Option<String>),
     snapshots: Option<&SnapshotManager>,
 ) -> Status {
-    // Read under one hold of the lock, so that members, links and tables are consistent.
+    // Take the lock only once, so that the nodes, links and tables are consistent with each other.
     let (known, link_views, table_views, nodes_in_initial_sync, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
         let all = listed_nodes(engine, &node);
@@ -58,7 +71,7 @@ pub(crate) fn build(
     let members: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
     let (tables, lags) = tables_and_lags(engine, &table_views, &names);
     let clocks = clocks(engine);
-    // Before it has joined, a node cannot judge a cluster that it may not be part of.
+    // A node that has not joined yet cannot assess the cluster, because it may never be part of it.
     let assessed = joined.then(|| {
         summary::cluster_state(&members, &tables, &nodes_in_initial_sync, monotonic_system_time())
     });
@@ -111,7 +124,7 @@ pub(crate) fn build(
     }
 }
 
-/// Names of incarnations.
+/// Maps the incarnations of the known processes to their node names.
 struct NodeNames(BTreeMap<Incarnation, String>);
 
 impl NodeNames {
@@ -121,14 +134,15 @@ impl NodeNames {
     }
 
     fn name(&self, incarnation: Incarnation) -> String {
-        // Only the newest process of a name is a member; older ones are known only by their id in
-        // `seen`.
+        // Only the newest process of each name is known. Older processes still appear in version
+        // vectors, but only by their incarnation.
         let known = self.0.get(&incarnation);
         known.cloned().unwrap_or_else(|| format!("gone-{:016x}", incarnation.0))
     }
 }
 
-/// Returns the statuses of the tables, sorted by name, and the lag of each link in all tables.
+/// Returns the statuses of the tables, sorted by name. Also returns the number of this node's
+/// writes that each peer has not acknowledged, summed over all tables.
 fn tables_and_lags(
     engine: &Engine,
     views: &[TableView],
@@ -141,7 +155,7 @@ fn tables_and_lags(
     (tables, lags)
 }
 
-/// A member that the status lists, with its state.
+/// A node that the status lists, with the failure detector's view of it.
 type ListedNode = (NodeEntry, NodeLiveness);
 
 fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
@@ -152,7 +166,8 @@ fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
     engine.upgrade().listed(node.nodes()).into_iter().map(with_state).collect()
 }
 
-/// Returns the views of the node machine's tables, and those of the log.
+/// Returns the views of all tables: those of the node's state machine, and the strict tables that
+/// only the Raft log knows.
 fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();
     logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
@@ -162,7 +177,7 @@ fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
         .collect()
 }
 
-/// Returns the names of the linked nodes that are being filled.
+/// Returns the names of the linked nodes that are in their initial sync.
 fn nodes_in_initial_sync(node: &Node<RegistryHost>) -> Vec<String> {
     let peers = node.link_views().into_iter().map(|link| link.peer);
     peers
@@ -175,7 +190,7 @@ fn freshness(engine: &Engine) -> tombolo_status::Freshness {
     engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
 }
 
-/// Returns the verdict of a node on which a call hangs.
+/// Returns the cluster state `stuck` and its summary line, if a procedure hangs on this node.
 fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
     let hanging = engine.procedures().oldest_hanging()?;
     let table = &hanging.table;
@@ -210,7 +225,7 @@ fn clocks(engine: &Engine) -> Vec<ClockStatus> {
     clocks.collect()
 }
 
-/// Returns advice about wrong clocks, as a suffix for the verdict line.
+/// Returns advice about wrong clocks, as a suffix for the summary line.
 fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
     let wrong = clocks.iter().filter(|clock| clock.wrong);
     let texts = wrong.map(|clock| {
@@ -296,10 +311,11 @@ fn table_status(
     let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
     let pending_merges =
         view.blocked.iter().map(|merge| pending_merge(merge, names, &engine.me().name)).collect();
-    // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
-    // for the node's lock, which comes before all table locks.
+    // Read the pause before locking the table. A pause holds the lock of the table's wait queue
+    // while it waits for the node's lock, and the node's lock comes before all table locks.
     let paused = shared.access().pause_queue().status();
-    // The alarm of a table that was just altered to need no function lasts until the next check.
+    // If the table was just altered to a policy without a function, the flag stays set until the
+    // next check. So test the policy too.
     let missing_function = (shared.resolution_passes().is_function_missing()
         && shared.conflict_resolver().calls_application)
         .then(|| describe_missing_function(shared.name(), &view.config.policy));
@@ -345,6 +361,7 @@ fn table_status(
     }))
 }
 
+/// Returns how often the table has exceeded each of its budgets, omitting those never exceeded.
 fn exceeded_budgets<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
     let overruns = table.overruns();
     let exceeded = Budget::ALL.into_iter().filter(|budget| overruns.of(*budget) > 0);
@@ -391,8 +408,7 @@ fn pending_merge(merge: &BlockedMergeView, names: &NodeNames, me: &str) -> Pendi
     }
 }
 
-// MERGED: Status of discovery: the addresses that were found, and the result of dialling each.
-
+/// Lists the addresses that discovery has found, each with the result of dialling it.
 fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
@@ -400,9 +416,10 @@ fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus 
     let reach = |address: &String| {
         let there = members.iter().find(|node| node.address == *address);
         let reach = match (there, engine.discovery().dial_result(address)) {
-            // The member may have dialled this node, which then never dials the address itself.
+            // The peer may have dialled this node, which then never dials the peer's address.
             (Some(node), _) if is_linked(&node.name) => Reach::Node(node.name.clone()),
-            // This node has not dialled the address, but peers know the member that advertises it.
+            // This node has not dialled the address, but has learned from its peers which node
+            // advertises it.
             (Some(node), Reach::Unknown) => Reach::Node(node.name.clone()),
             (_, reach) => reach,
         };
@@ -431,15 +448,16 @@ fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus 
     }
 }
 
-// MERGED: Membership summary: members by reachability, and differences between their tables.
-
-/// Membership summary, with the categories that the Erlang library CETS uses. The names are sorted,
-/// and exclude this node.
+/// The other nodes, in the categories of the Erlang library CETS. The names are sorted.
 #[derive(Default)]
 struct MembershipSummary {
+    /// Linked nodes that have all of this node's tables, with the same configurations.
     available: Vec<String>,
+    /// Nodes that have not left, but have no link with this node.
     unavailable: Vec<String>,
+    /// Available nodes with which all tables are synced.
     joined: Vec<String>,
+    /// The differences between this node's tables and those of each linked node.
     peer_tables: Vec<PeerTables>,
 }
 
@@ -471,7 +489,7 @@ fn summarize_membership(
         let unknown: Vec<String> = refused.get(name).into_iter().flatten().cloned().collect();
         if missing.is_empty() && conflicts.is_empty() {
             summary.available.push(name.clone());
-            // A table that is held apart from the peer's has not joined, even if no sync is
+            // A table whose merge with the peer is pending has not joined, even if no sync is
             // missing.
             let synced = |table: &TableStatus| {
                 !table.missing.contains(name)
@@ -489,9 +507,7 @@ fn summarize_membership(
     summary
 }
 
-// MERGED: Peers that are slow to answer, or whose links keep breaking.
-
-/// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
+/// Returns the peers whose links keep breaking, and the linked peers that reply slowly.
 fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
     let flapping = engine.driver().lock().liveness().flapping_nodes();
     let broken = flapping.into_iter().map(|(peer, breaks)| {
@@ -510,9 +526,9 @@ fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
     paths
 }
 
-/// Describes the slowness of a peer. `None` if it answers in time.
+/// Describes how slow a peer is. Returns `None` if the peer replies in time.
 fn slowness(link: &Link) -> Option<String> {
-    // A peer that hangs sends no answer to measure. So the time without one counts as well.
+    // A peer that hangs sends no reply to measure, so the age of an unanswered ping counts too.
     let took = link.slowest_reply_millis().max(link.data_ping_age());
     (took >= SLOW_REPLY_MILLIS).then(|| {
         format!(
@@ -525,13 +541,13 @@ fn slowness(link: &Link) -> Option<String> {
     })
 }
 
-// MERGED: The sites, and how far each lags behind this node.
-
+/// Lists the sites, each with its nodes and its lag behind this node. Empty if there is only one
+/// site.
 fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     let site_of = engine.membership().sites();
     let me = &engine.me().name;
     let Some(own) = site_of.get(me).filter(|own| !own.is_empty()) else { return Vec::new() };
-    // For each site: its members, and the least lag among them.
+    // For each site: its nodes, and the smallest lag among them.
     let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
     let node = engine.driver().lock();
     for known in node.nodes().others().filter(|known| !known.node.left) {

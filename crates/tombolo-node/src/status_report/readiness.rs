@@ -1,4 +1,9 @@
-//! Readable reasons why a node is not ready.
+//! Explains why a node is not ready to serve clients.
+//!
+//! The node's state machine lists its obstacles as [`UnreadyReason`]s. This module turns each into
+//! a message for the operator, such as "table users is syncing: 41,200 of 100,000 records, about 3
+//! s to go". [`join_failed`] also decides when the obstacles are permanent, so that opening a table
+//! fails instead of waiting for ever.
 
 use crate::engine::Engine;
 use crate::memory::warnings::{cannot_merge, mebibytes};
@@ -9,11 +14,11 @@ use tombolo_core::{TableId, TableView, UnreadyReason};
 use tombolo_platform::{current, timer};
 use tombolo_status::{ProgressStatus, Reach};
 
-/// Number of reasons that are listed. A node that joins may lack thousands of tables.
+/// Maximum number of reasons that are listed. A joining node may lack thousands of tables.
 const MAX_REASONS: usize = 20;
 
-/// Resolves with the reasons once the node can neither join a cluster nor begin one, and waiting
-/// has not helped.
+/// Resolves once the node has been unable to join or bootstrap a cluster for so long that waiting
+/// will not help, for example because its secret is wrong. Returns the reasons.
 pub(crate) async fn join_failed(engine: &Engine) -> String {
     let discovery = engine.discovery();
     let failing =
@@ -30,7 +35,7 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     loop {
         timer::sleep(JOIN_POLL_INTERVAL).await;
         let obstacles = engine.driver().lock().obstacles(crate::clock::monotonic());
-        // Waiting does help a node that will restart its site.
+        // Keep waiting if the node's site will start serving from its snapshots after a timeout.
         let will_restart =
             obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
         match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
@@ -43,11 +48,11 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     }
 }
 
-/// Lists the reasons why the node does not serve clients. Empty if it is ready. `is_led` is true
-/// if it serves strict tables.
+/// Lists the reasons why the node does not serve clients. Empty if the node is ready. `is_led` is
+/// true if the node has strict tables and can serve them.
 pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
     let mut unready = engine.driver().lock().unready(crate::clock::monotonic());
-    // Only tables that merge need the other nodes.
+    // A node that has only strict tables needs a Raft leader, but need not sync with its peers.
     if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
         unready.clear();
     }
@@ -62,8 +67,8 @@ pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
     if texts.is_empty() { required_tables(engine) } else { texts }
 }
 
-/// Lists the required tables that have not opened. The node machine does not count a table that is
-/// declared after the join, and the first nodes of a cluster join without any.
+/// Lists the required tables that are not open yet. The node's state machine ignores tables that
+/// are created after the join, and the first nodes of a cluster join without any table.
 fn required_tables(engine: &Engine) -> Vec<String> {
     engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()
 }
@@ -124,7 +129,7 @@ fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
     engine.view_of(&engine.table(id)?)
 }
 
-/// Describes the lack of memory that keeps a table from its peers, if there is one.
+/// Describes the lack of memory that blocks the merge of a table with a peer's copy, if any.
 fn describe_shortfall(engine: &Engine, id: TableId) -> Option<String> {
     let mut blocked = view_of(engine, id)?.blocked.into_iter();
     let (peer, shortfall) = blocked.find_map(|blocked| Some((blocked.peer, blocked.shortfall?)))?;
@@ -133,7 +138,7 @@ fn describe_shortfall(engine: &Engine, id: TableId) -> Option<String> {
     Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortfall.bytes))
 }
 
-/// The progress of filling a table.
+/// Returns the progress of a table's initial sync.
 fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
     engine.table(id)?.with_core(|table| status_report::progress(table, |_| String::new()))
 }

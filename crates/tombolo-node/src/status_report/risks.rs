@@ -1,4 +1,10 @@
-//! The risks of a cluster's set-up. Linked nodes have the same facts, and so name the same risks.
+//! Finds settings of a cluster that work now, but would lose data or availability in a failure.
+//!
+//! For example, a cluster with two voters serves its strict tables, but stops when either voter
+//! fails. Each function here tests for one such risk, and returns its danger and a remedy.
+//!
+//! The tests use the status, and the [`Profile`] that each node sends in its handshake. Linked
+//! nodes have the same profiles, so they report the same risks.
 
 use crate::memory::warnings::mebibytes;
 use crate::table::RawTable;
@@ -7,7 +13,7 @@ use std::collections::BTreeMap;
 use tombolo_core::{Consistency, NodeState, some_of};
 use tombolo_status::{FailoverScope, Risk, Status};
 
-/// The profiles of the members that this node has been linked with, and its own, by name.
+/// The profiles of this node and of all nodes that it has ever been linked with, by name.
 type Profiles = BTreeMap<String, NodeProfile>;
 
 /// Prefix of the tables in which the server keeps its users, scripts and settings.
@@ -59,7 +65,7 @@ fn risk(name: &str, danger: String, remedy: impl Into<String>) -> Risk {
     Risk { name: name.to_owned(), danger, remedy: remedy.into() }
 }
 
-/// Returns the sorted names of the members that have not left, and whose profile is `wanted`.
+/// Returns the sorted names of the nodes that have not left, and whose profile is `wanted`.
 fn nodes_with(
     status: &Status,
     profiles: &Profiles,
@@ -72,8 +78,8 @@ fn nodes_with(
     names
 }
 
-/// Returns the voters, sorted by name. Before the first strict table, these are the members that
-/// would vote, or none if that is not known yet.
+/// Returns the voters, sorted by name. Before the first strict table exists, returns the nodes that
+/// would become voters, or nothing if those are not all known yet.
 fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
     if let Some(group) = status.strict.as_ref().filter(|group| group.bootstrapped) {
         return group.voters().map(|voter| (voter.name.as_str(), voter.zone.as_deref())).collect();
@@ -82,7 +88,7 @@ fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
         return Vec::new();
     }
     let mut voters = Vec::new();
-    // A member that has left counts, because a restart begins so.
+    // A node that has left counts too, because it may only be restarting.
     for node in &status.nodes {
         let Some(profile) = profiles.get(&node.name) else { return Vec::new() };
         if profile.can_keep_log {
@@ -124,7 +130,8 @@ fn two_voters(voters: &[Voter<'_>]) -> Option<Risk> {
 fn one_zone(voters: &[Voter<'_>], is_bootstrapped: bool) -> Option<Risk> {
     let all = voters.len();
     let count = |zone: &str| voters.iter().filter(|voter| voter.1 == Some(zone)).count();
-    // A group chooses among more than two nodes, so only its choice shows a zone with half of them.
+    // Once the Raft group has chosen its voters, a zone with half of them is a risk. Before that,
+    // the group may still choose well, so only a zone with all candidates is reported.
     let least = if is_bootstrapped && all > 2 { all.div_ceil(2) } else { all.max(2) };
     let zone = voters.iter().filter_map(|voter| voter.1).find(|zone| count(zone) >= least)?;
     let danger = format!(
@@ -150,8 +157,8 @@ fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
     Some(risk("no_expect", danger, remedy))
 }
 
-/// Returns the number of members in each site. A member that has left counts, because a restart
-/// begins so.
+/// Returns the number of nodes in each site. A node that has left counts too, because it may only
+/// be restarting.
 fn sites<'a>(status: &Status, profiles: &'a Profiles) -> BTreeMap<&'a str, usize> {
     let mut sites = BTreeMap::new();
     for profile in status.nodes.iter().filter_map(|node| profiles.get(&node.name)) {
@@ -295,7 +302,8 @@ mod tests {
     use super::*;
     use tombolo_status::NodeStatus;
 
-    /// Returns the risks of a cluster at `level`, given the highest protocol of each member.
+    /// Returns the risks of a cluster at `protocol_version`, given the highest version of each
+    /// node.
     fn risks(protocol_version: u16, protocols: [u16; 3]) -> Vec<Risk> {
         let mut status = Status { protocol_version, ..Status::default() };
         let mut profiles = Profiles::new();

@@ -1,11 +1,17 @@
-//! The verdict on the cluster's state, as one word and as a summary line.
+//! Sums up the cluster as one [`ClusterState`] and one line of text.
+//!
+//! An operator reads this line first, for example "split: n1, n2 cannot reach n3, n4". If several
+//! things are wrong, the most severe one decides the state. The main distinction is between a node
+//! that has *ended*, which degrades the cluster, and one that is merely *unreachable*. The latter
+//! may still accept writes on the other side of a network partition, so the state is `split`.
 
 use crate::memory::warnings::cannot_merge;
 use std::time::SystemTime;
 use tombolo_core::{Evidence, NodeState, some_of};
 use tombolo_status::{ClusterState, NodeStatus, StrictStatus, TableStatus};
 
-/// Judges the cluster. `in_initial_sync` has the names of the linked nodes that are being filled.
+/// Returns the state of the cluster and its summary line. `in_initial_sync` has the names of the
+/// linked nodes that are in their initial sync.
 pub(crate) fn cluster_state(
     nodes: &[NodeStatus],
     tables: &[TableStatus],
@@ -18,14 +24,14 @@ pub(crate) fn cluster_state(
         return (ClusterState::Alone, format!("alone: {} knows no other node", one.name));
     }
     let split = missing_links(&present).into_iter().chain(possibly_partitioned(&present, now));
-    // A process that has ended cannot write anywhere, so its absence is not a split.
+    // A process that has ended cannot write anywhere, so its absence is not a partition.
     let ended = present.iter().filter(|node| node.state.is_presumed_ended(node.evidence));
     let ended = ended.map(|node| {
         let name = &node.name;
         let ago = seconds(node, now);
         format!("{name} has been down for {ago} s: {}", reason(node.evidence))
     });
-    // A table that lacks the memory to be filled does not converge.
+    // A table that lacks the memory for its sync is blocked, and not converging.
     let lacks_memory = |table: &TableStatus| {
         table.pending_merges.iter().any(|merge| merge.missing_memory.is_some())
     };
@@ -48,13 +54,13 @@ pub(crate) fn cluster_state(
     let unmerged = blocked.chain(tables.iter().filter_map(|table| {
         table.config_mismatch.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
     }));
-    // The most severe state comes first, because the first one with findings is the verdict.
+    // The first state with any findings is reported, so the most severe comes first.
     let findings: [(ClusterState, Vec<String>); 5] = [
         (ClusterState::Split, split.collect()),
         (ClusterState::Degraded, ended.collect()),
         (ClusterState::Converging, incomplete.chain(catching_up).collect()),
         (ClusterState::MergeBlocked, unmerged.collect()),
-        // Last, because a table that is kept apart may be the reason.
+        // This comes last, because a blocked merge may be what keeps a peer in its initial sync.
         (
             ClusterState::Converging,
             in_initial_sync.iter().map(|it| format!("{it} is in its initial sync")).collect(),
@@ -90,7 +96,7 @@ pub(crate) fn strict_suffix(group: Option<&StrictStatus>) -> &'static str {
     }
 }
 
-/// Describes missing links among the members that are up: between islands, and within an island.
+/// Describes the missing links among the nodes that are up: between sides, and within each side.
 fn missing_links(present: &[&NodeStatus]) -> Vec<String> {
     let up = present.iter().copied().filter(|node| node.state == NodeState::Up);
     let sides = sides(up.collect());
@@ -101,7 +107,7 @@ fn missing_links(present: &[&NodeStatus]) -> Vec<String> {
             (ours, theirs) => format!("{} cannot reach {}", names(ours), names(theirs)),
         });
     }
-    // Within an island, two members may reach each other only through a third one.
+    // Within a side, two nodes may reach each other only through a third one.
     for side in &sides {
         for (at, one) in side.iter().enumerate() {
             let unreached = side[at + 1..].iter().filter(|other| !are_linked(one, other));
@@ -111,13 +117,13 @@ fn missing_links(present: &[&NodeStatus]) -> Vec<String> {
     found
 }
 
-/// Groups members into islands: the connected components of the link graph.
+/// Groups nodes into the sides of a partition: the connected components of the link graph.
 fn sides(mut rest: Vec<&NodeStatus>) -> Vec<Vec<&NodeStatus>> {
     let mut sides = Vec::new();
     while !rest.is_empty() {
         let mut side = vec![rest.remove(0)];
         let mut next = 0;
-        // Breadth-first search: each new member of the island may be linked with further ones.
+        // Breadth-first search: each new node of the side may be linked with further ones.
         while let Some(one) = side.get(next).copied() {
             let (linked, others): (Vec<_>, Vec<_>) =
                 rest.into_iter().partition(|other| are_linked(one, other));
@@ -139,7 +145,7 @@ fn names(nodes: &[&NodeStatus]) -> String {
     some_of(&nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>())
 }
 
-/// Describes two members without a link, with the addresses under which they are dialled: a wrong
+/// Describes two nodes without a link. Includes their advertised addresses, because a wrong
 /// `advertise` is a common cause.
 fn unlinked(one: &NodeStatus, other: &NodeStatus) -> String {
     let names = format!("{} and {} cannot reach each other", one.name, other.name);
@@ -152,7 +158,7 @@ fn unlinked(one: &NodeStatus, other: &NodeStatus) -> String {
     format!("{names} ({}, {})", one.address, other.address)
 }
 
-/// Describes the members that are down and may be alive on the other side of a split.
+/// Describes the nodes that are down, but may be running on the other side of a network partition.
 fn possibly_partitioned(present: &[&NodeStatus], now: SystemTime) -> Vec<String> {
     let mut found = Vec::new();
     for evidence in Evidence::OF_RUNNING_PROCESS {

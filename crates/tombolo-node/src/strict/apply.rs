@@ -1,4 +1,18 @@
-//! The entries of the log as a node applies them, and the catalog that it shows meanwhile.
+//! Applies committed log entries and Raft snapshots to the strict tables.
+//!
+//! The Raft group calls [`Strict::apply`] for each entry, on the leader and the followers alike. An
+//! entry begins a leader epoch, writes one batch to a table, or changes the catalog. The last two
+//! kinds are ignored if their epoch has ended. If an entry has the reply to a request of this node,
+//! applying it wakes the caller.
+//!
+//! The applied catalog is *published* to users only under the conditions in `visible_catalog.rs`.
+//!
+//! # Snapshots
+//!
+//! A Raft snapshot is a sequence of blocks, each preceded by its length. The first block has the
+//! leader epoch and the catalog, with the configurations of all tables. Then the tables follow in
+//! the same order. Each has one block with its log position, and the blocks of a sync response with
+//! its records.
 
 use super::catalog::{Catalog, CatalogData, Change, LoggedTable, frame, malformed, parse};
 use super::epochs::LeaderEpoch;
@@ -15,18 +29,12 @@ use tombolo_data::{LogEntry, LogPosition};
 use tombolo_raft::{Capture, Stage};
 use tombolo_store::{ConcurrentStore, SnapshotStream};
 
-// MERGED: Writes and reads the strict tables as a snapshot of the Raft group.
-//
-// A snapshot is a sequence of blocks, each preceded by its length. The first block has the leader
-// epoch and the catalog, with the declarations of all tables. Then each table follows, in the
-// order of the declarations: one block with its position, and the blocks of a sync response with
-// its records.
-
 /// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
 type SavedCatalog<'a> = (CatalogData, Vec<&'a [u8]>);
 
 impl Strict {
-    /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
+    /// Applies a committed entry. Fails only if the entry is malformed, or if this node's state
+    /// differs from the leader's.
     pub(super) fn apply(&self, command: &[u8]) -> io::Result<()> {
         let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
         let is_present = |epoch: u64| epoch == self.epochs().applied().id;
@@ -49,11 +57,13 @@ impl Strict {
         }
     }
 
-    /// Adopts a reign, and gives `reply` to the callers of the one before.
+    /// Makes `epoch` the applied epoch, and gives `reply` to all callers that wait in the previous
+    /// one.
     pub(super) fn begin_epoch(&self, epoch: LeaderEpoch, reply: &Reply) {
         self.epochs().begin(epoch, || self.requests().callers().reply_to_all(reply, 0));
     }
 
+    /// Applies the writes of a batch, and then passes the logged replies to this node's callers.
     fn apply_batch(&self, table: &RawTable, entry: &[u8]) -> io::Result<()> {
         assert!(table.is_strict(), "the log writes to no table that merges");
         let me = self.me();
@@ -76,7 +86,8 @@ impl Strict {
         self.timeline().note_entry(table.now().0 as i64);
         own.into_iter()
             .for_each(|(number, done)| self.reply_to_caller(number, Reply::Executed(done), 0));
-        // A table that is dropped meanwhile loses its records.
+        // A dropped table loses its records, so an error in it does not mean that this replica
+        // differs.
         applied.or_else(|error| table.is_dropped().then_some(()).ok_or(io::Error::other(error)))
     }
 
@@ -101,8 +112,8 @@ impl Strict {
         Ok(())
     }
 
-    /// Replaces the catalog of this node. Each of `tables` is the frame of a table's `Declare`.
-    /// Tables that this node has already keep their records. Returns the tables in the same order.
+    /// Replaces the applied catalog. Each of `tables` is an encoded [`LoggedTable`]. A table that
+    /// this node already has keeps its records. Returns the tables in the same order.
     pub(super) fn replace_catalog(
         &self,
         data: CatalogData,
@@ -127,14 +138,15 @@ impl Strict {
         }
     }
 
-    /// Shows users the catalog of the last applied entry.
+    /// Shows users the applied catalog. Strict tables that are not in it are dropped.
     fn publish(&self, node: &mut Node<RegistryHost>) {
         let Some(catalog) = self.applied_catalog() else { return };
         self.engine().publish_strict_tables(node, &catalog.tables.values().collect::<Vec<_>>());
         self.visible().publish(catalog);
     }
 
-    /// Notes the age of the state. A process shows what its files have until it has caught up.
+    /// Records how far the Raft group has caught up. Publishes the catalog once when the files are
+    /// loaded, and again when the node has caught up with the log.
     pub(super) fn set_stage(&self, stage: Stage) {
         let mut node = self.engine().driver().lock();
         let is_first = self.visible().borrow().catalog().is_none();
@@ -143,28 +155,31 @@ impl Strict {
             self.publish(&mut node);
         }
         if stage == Stage::Current {
-            // The cluster time of a process jumps when it first compares its clock.
+            // Not earlier, because the cluster time of a new process can jump when it first
+            // compares its clock with its peers.
             self.timeline().resume(clocks(), self.offset());
         }
         let hinted = self.visible().set_stage(stage);
-        // Links that were made before the first catalog lack its names.
+        // Peers that linked before the first catalog have not been sent its names.
         if is_published && is_first {
             self.send_hints_to_all();
         }
         let catalog = self.applied_catalog().unwrap_or_default();
-        // Snapshots of tables that were dropped while the node was down are removed.
+        // A hinted table that the log lacks was dropped while this node was down. Have its snapshot
+        // file removed.
         if hinted.is_some_and(|names| names.iter().any(|name| catalog.named(name).is_none())) {
             self.engine().tables().note_dropped();
         }
         self.reserve_strict_names(&mut node);
     }
 
-    /// Takes in names and numbers that the log may have, further on than this node has applied.
+    /// Handles a peer's hints: names and database numbers that entries beyond the applied one may
+    /// have.
     pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
         let mut node = self.engine().driver().lock();
         if !self.is_current() {
             if self.visible().add_peer_hints(names, numbers) {
-                // A peer may have no link with the node that has told this.
+                // Pass the hints on, because a peer may have no link with their sender.
                 self.send_hints_to_all();
             }
             self.reserve_strict_names(&mut node);
@@ -175,6 +190,7 @@ impl Strict {
         self.engine().mesh().links().iter().for_each(|link| self.send_hints(link));
     }
 
+    /// Keeps other tables from using the names of published and hinted strict tables.
     pub(super) fn reserve_strict_names(&self, node: &mut Node<RegistryHost>) {
         let mut names = self.visible_names();
         names.extend(self.visible().borrow().hinted_names().into_iter().flatten().cloned());
@@ -187,9 +203,12 @@ impl Strict {
         tables.map(|table| table.name().to_owned()).collect()
     }
 
+    /// Begins a copy-on-write snapshot of all strict tables. The returned function writes the
+    /// snapshot, while further entries are applied.
     pub(super) fn snapshot(&self) -> Capture {
         let begin = |table: RawTable| {
-            // The replaced records are at most the table as it is now.
+            // No memory limit is needed: the copies of replaced records are at most the table's
+            // present size.
             let (position, records) = table.with_writer(|writer| {
                 (writer.position(), SnapshotStream::begin(writer.table, usize::MAX))
             });
@@ -216,8 +235,10 @@ impl Strict {
         })
     }
 
+    /// Replaces the state by a Raft snapshot, or by the empty state if `snapshot` is `None`.
     pub(super) fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()> {
-        // No request must be sent, or answered, by a state that is about to be replaced.
+        // Send no request until the new state is complete. The waiting callers cannot learn their
+        // results, because the snapshot skips the entries that have their replies.
         self.begin_epoch(LeaderEpoch::default(), &Reply::Uncertain);
         self.set_applied_index(0);
         let mut before = self.engine().tables().all();
@@ -235,7 +256,8 @@ impl Strict {
         } else {
             self.set_applied_catalog(None);
         }
-        // They stay until the log has caught up, because it may create them again.
+        // Tables that the snapshot lacks are emptied, not dropped: later entries may create them
+        // again.
         for table in before.iter().filter(|table| !installed.contains(&table.id())) {
             let nothing = table.begin_install();
             table.end_install(&nothing, LogPosition::default());
@@ -259,7 +281,7 @@ impl Strict {
     }
 }
 
-/// Reads the position and the records of a table, and gives them to the table.
+/// Reads one table's log position and records from a snapshot, and installs them in `table`.
 fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
     let position = postcard::from_bytes(&read_block(from)?).or(Err(malformed()))?;
     let mut installed = table.begin_install();

@@ -1,4 +1,12 @@
-//! The state of the log beside the records: the tables and their numbers. And its changes, as data.
+//! The catalog: all replicated state of the strict tables apart from their records.
+//!
+//! Every node computes the same [`Catalog`] by applying the same [`Change`]s in log order. A change
+//! is validated only when it is applied, and only against the catalog. For example, nodes A and B
+//! both request to create `locks`, with different configurations. Both changes are logged. The
+//! first creates the table, and the second fails with [`ChangeError::Mismatch`] on every node.
+//!
+//! A *number* is a database number, by which a Redis client selects a table. A *member id*
+//! identifies a node in the Raft group.
 
 use crate::persistence::snapshot::message;
 use crate::table::RawTable;
@@ -7,30 +15,34 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use tombolo_core::{ConfigHistory, Message, NewTable, TableConfig, TableId, split_name};
 
-/// Number of retired seats that are remembered.
+/// The number of retired member ids that the catalog remembers. Older ones are discarded.
 const MAX_RETIRED_IDS: usize = 1_024;
 
-/// The strict tables. It is the same on all nodes after the same entry.
+/// The strict tables and their metadata.
+///
+/// Invariant: the catalog is the same on all nodes after the same entry.
+///
+/// Invariant: every id in `data.numbers` is a key of `tables`, and no two tables have the same
+/// name.
 #[derive(Clone, Default)]
 pub(super) struct Catalog {
-    /// The tables, by their ids.
     pub(super) tables: BTreeMap<TableId, RawTable>,
     pub(super) data: CatalogData,
 }
 
-/// The part of a catalog that is plain data.
+/// The part of a catalog that is serialized as it is in a Raft snapshot.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct CatalogData {
-    /// Number of changes so far.
+    /// The number of changes that were applied, including those that failed.
     pub(super) version: u64,
-    /// The table of each number, by its id.
+    /// The id of the table that each database number selects.
     pub(super) numbers: BTreeMap<u8, u64>,
-    /// The numbers that are about to be given, by the tokens of their reservations.
+    /// The database numbers that are about to be assigned, by the tokens of their reservations.
     pub(super) reserved: BTreeMap<u64, u8>,
-    /// The seats that the nodes have or had last, with their names. The group drops those of absent
-    /// learners.
+    /// The current or last member id of each node, with the node's name. The Raft group drops a
+    /// learner that is down, but its member id is still needed to remove that node.
     pub(super) member_ids: BTreeMap<u64, String>,
-    /// The seats of the nodes that were removed, the oldest first.
+    /// The member ids of the nodes that were removed from the cluster, the oldest first.
     pub(super) retired: VecDeque<u64>,
     /// Milliseconds by which the time of the tables is ahead of the cluster time.
     pub(super) offset: i64,
@@ -45,7 +57,10 @@ impl Catalog {
         self.tables.get(&TableId(*self.data.numbers.get(&number)?))
     }
 
-    /// Makes a change, or says why it is void. `open` finds or creates a table, and declares it.
+    /// Applies a change. `open` finds or creates the local table, and sets its configuration.
+    ///
+    /// The outer error means that the change is malformed. The inner error means that it had no
+    /// effect on the tables.
     pub(super) fn change(
         &mut self,
         change: Change,
@@ -116,6 +131,7 @@ impl Catalog {
         Ok(())
     }
 
+    /// Ends the reservation with this token, if one is given. Fails if it has already ended.
     fn consume_reservation(&mut self, reservation: Option<u64>) -> Result<(), ChangeError> {
         let has_expired =
             reservation.is_some_and(|token| self.data.reserved.remove(&token).is_none());
@@ -165,58 +181,64 @@ impl Catalog {
     }
 }
 
-/// A change of the catalog. A table is given as the frame of its `Declare`.
+/// A change of the catalog, as it is logged. A table is given as an encoded [`LoggedTable`], or by
+/// its id.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Change {
-    /// Creates a table unless one has its name, and gives that a number.
+    /// Creates a table unless one has its name, and assigns `number` to the new or existing table.
     Create {
         table: Vec<u8>,
         number: Option<u8>,
         reservation: Option<u64>,
     },
-    /// Gives a number to the table with this id.
+    /// Assigns a database number to the table with this id.
     Number {
         table: u64,
         number: u8,
         reservation: Option<u64>,
     },
-    /// Gives a table its next epoch.
+    /// Sets a table's configuration. It must be the next configuration version.
     Alter(Vec<u8>),
     Drop(u64),
+    /// Keeps all nodes from giving `number` to a table that is not strict. `token` is random.
     Reserve {
         token: u64,
         number: u8,
     },
+    /// Ends the reservation with this token.
     Release(u64),
-    /// Retires seats, unless another than `after` was retired last. Two removals that are harmless
-    /// each could take the last voters together.
+    /// Retires member ids for good. Fails unless `after` is the id that was retired last: two
+    /// removals that are each harmless could together remove too many voters.
     Retire {
         member_ids: BTreeSet<u64>,
         after: Option<u64>,
     },
+    /// Sets [`CatalogData::offset`].
     Offset(i64),
+    /// Sets [`CatalogData::member_ids`].
     MemberIds(BTreeMap<u64, String>),
-    /// Drops the table with this id, unless the log has written to it.
+    /// Drops the table with this id, unless the table has ever had a write.
     DropUnwritten(u64),
 }
 
 /// The reason why a change has had no effect.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ChangeError {
-    /// The table has this other declaration, as a frame.
+    /// The table exists with another configuration. Contains its encoded [`LoggedTable`].
     Mismatch(Vec<u8>),
-    /// The number is that of the table with this name.
+    /// The database number belongs to the table with this name.
     Taken(String),
     /// There are too many tables.
     Full,
-    /// The table, its epoch or the reservation is gone, or another removal has come first.
+    /// The table was dropped or altered meanwhile, the reservation has expired, or another removal
+    /// came first.
     Outdated,
 }
 
-/// The answer to a change: the version of the catalog that has it.
+/// The result of a change: the version of the catalog that first includes it.
 pub(super) type ChangeResult = Result<u64, ChangeError>;
 
-/// A table as the log names it.
+/// A table's name and configuration, as the log stores them: encoded as a `Declare` message.
 pub(super) struct LoggedTable {
     pub(super) full_name: String,
     pub(super) config: TableConfig,
@@ -243,12 +265,14 @@ impl LoggedTable {
     }
 }
 
+/// Encodes a message as a frame of the wire protocol.
 pub(super) fn frame(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::new();
     tombolo_wire::encode_message(&mut bytes, message);
     bytes
 }
 
+/// Reverses [`frame`].
 pub(super) fn parse(frame: &[u8]) -> io::Result<Message> {
     Ok(message(frame).map_err(io::Error::other)?.ok_or_else(malformed)?.0)
 }

@@ -1,4 +1,20 @@
-//! The asker's side of the changes of the catalog, and the removal of a voter.
+//! Requests changes of the catalog: creates, alters and drops strict tables, and removes voters.
+//!
+//! A change is sent like any other request, and its result comes from applying the log. The
+//! requester then gives the linked nodes a moment to publish the change too, so that a client which
+//! switches nodes usually finds its table.
+//!
+//! # Reserving a database number
+//!
+//! The log cannot reach a node that is cut off. Suppose that A assigns database 4 to the strict
+//! table `locks`, while C is cut off and gets `SELECT 4`. C would create an eventual table, and its
+//! clients would take locks that are not strict. So A first logs a [`Reservation`], and goes on
+//! only when every node has confirmed it.
+//!
+//! # Removing a voter
+//!
+//! [`Strict::retire`] logs the node's member ids as retired, and waits until the group has taken
+//! their votes. It refuses if the remaining voters would have no majority.
 
 use super::catalog::{Change, ChangeError, ChangeResult, LoggedTable};
 use super::state::{Message, Strict, encode, executed_reply};
@@ -21,11 +37,11 @@ use tombolo_platform::random;
 use tombolo_platform::timer::{sleep, timeout};
 use tombolo_raft::Stage;
 
-/// A number that no member gives to a table meanwhile; from
-/// [`Admin::reserve`](crate::admin::Admin::reserve). It is free again when this is dropped.
+/// A database number that no node assigns to another table while this value exists. Dropping it
+/// releases the number. Get one from [`Admin::reserve`](crate::admin::Admin::reserve).
 pub struct Reservation {
     strict: Arc<Strict>,
-    /// `None` once the log has used it up.
+    /// `None` once a change of the catalog has consumed the reservation.
     token: Option<u64>,
 }
 
@@ -39,7 +55,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let Some(token) = self.token else { return };
         let strict = Arc::clone(&self.strict);
-        // After an error the leader lets the reservation lapse.
+        // If the release fails, the leader ends the reservation after a timeout.
         let release = async move {
             _ = strict.change(Change::Release(token), RESERVATION_CONFIRM_TIMEOUT).await
         };
@@ -48,7 +64,7 @@ impl Drop for Reservation {
 }
 
 impl Strict {
-    /// Has the log make a change. When this returns, this node shows it.
+    /// Logs a change, and waits until this node has applied it.
     pub(super) async fn change(
         self: &Arc<Self>,
         change: Change,
@@ -60,7 +76,7 @@ impl Strict {
             .expect("this node has encoded it"))
     }
 
-    /// Makes a change, and gives the linked nodes a moment to show it too.
+    /// Logs a change, and then waits briefly until the linked nodes have published it too.
     async fn change_for_all(
         self: &Arc<Self>,
         change: Change,
@@ -73,14 +89,15 @@ impl Strict {
         Ok(result)
     }
 
-    /// Returns the members that have not confirmed within `span` that they show a version of the
-    /// catalog. Members that have left, and programs without strict tables, are not asked.
+    /// Asks the other nodes to confirm that they have published `version` of the catalog. Returns
+    /// those that have not done so within `span`. Nodes that have shut down, and applications that
+    /// were built without strict tables, are left out.
     async fn unconfirmed_nodes(&self, version: u64, span: Duration) -> Vec<String> {
         let began = Instant::now();
         let mut unconfirmed = Vec::new();
         for name in self.remaining_nodes().into_iter().filter(|name| !self.group().abstains(name)) {
             let mut has_confirmed = false;
-            // A new reign ends all waits for replies.
+            // A new leader epoch ends all waits with `Reply::Retry`, so repeat the request then.
             while !has_confirmed && let Some(link) = self.engine().mesh().named(&name) {
                 let left = span.saturating_sub(began.elapsed());
                 let Ok(Some(reply)) =
@@ -95,7 +112,7 @@ impl Strict {
         unconfirmed
     }
 
-    /// Returns the names of the other members that have not said goodbye.
+    /// Returns the names of the other nodes, except those that have shut down cleanly.
     fn remaining_nodes(&self) -> Vec<String> {
         let node = self.engine().driver().lock_for(None);
         let staying = node.nodes().others().filter(|known| !known.node.left);
@@ -110,8 +127,9 @@ impl Strict {
         Some(self.requests().callers().wait(caller, || {}).await?.0)
     }
 
-    /// Answers a request once this node shows a version of the catalog. The answer follows the
-    /// declarations of all tables that this node has created before.
+    /// Replies to the request `id` once this node has published `version` of the catalog. On the
+    /// link, the reply follows the configurations of all tables that this node created before. So
+    /// the requester learns of any table that already has the reserved number.
     pub(super) fn reply_when_visible(self: &Arc<Self>, version: u64, id: RequestId) {
         let strict = Arc::clone(self);
         self.engine().spawn(async move {
@@ -156,14 +174,15 @@ impl Strict {
             Ok(result) => {
                 result.unwrap_or_else(|_| unreachable!("a number is reserved at any time"))
             }
-            // A reservation alone changes nothing that lasts.
+            // A reservation expires by itself, so an uncertain one can be reported as a plain
+            // failure.
             Err(CatalogError::Uncertain(_)) => {
                 return Err(CatalogError::NoMajority(self.unavailable()));
             }
             Err(other) => return Err(other),
         };
         let mut unconfirmed = self.unconfirmed_nodes(version, RESERVATION_CONFIRM_TIMEOUT).await;
-        // A member may have said goodbye meanwhile.
+        // A node may have shut down meanwhile.
         unconfirmed.extend(self.uninformed_stopped_nodes());
         match unconfirmed.first() {
             Some(name) => refusal(name, "is down", "try again when it is back"),
@@ -171,8 +190,9 @@ impl Strict {
         }
     }
 
-    /// Returns the members that have said goodbye, and could serve another table under a number
-    /// when they return. They may have a dropped one, or a disk that does not know of the group.
+    /// Returns the nodes that have shut down, and could serve another table under a database number
+    /// when they return. Such a node may still have a table that was dropped since, or a data
+    /// directory that does not know of the Raft group.
     fn uninformed_stopped_nodes(&self) -> Vec<String> {
         let node = self.engine().driver().lock_for(None);
         let has_dropped = !node.dropped().is_empty();
@@ -186,7 +206,7 @@ impl Strict {
         names
     }
 
-    /// Creates a table unless it exists, and gives it a number.
+    /// Creates a strict table unless it exists, and assigns it a database number if one is given.
     pub(crate) async fn create(
         self: &Arc<Self>,
         name: &str,
@@ -205,7 +225,7 @@ impl Strict {
         }
         let (number, mut reserved) =
             number.map_or((None, None), |(it, reservation)| (Some(it), reservation));
-        // A count could repeat after a recovery.
+        // The generation is random, because a counter could repeat after a recovery of the group.
         let full_name = full_name(name, random() as u32 | FIRST_STRICT_GENERATION);
         let logged =
             LoggedTable { full_name, config: config.clone(), history: ConfigHistory::default() };
@@ -227,7 +247,8 @@ impl Strict {
         })
     }
 
-    /// Gives a table a number, unless it is dropped.
+    /// Assigns a database number to a table. Fails if another table has the number, or if the table
+    /// was dropped.
     pub(crate) async fn give_number(
         self: &Arc<Self>,
         table: &RawTable,
@@ -244,7 +265,8 @@ impl Strict {
         })
     }
 
-    /// Gives a table its next epoch. Returns false if another change has come first.
+    /// Sets a table's next configuration. Returns false if the table was altered or dropped
+    /// meanwhile.
     pub(crate) async fn alter(
         self: &Arc<Self>,
         table: &RawTable,
@@ -274,20 +296,22 @@ impl Strict {
         self.change_for_all(Change::DropUnwritten(table.id().0), leader_timeout).await.map(drop)
     }
 
-    /// Returns the seats of a node in the group, or else the one that it had last.
+    /// Returns the member ids of a node in the Raft group. If it has none, returns its last logged
+    /// id.
     fn member_ids_of(&self, name: &str) -> BTreeSet<u64> {
         let present = self.group().seats_of(name);
         let Some(catalog) = self.applied_catalog().filter(|_| present.is_empty()) else {
             return present;
         };
-        // A seat that the group still has may be in use under another name.
+        // A logged id that the group still has may be in use under another name.
         let in_use = self.group().seats();
         let logged =
             catalog.data.member_ids.iter().filter(|(member_id, _)| !in_use.contains_key(member_id));
         logged.filter(|(_, known)| *known == name).map(|(member_id, _)| *member_id).collect()
     }
 
-    /// Takes the vote of a node for good. Returns false if it has no seat.
+    /// Removes a node from the Raft group for good, and waits until it no longer votes. Returns
+    /// false if the node has no member id.
     pub(crate) async fn retire(self: &Arc<Self>, name: &str) -> Result<bool, CatalogError> {
         let member_ids = self.member_ids_of(name);
         let is_bootstrapped = self.group().status().is_some_and(|status| status.bootstrapped);
@@ -297,7 +321,7 @@ impl Strict {
         if member_ids.is_empty() || !is_bootstrapped {
             return Ok(false);
         }
-        // Each further attempt follows the removal of another node.
+        // An attempt fails only if another node was removed meanwhile, so this loop ends.
         while self.try_retire(name, &member_ids).await?.is_err() {}
         let began = Instant::now();
         while member_ids.iter().any(|member_id| self.group().votes(*member_id)) {
@@ -312,7 +336,8 @@ impl Strict {
         Ok(true)
     }
 
-    /// Logs seats as retired, if the voters can spare them beside those that are retired already.
+    /// Logs `member_ids` as retired. Refuses if the voters would have no majority without these ids
+    /// and those that are retired already.
     async fn try_retire(
         self: &Arc<Self>,
         name: &str,
@@ -338,7 +363,8 @@ impl Strict {
         Ok(())
     }
 
-    /// Takes the vote of an absent node, until it returns. Returns false if it has no seat.
+    /// Takes away the vote of a node that is down, until it returns. Returns false if the node has
+    /// no member id.
     pub(crate) fn dismiss(&self, name: &str) -> bool {
         self.group().dismiss(name);
         !self.group().seats_of(name).is_empty()

@@ -1,4 +1,7 @@
-//! The stand-in for strict tables in a build without their feature.
+//! Replaces the module `strict` in a build without the Cargo feature `strict`.
+//!
+//! It has the same interface, so that its callers need no `cfg`. It has no tables, and refuses to
+//! create any.
 
 use crate::engine::Engine;
 use crate::error::{CatalogError, StartError, WriteError};
@@ -43,7 +46,7 @@ impl StrictEndpoint for Strict {
     fn greet(&self, _: &Link) {}
 
     fn receive(&self, link: &Link, message: &[u8]) -> bool {
-        // The answer tells the peer not to wait for this node.
+        // An empty reply tells the peer that this node takes no part in the Raft group.
         if !message.is_empty() {
             link.send_strict(true, &[]);
         }

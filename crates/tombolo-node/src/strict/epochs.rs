@@ -28,8 +28,9 @@ pub(super) const NO_EPOCH: u64 = 0;
 /// Invariant: `applied` changes only together with a reply to all waiting callers. So a caller that
 /// has registered while it [borrowed](Epochs::applied) an epoch always learns when that epoch ends.
 ///
-/// Invariant: `claimed` is [`NO_EPOCH`] unless this node may execute requests, and an epoch's claim
-/// is ended only by [`Epochs::resign`] with its id, or by a newer claim.
+/// Invariant: a claim ends only by [`Epochs::resign`] with its id, or by a newer claim. So a late
+/// failure in an old epoch never ends a newer one. A claim can outlast this node's Raft leadership,
+/// but then nothing is committed or confirmed under it.
 #[derive(Default)]
 pub(super) struct Epochs {
     applied: watch::Sender<LeaderEpoch>,

@@ -1,4 +1,9 @@
-//! The node as its group sees it, and the start of both.
+//! Starts the strict tables, and receives the calls of the Raft group and of the links.
+//!
+//! `tombolo-raft` knows nothing about tables or sockets. It calls a [`Host`] to send a message, to
+//! apply an entry, or to make a snapshot. The links know nothing about Raft, and pass its messages
+//! to a [`StrictEndpoint`]. [`GroupHost`] implements both traits, and hands the calls on to
+//! [`Strict`].
 
 use super::catalog::Change;
 use super::state::{Command, Message, Refusal, Strict, encode};
@@ -16,7 +21,8 @@ use std::sync::{Arc, Weak};
 use tombolo_core::{RequestId, TableId};
 use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
 
-/// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
+/// The minimum number of sequence numbers that each table skips when the group is recovered. It
+/// exceeds the number of writes that the lost log can have had beyond this node's.
 const MIN_SKIPPED_SEQS: u64 = 1 << 32;
 
 /// The folder of the group in the data directory.
@@ -28,8 +34,10 @@ pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
     Group::unreadable_file(&dir.join(FOLDER)).map_or(Ok(()), unreadable)
 }
 
-/// Starts the strict tables of a node. `dir` is its data directory with the lock on it, and `names`
-/// are those of the strict tables that have a snapshot there.
+/// Starts the strict tables of a node, with the tasks of its Raft group.
+///
+/// `dir` is the data directory, together with a value that keeps the directory locked. `names` are
+/// the strict tables that have a snapshot file there.
 pub(crate) fn start(
     engine: &Arc<Engine>,
     dir: Option<(PathBuf, impl Send + Sync + 'static)>,
@@ -55,7 +63,7 @@ pub(crate) fn start(
     });
     let watched = Arc::clone(&strict);
     engine.spawn(async move {
-        // Only a panic ends the group before its node.
+        // The group stops before its node only if it has panicked.
         watched.ended().await;
         watched.engine().stop(StopReason::Panicked);
     });
@@ -71,7 +79,7 @@ pub(crate) fn start(
 }
 
 impl Strict {
-    /// Takes in a message of a peer. Returns false if it is malformed.
+    /// Handles a message from a peer. Returns false if the message is malformed.
     fn receive(self: &Arc<Self>, link: &Link, message: &[u8]) -> bool {
         let Ok((head, rest)) = postcard::take_from_bytes(message) else {
             return message.is_empty()
@@ -107,8 +115,9 @@ impl Strict {
         true
     }
 
-    /// Tells a peer the names and numbers of the strict tables, if this node knows of a group.
-    /// Even without any, the peer then gives no number to another table.
+    /// Sends a peer the names and database numbers of the strict tables, if this node knows of a
+    /// Raft group. Even empty lists are useful: the peer then assigns no database number until it
+    /// has caught up with the log.
     pub(super) fn send_hints(&self, link: &Link) {
         let is_bound = self.group().is_bound();
         let names = self.visible_names();
@@ -125,7 +134,8 @@ impl Strict {
     }
 }
 
-/// The host of the group, and the end of the links. It does nothing once the node is gone.
+/// Passes the calls of the Raft group and of the links to [`Strict`]. The reference is weak,
+/// because [`Strict`] owns the group. Once the node is gone, calls do nothing or fail.
 struct GroupHost(Weak<Strict>);
 
 impl GroupHost {
@@ -148,10 +158,11 @@ impl Host for GroupHost {
     fn surroundings(&self) -> Surroundings {
         let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
         let engine = strict.engine();
-        // The members belong to no table, so a large transaction does not hold them up.
+        // Reading the membership uses no table, so it need not wait for a large transaction.
         let node = engine.driver().lock_for(None);
         let nodes = node.nodes();
-        // Those that return after a goodbye must not be a second majority.
+        // Count the nodes that have shut down too, if they can keep a log. Otherwise they could
+        // form a second majority when they return.
         let counted = nodes.others().filter(|known| {
             !known.node.left || engine.membership().can_keep_log(&known.node.id.name)
         });
@@ -206,8 +217,9 @@ impl Host for GroupHost {
 
     fn skip_lost(&self) -> io::Result<()> {
         let strict = self.strict()?;
-        // The numbers go on from the time in microseconds, which also outruns those of a recovery
-        // that this node has not heard of. So no fencing token is given twice.
+        // Sequence numbers serve as fencing tokens, so none may be used twice. Continuing from the
+        // time in microseconds also passes the numbers of an earlier recovery that this node does
+        // not know of.
         let least = now().0 * 1_000;
         for table in strict.engine().tables().all().iter().filter(|table| table.is_strict()) {
             table.peek_core(|it| {

@@ -1,5 +1,21 @@
-//! The back end of the sequencer for strict tables. A term is a reign, and a round becomes one
-//! entry of the log.
+//! The leader's side of strict tables: executes requests in batches, and proposes their entries.
+//!
+//! The [`Sequencer`] queues the requests of each table, and drives this module through [`Backend`].
+//! Its *term* is the leader epoch. Suppose that `INCR n`, `GET n` and a barrier wait for one table:
+//!
+//! 1. `prepare` waits until this node has applied the beginning of its epoch, and its time is
+//!    valid.
+//! 2. `compute` executes the requests in order, without changing the table. It builds one log
+//!    entry, with the time, the new value of `n`, and the reply to `INCR`.
+//! 3. `commit` proposes the entry. Afterwards it sends the replies to `GET` and the barrier as
+//!    messages, because they wrote nothing. A batch without an entry instead has a majority confirm
+//!    that this node still leads.
+//!
+//! Invariant: a batch is computed on the state to which its entry is applied. A table has one batch
+//! at a time, and a leader that does not know whether an entry was committed begins a new epoch.
+//!
+//! This file also has the periodic task of every node, in which the leader proposes its own changes
+//! of the catalog: a new time offset, the end of an expired reservation, and the member ids.
 
 use super::catalog::{Catalog, Change};
 use super::epochs::{LeaderEpoch, NO_EPOCH};
@@ -19,47 +35,46 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tombolo_core::{Millis, Refused, Reply, RequestId, TableId};
 use tombolo_platform::{random, task};
 
-/// Size of an entry from which its round takes no further request.
+/// The size of a log entry from which its batch takes no further request.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// Milliseconds by which the time of a table may lag for a barrier while no key is due, so that
-/// most reads need no entry.
+/// How far a table's time may lag in a batch without calls, as long as no key is due to expire. So
+/// most barriers need no log entry.
 const MAX_BARRIER_LAG_MS: u64 = 10;
 
-/// Number of absent nodes whose seats the catalog keeps.
+/// The maximum number of nodes outside the Raft group whose last member ids the catalog keeps.
 const MAX_ABSENT_IDS: usize = 256;
 
-// MERGED: The work that a member of the group does by the clock, and the further work of its
-// leader.
-
-/// The work of a table that needs a round, and has no call.
+/// The work that needs a batch of a table, but has no call to execute.
 #[derive(Default, PartialEq)]
 pub(crate) struct PendingWork {
-    /// The barriers, each with its reign.
+    /// The waiting read barriers, each with its leader epoch.
     barriers: Vec<(RequestId, u64)>,
     needs_gc: bool,
 }
 
-/// The result of a round.
+/// A batch that was executed, and waits for its commit.
 pub(crate) struct ComputedBatch {
-    /// The command for the log, if the round has written, or time has passed.
+    /// The log entry, if the batch has written or must advance the table's time.
     command: Option<Vec<u8>>,
     /// The replies to the requests that wrote nothing.
     replies: Vec<(RequestId, Reply)>,
 }
 
-/// The state of the leader's work.
+/// The state that the leader keeps between two ticks.
 #[derive(Default)]
 struct LeaderTasks {
-    /// The entry that is on its way.
+    /// The task that proposes the leader's own change of the catalog. There is at most one.
     proposing: Option<JoinHandle<()>>,
-    /// The time at which this leader first saw each reservation.
+    /// The time at which this leader first saw each reservation, by token.
     reserved: BTreeMap<u64, Instant>,
 }
 
 impl Strict {
-    /// Begins a reign whenever this node leads without one. A new link ends a reign too, because a
-    /// request or a reply may have been lost with the link before it.
+    /// Begins a leader epoch whenever this node is the Raft leader and has none. Never returns.
+    ///
+    /// The group reports a new `tenure` after each election, and after each new link. A new link
+    /// needs a new epoch, because a request or a reply may have been lost with the previous link.
     pub(super) async fn maintain_epoch(self: Arc<Self>) {
         let mut leader = self.group().leader();
         let mut claimed = self.epochs().watch_claimed();
@@ -89,7 +104,8 @@ impl Strict {
         }
     }
 
-    /// Asks for an entry in each table in which a key is due: only entries move a table's time.
+    /// Requests a batch for each table in which a key is due to expire. Only a log entry advances a
+    /// table's time.
     fn expire_due_keys(self: &Arc<Self>) {
         let time = self.next_time();
         let is_due = |table: &&RawTable| table.has_expired_unlogged(time);
@@ -104,7 +120,8 @@ impl Strict {
         Millis(self.time().time.min(self.timeline().limit()).max(0) as u64)
     }
 
-    /// Appends a change of the catalog to the log. Returns false if the bytes are no change.
+    /// Proposes an encoded change of the catalog, or ignores it if it is for another epoch. Returns
+    /// false if the change is malformed.
     pub(super) fn propose_change(
         self: &Arc<Self>,
         id: RequestId,
@@ -124,15 +141,17 @@ impl Strict {
         true
     }
 
-    /// Adds a step of upkeep to the next round of a table, if this node leads.
+    /// Adds a step of garbage collection to the table's next batch, if this node is the leader.
     pub(crate) fn request_garbage_collection(self: &Arc<Self>, table: &RawTable) {
         if self.term(table).is_some() {
             self.requests().change_background_work(self, table, |work, _| work.needs_gc = true);
         }
     }
 
-    /// Takes in a request. One of an earlier reign is dropped: its asker is about to learn that.
-    /// One without a call is a barrier.
+    /// Queues a request on the leader. A request with an empty call is a read barrier.
+    ///
+    /// A request of another epoch is dropped. Its requester will apply the beginning of a newer
+    /// epoch, and then send the request again.
     pub(super) fn accept_request(self: &Arc<Self>, table: TableId, job: Job<()>) {
         if job.term != self.epochs().claimed() {
             return;
@@ -149,7 +168,8 @@ impl Strict {
         });
     }
 
-    /// Takes the barriers of a reign, and returns their replies. Those of earlier ones are dropped.
+    /// Removes the barriers of `epoch` from `work`, and returns their replies. Also discards the
+    /// barriers of epochs that have ended.
     fn take_barriers(&self, work: &mut PendingWork, epoch: u64) -> Vec<(RequestId, Reply)> {
         let taken = work.barriers.extract_if(.., |(_, of)| *of == epoch);
         let replies = taken.map(|(id, _)| (id, executed_reply(&[]))).collect();
@@ -157,7 +177,8 @@ impl Strict {
         replies
     }
 
-    /// Answers barriers while the time of their table stands still for a long call.
+    /// Replies to barriers outside of a batch, so that reads do not wait for a long call. The time
+    /// of their table stands still during that call.
     fn confirm_in_background(self: &Arc<Self>, epoch: u64, replies: Vec<(RequestId, Reply)>) {
         let strict = Arc::clone(self);
         self.spawn(async move {
@@ -165,7 +186,8 @@ impl Strict {
         });
     }
 
-    /// Commits a round, or has the reign confirmed, and then sends the replies that are not logged.
+    /// Commits the batch's entry, or without an entry has a majority confirm this leader. Then
+    /// sends the replies that are not in the entry. On failure, ends the epoch.
     async fn commit_and_reply(
         &self,
         epoch: u64,
@@ -178,12 +200,12 @@ impl Strict {
         };
         match index.ok().filter(|_| self.epochs().applied().id == epoch) {
             Some(index) => replies.into_iter().for_each(|(id, it)| self.send_reply(id, it, index)),
-            // The state that a further round would be computed on is unknown.
+            // The entry may or may not be committed, so the state for the next batch is unknown.
             None => self.epochs().resign(epoch),
         }
     }
 
-    /// Sends a reply that holds once its asker has applied the entry `index`.
+    /// Sends a reply, which the requester may use once it has applied the entry `index`.
     pub(super) fn send_reply(&self, id: RequestId, reply: Reply, index: u64) {
         if id.origin == self.me() {
             self.reply_to_caller(id.number, reply, index);
@@ -196,7 +218,9 @@ impl Strict {
         }
     }
 
-    /// Never returns.
+    /// Runs the periodic work of every node: detects outages, reports the time to the leader, and
+    /// notices this node's removal. On the leader, also proposes changes of the catalog. Never
+    /// returns.
     pub(super) async fn run_periodic_tasks(self: Arc<Self>) {
         let mut leaders = self.group().leader();
         let mut visible = self.visible().subscribe();
@@ -216,7 +240,8 @@ impl Strict {
                 self.outages().notify();
             }
             let time = self.time();
-            // A node without rounds must also see its clock leave and come back.
+            // Called for its side effect: a node that executes no batch must also notice when its
+            // clock jumps.
             self.is_offset_suspect();
             let leader = leaders.borrow_and_update().clone();
             let catalog = self.applied_catalog();
@@ -248,6 +273,7 @@ impl Strict {
         names.filter(|name| *name != self.engine().me().name).collect()
     }
 
+    /// Handles the time that the node `name` has reported to this leader.
     pub(super) fn receive_time_report(&self, name: &str, report: TimeReport) {
         let others = self.other_voters();
         let mut timeline = self.timeline();
@@ -258,7 +284,7 @@ impl Strict {
         }
     }
 
-    /// Proposes the next entry that is the leader's own concern, unless one is on its way.
+    /// Proposes the next change of the catalog that no client requests, unless one is in flight.
     fn propose_own_change(self: &Arc<Self>, tasks: &mut LeaderTasks, time: TimeReport) {
         let catalog = self.applied_catalog();
         let change = catalog.as_ref().and_then(|catalog| self.next_change(tasks, catalog, time));
@@ -266,13 +292,15 @@ impl Strict {
             return;
         }
         let strict = Arc::clone(self);
-        // After an error a later tick decides anew.
+        // Errors are ignored, because a later tick computes the change again.
         if let Some(change) = change {
             tasks.proposing =
                 Some(task::spawn(async move { _ = strict.change(change, STRICT_TICK).await }));
         }
     }
 
+    /// Returns the most urgent change that the catalog needs: a new time offset, the end of an
+    /// expired reservation, or the current member ids.
     fn next_change(
         &self,
         tasks: &mut LeaderTasks,
@@ -294,7 +322,8 @@ impl Strict {
         offset.map(Change::Offset).or(release).or(member_ids.map(Change::MemberIds))
     }
 
-    /// Returns the seats of the group, and the logged ones of known nodes that have none there.
+    /// Returns the member ids of the Raft group, and the logged ids of known nodes that are no
+    /// longer in the group.
     fn member_ids_to_log(&self, catalog: &Catalog) -> BTreeMap<u64, String> {
         let present = self.group().seats();
         let mut member_ids = catalog.data.member_ids.clone();
@@ -311,12 +340,12 @@ impl Strict {
 
 impl Backend for Strict {
     type Ticket = ();
-    /// The index of the entry that the caller's node must apply before the reply holds.
+    /// The index of the entry that the caller's node must apply before it uses the reply.
     type ReplyDetail = u64;
     type BackgroundWork = PendingWork;
     type Computed = ComputedBatch;
 
-    // Each commit costs a flush of the disks.
+    // Each commit flushes the disks, so it pays to wait for more calls.
     const GATHER_THRESHOLD: usize = 8;
 
     fn sequencer(&self) -> &Sequencer<Strict> {
@@ -335,14 +364,15 @@ impl Backend for Strict {
         let epoch = batch.term();
         let mut claimed = self.epochs().watch_claimed();
         let mut epochs = self.epochs().watch_applied();
-        // Everything before the beginning of a reign is applied with it.
+        // Once the beginning of the epoch is applied, so is every earlier entry.
         tokio::select! {
             biased;
             _ = claimed.wait_for(|claimed| *claimed != epoch) => return false,
             _ = epochs.wait_for(|begun| begun.id == epoch) => {}
             () = tokio::time::sleep(STRICT_EXPIRY_INTERVAL) => return false,
         }
-        // A lease that began at a wrong time would end at one.
+        // Wait while the time is in doubt: a lock that began at a wrong time would end at a wrong
+        // time.
         let time = self.time().time;
         if !self.is_current() || !self.timeline().allows(time) || self.is_offset_suspect() {
             tokio::time::sleep(STRICT_EXPIRY_INTERVAL / 50).await;
@@ -378,7 +408,7 @@ impl Backend for Strict {
         if needs_gc && table.with_writer(|writer| writer.collect_garbage_into(&mut entry)) {
             self.request_garbage_collection(table);
         }
-        // A job that has come since would get a time that lags.
+        // A job that arrived after `has_jobs` was read must wait, because the entry's time may lag.
         if has_jobs {
             batch.execute(|job, execution| {
                 replies
@@ -390,7 +420,8 @@ impl Backend for Strict {
                 }
             });
         }
-        // A reply may depend on the round's time, which only an entry makes a fact.
+        // A reply may depend on the batch's time, for example if it treats a key as expired. That
+        // time must be logged first, or a later leader could show the key again.
         let needs_time = !replies.is_empty() || needs_gc && table.has_expired_unlogged(time);
         let is_logged = entry.has_written() || needs_time && entry.time() > table.now();
         ComputedBatch { command: is_logged.then(|| entry.finish()), replies }
@@ -410,7 +441,8 @@ impl Backend for Strict {
     }
 }
 
-/// Executes a request in an entry. Returns its reply, unless it has written or is not wanted.
+/// Executes a request, and adds its writes to `entry`. Returns the reply if it must be sent as a
+/// message. Returns `None` if the reply is in the entry, or if the request was cancelled.
 fn execute(
     table: &RawTable,
     entry: &mut tombolo_data::LogEntryBuilder<'_>,

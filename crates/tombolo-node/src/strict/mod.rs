@@ -1,11 +1,36 @@
-//! Strict tables: the shell between a node and its Raft group (rule 17).
+//! Strict tables: connects a node to the Raft group of `tombolo-raft` (rule "Strict tables").
 //!
-//! A leader begins a *reign* by an entry of the log. A request names the reign that its asker
-//! knows, is sent once, and is executed only in that reign. The asker applies the log like any
-//! node, so it finds there either its answer, or the beginning of another reign. Only in the second
-//! case does it send the request again. So no node has to remember requests.
+//! All strict tables share one Raft log. The log contains effects, not commands: the leader
+//! executes a request, and logs the resulting writes together with the reply.
 //!
-//! The log also owns the catalog: which tables there are, their declarations and their numbers.
+//! # Retrying without duplicates
+//!
+//! Suppose that node B forwards `INCR n`, and the leader A fails before it replies. A blind retry
+//! could increment `n` twice. So each leader opens a *leader epoch* by committing an entry with a
+//! random id. A request names the epoch that its requester has applied, is sent once in that epoch,
+//! and can take effect only in that epoch. B keeps applying the log. If B finds its reply first,
+//! the request is done. If B finds a new epoch first, the request can never commit, and B sends it
+//! again. No node has to remember past requests.
+//!
+//! # The catalog
+//!
+//! The log also owns the *catalog*: which strict tables exist, their configurations, and their
+//! database numbers (as in `SELECT 4`). So a partition cannot make two tables out of one.
+//!
+//! # Files
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `state`, `epochs` | [`Strict`], its log entries and messages, and its leader epochs |
+//! | `requests` | sending a request, and waiting for its reply; whether this node can serve |
+//! | `leader` | executing batches of requests, and proposing their entries |
+//! | `apply` | applying committed entries and Raft snapshots |
+//! | `catalog`, `catalog_changes` | the catalog, and how a node requests a change of it |
+//! | `visible_catalog` | the catalog that users see while a node catches up |
+//! | `timeline` | the time by which keys expire |
+//! | `host` | the start, and the callbacks of the Raft group and of the links |
+//!
+//! A build without the Cargo feature `strict` compiles `disabled.rs` in place of this module.
 
 mod apply;
 mod catalog;

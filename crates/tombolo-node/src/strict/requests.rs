@@ -1,4 +1,26 @@
-//! The caller's side of a request.
+//! The requester's side of a request to a strict table, and whether this node can serve.
+//!
+//! # A request
+//!
+//! Suppose that a client of node B sends `INCR n`, and that A leads epoch 81. B registers the
+//! caller, sends the request to A once, and waits. One of these things happens:
+//!
+//! - B applies an entry that contains its reply, and returns the reply.
+//! - The request wrote nothing, so A sends the reply in a message with a log index. B returns the
+//!   reply once it has applied that index. A *barrier* is such a request without a call: after it,
+//!   B's replica has every write that was committed before.
+//! - B applies the beginning of another epoch. The request had no effect, and B sends it again.
+//! - B installs a snapshot, or has no leader for too long. B cannot tell whether the request took
+//!   effect, and returns [`WriteError::Uncertain`].
+//!
+//! # Availability
+//!
+//! A node has an *outage* when it has not kept up with a leader for longer than an election takes.
+//! Its clients should then move to another node, but only if another node can serve them. So each
+//! node that serves says so by a [`ServingAnnouncement`].
+//!
+//! A node that has not caught up with the log also cannot be sure which tables exist. The last
+//! methods of [`Strict`] here report that, from the hints in the [`CatalogView`].
 
 use super::state::{Message, Strict, encode};
 use super::visible_catalog::CatalogView;
@@ -21,17 +43,14 @@ use tombolo_platform::timer::{sleep, timeout};
 use tombolo_raft::Stage;
 use tombolo_status::StrictStatus;
 
-/// Number of such looks that must have failed before an outage. A node that was busy or suspended
-/// has not looked meanwhile.
+/// The number of consecutive ticks without a leader before an outage is reported. Elapsed time
+/// alone is not enough, because a node that was busy or suspended has not tried to reach a leader.
 const OUTAGE_TICKS: u64 = 6;
 
 /// Prefix of the private topics by which nodes announce that they serve. The node's name follows.
 const SERVING_TOPICS: &str = "\0tombolo:strict ";
 
-// MERGED: The answers of a node about its strict tables: whether it serves them, and which there
-// are.
-
-/// A table on the leader of a reign, or its catalog.
+/// Where a request goes: to a table or the catalog, on the leader of `epoch`.
 struct Destination<'t> {
     /// The link to the leader. `None` for this node.
     link: Option<Arc<Link>>,
@@ -41,9 +60,13 @@ struct Destination<'t> {
 }
 
 impl Strict {
-    /// Has the leader execute a call, or with `None` pass a barrier. When this returns, this node
-    /// has applied all that the reply depends on. `patience` limits the time in which this node
-    /// has no leader, or does not keep up with it. It does not limit the leader's work.
+    /// Has the leader execute `call`, or passes a read barrier if `call` is `None`. When this
+    /// returns a reply, this node has applied every entry that the reply depends on.
+    ///
+    /// `leader_timeout` limits the time in which this node has no leader, or does not keep up with
+    /// its leader. It does not limit how long the leader works on the call.
+    ///
+    /// Fails with [`WriteError::Uncertain`] if the call may or may not have taken effect.
     pub(crate) async fn request(
         self: &Arc<Self>,
         table: &RawTable,
@@ -105,11 +128,13 @@ impl Strict {
                     let reason = "the leader has no strict table of this name; see its status";
                     return Err(WriteError::NoMajority(reason.to_owned()));
                 }
-                // The leader lacks the table, or the reign is over.
+                // The leader lacks the table, or the epoch has ended. A barrier can be repeated
+                // even if its result is uncertain.
                 Reply::Uncertain | Reply::Retry => sleep(STRICT_LEADER_POLL_INTERVAL / 100).await,
                 reply => {
                     let mut applied = self.watch_applied_index();
-                    // A recovered group counts anew.
+                    // Wait until `index` is applied, or until the applied index goes back, as it
+                    // does when the group is recovered.
                     let before = *applied.borrow();
                     let moved = applied.wait_for(|applied| !(before..index).contains(applied));
                     let _ = self.wait_with_leader(table, leader_timeout, moved).await;
@@ -136,8 +161,9 @@ impl Strict {
         WriteError::NoMajority(self.unavailable())
     }
 
-    /// Returns the link to the leader of a reign, `None` inside for this node. It must be the
-    /// leader that this node hears from: a request to any other would likely end as uncertain.
+    /// Returns the link to the process `leader`, or `Some(None)` if that is this process. Returns
+    /// `None` if there is no link, or if Raft now follows another leader: a request to an old
+    /// leader would probably end as uncertain.
     fn link_to_leader(&self, leader: u64) -> Option<Option<Arc<Link>>> {
         let raft_leader = self.group().leader();
         let raft_leader = raft_leader.borrow();
@@ -148,20 +174,24 @@ impl Strict {
         self.engine().mesh().named(name).filter(|link| link.incarnation().0 == leader).map(Some)
     }
 
-    /// Sends a request to the leader of the present reign, if that can be reached. Returns the wait
-    /// for the reply, which must be polled at once.
+    /// Sends a request to the leader of the applied epoch. Returns `None` if nothing was sent, for
+    /// example because that leader cannot be reached.
+    ///
+    /// Poll the returned future at once. It resolves to the reply and its log index. Dropping it
+    /// later asks the leader to cancel the call.
     fn try_send<'s>(
         self: &'s Arc<Self>,
         table: Option<&'s RawTable>,
         call: Option<&Arc<[u8]>>,
     ) -> Option<impl Future<Output = Option<(Reply, u64)>> + use<'s>> {
-        // The catalog is changed only by a node that shows it.
+        // A node may request a change of the catalog only once it has caught up with the log.
         let is_ready = table.is_some() || self.is_current() && self.applied_catalog().is_some();
         if !is_ready || !self.has_leader() {
             return None;
         }
         let id = self.next_id();
-        // No reign begins before the caller has joined, so it hears of the end of this one.
+        // The borrow keeps a new epoch from beginning until the caller is registered. So the caller
+        // is sure to learn when this epoch ends.
         let epoch = self.epochs().applied();
         let leader =
             Destination { link: self.link_to_leader(epoch.leader)?, epoch: epoch.id, table };
@@ -197,7 +227,8 @@ impl Strict {
         self.engine().mesh().schedule_flush();
     }
 
-    /// Waits for `event`, unless this node is without a leader for `patience`, or ends.
+    /// Waits for `event`. Returns `None` if this node has no leader for `leader_timeout`, if it
+    /// stops, or if the table is dropped.
     async fn wait_with_leader<T>(
         &self,
         table: Option<&RawTable>,
@@ -227,6 +258,7 @@ impl Strict {
         names.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
     }
 
+    /// Records whether this node keeps up with a leader. Call this once in each tick.
     pub(super) fn check_for_leader(&self) {
         let has_leader = self.group().has_followed_within(2 * STRICT_TICK);
         self.outages().tick(has_leader);
@@ -247,6 +279,7 @@ impl Strict {
             .then(|| self.unavailable())
     }
 
+    /// Waits until this node has an outage, and returns the reason.
     pub(crate) async fn next_outage(&self) -> String {
         loop {
             let notified = self.outages().notified();
@@ -257,12 +290,14 @@ impl Strict {
         }
     }
 
-    /// Returns the reason, with its remedy, for a node that does not serve.
+    /// Returns why this node cannot serve the strict tables, and what the operator can do.
     pub(super) fn unavailable(&self) -> String {
         let reason = self.group().status().and_then(|status| status.unavailable);
         reason.unwrap_or_else(|| "this node is catching up; try again".to_owned())
     }
 
+    /// Returns the status of the Raft group, with an alarm for each *shadowed* table: a table that
+    /// is not strict, and was renamed because a strict table has its name.
     pub(crate) fn status(&self) -> Option<StrictStatus> {
         let mut status = self.group().status()?;
         status.clock_offset_ms = self.offset();
@@ -287,7 +322,8 @@ impl Strict {
         Some(status)
     }
 
-    /// Waits until the files of the log have been read or given up, or the node has ended.
+    /// Waits until the Raft group has finished loading its files, successfully or not, or until the
+    /// node has stopped.
     pub(crate) async fn loaded(&self) {
         let mut visible = self.visible().subscribe();
         let loaded =
@@ -295,17 +331,19 @@ impl Strict {
         self.engine().life().unless_ended(loaded).await;
     }
 
-    /// See [`Node::may_lack`](crate::Node::may_lack).
+    /// Returns a reason if the log may have a table that this node does not know yet: the table
+    /// `only`, or with `None` any table or database number.
     pub(crate) fn may_lack(&self, only: Option<&str>) -> Option<String> {
         let is_lacking = self.visible().borrow().lacks_hinted(only);
         is_lacking.then(|| {
-            // The files of the group may be lost on all nodes.
+            // All nodes may have lost the group's files. Then only a new group ends the wait.
             self.group().want();
             self.unavailable()
         })
     }
 
-    /// Waits until this node knows if a strict table has a name that its tables lack.
+    /// Waits while `name` is hinted as a strict table, but is not in the published catalog.
+    /// Afterwards this node either has the table, or knows of no strict table with that name.
     pub(crate) async fn wait_until_known(
         &self,
         name: &str,
@@ -315,7 +353,7 @@ impl Strict {
         let is_known = |visible: &CatalogView| !visible.lacks_hinted(Some(name));
         let known = async {
             while timeout(STRICT_TICK, visible.wait_for(is_known)).await.is_err() {
-                // The files of the group may be lost on all nodes.
+                // All nodes may have lost the group's files. Then only a new group ends the wait.
                 self.group().want();
             }
         };
@@ -325,16 +363,19 @@ impl Strict {
             .map_err(|_| CatalogError::NoMajority(self.unavailable()))
     }
 
+    /// Returns the name of the strict table that has this database number in the published catalog.
     pub(crate) fn table_of_number(&self, number: u8) -> Option<String> {
         Some(self.visible().borrow().catalog()?.numbered(number)?.name().to_owned())
     }
 
-    /// See [`Admin::is_told_strict`](crate::admin::Admin::is_told_strict).
+    /// Returns true if a peer has announced that a strict table has this database number, and this
+    /// node has not caught up with the log yet.
     pub(crate) fn is_number_hinted(&self, number: u8) -> bool {
         self.visible().borrow().hinted_numbers().contains(&number)
     }
 
-    /// See [`Admin::doubt_about`](crate::admin::Admin::doubt_about).
+    /// Returns why this node must not give the database `number` to a new table now, or `None` if
+    /// it may. The number may be reserved, or this node may not know all tables of its cluster yet.
     pub(crate) fn why_number_unknown(&self, number: u8) -> Option<String> {
         let visible = self.visible().borrow();
         let is_current = visible.stage() == Stage::Current;
@@ -344,7 +385,7 @@ impl Strict {
                 .then(|| format!("database {number} is being assigned to a strict table"));
         }
         let has_group = visible.stage() == Stage::Loading || visible.hinted_names().is_some();
-        // The files of the group may be lost on all nodes.
+        // All nodes may have lost the group's files. Then only a new group ends the wait.
         visible.hinted_names().inspect(|_| self.group().want());
         drop(visible);
         let remedy = if !is_current && (has_group || self.group().is_bound()) {
@@ -360,7 +401,7 @@ impl Strict {
         ))
     }
 
-    /// See [`Admin::strict_tables_changed`](crate::admin::Admin::strict_tables_changed).
+    /// Waits until the number of published catalogs differs from `known`, and returns that number.
     pub(crate) async fn changed(&self, known: u64) -> u64 {
         let mut visible = self.visible().subscribe();
         visible

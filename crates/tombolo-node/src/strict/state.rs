@@ -1,4 +1,12 @@
-//! The state that the parts of the shell share, and its messages.
+//! [`Strict`], the state of a node's strict tables, and the formats of its log entries and
+//! messages.
+//!
+//! The fields of [`Strict`] are private to this file. The other files of the module add the
+//! protocol, and change the state only through the methods here and those of its parts.
+//!
+//! A [`Command`] or [`Message`] is only a header, encoded with `postcard`. Its payload follows it
+//! as raw bytes, so that a large value need not be encoded again. `postcard` identifies a variant
+//! by its position, so the order of the variants is part of the disk and wire formats.
 
 use super::catalog::Catalog;
 use super::epochs::{Epochs, LeaderEpoch};
@@ -26,18 +34,34 @@ pub(super) fn clocks() -> ClockReadings {
 }
 
 /// The strict tables of one node.
+///
+/// Invariant: `applied_catalog`, the applied epoch in `epochs` and the records of the tables change
+/// only when the Raft group applies an entry or installs a snapshot. So they are equal on all nodes
+/// after the same entry, apart from garbage such as expired records, which each node frees by
+/// itself.
+///
+/// Invariant: every caller that waits in `sequencer` registered in the applied epoch. When another
+/// epoch begins, all of them get a reply.
 pub(crate) struct Strict {
     engine: Arc<Engine>,
     group: Arc<Group>,
     epochs: Epochs,
+    /// The index of the last applied entry. It returns to 0 while a snapshot is installed.
     applied_index: watch::Sender<u64>,
+    /// The leader's queue for each table, and this node's callers that wait for a reply.
     sequencer: Sequencer<Strict>,
+    /// The number of this node's next request. No number is used twice by one process.
     next_request: AtomicU64,
+    /// The catalog as of the last applied entry. `None` until the first leader epoch has begun.
+    /// Invariant: each table is stored under its own id.
     applied_catalog: ArcSwapOption<Catalog>,
+    /// The catalog that users see. It follows `applied_catalog` once this node has caught up.
     visible: VisibleCatalog,
     timeline: Mutex<Timeline>,
     outages: OutageMonitor,
+    /// Cancelled when this node learns that it was removed from the cluster.
     removed: CancellationToken,
+    /// Cancelled once the Raft group has stopped and closed its files.
     ended: CancellationToken,
 }
 
@@ -71,6 +95,7 @@ impl Strict {
         &self.epochs
     }
 
+    /// Returns the leader's queues, and this node's callers that wait for a reply.
     pub(super) fn requests(&self) -> &Sequencer<Strict> {
         &self.sequencer
     }
@@ -79,6 +104,7 @@ impl Strict {
         &self.visible
     }
 
+    /// Locks this node's clock for the strict tables.
     pub(super) fn timeline(&self) -> MutexGuard<'_, Timeline> {
         self.timeline.lock()
     }
@@ -99,15 +125,18 @@ impl Strict {
         self.applied_index.send_replace(index);
     }
 
+    /// Returns the catalog as of the last applied entry, or `None` before the first leader epoch.
     pub(super) fn applied_catalog(&self) -> Option<Arc<Catalog>> {
         self.applied_catalog.load_full()
     }
 
+    /// Replaces the applied catalog. Users see the new catalog only once it is published.
     pub(super) fn set_applied_catalog(&self, catalog: Option<Catalog>) {
         debug_assert!(catalog.iter().flat_map(|it| &it.tables).all(|(id, it)| it.id() == *id));
         self.applied_catalog.store(catalog.map(Arc::new));
     }
 
+    /// Returns an id that no other request has.
     pub(super) fn next_id(&self) -> RequestId {
         RequestId { origin: self.me(), number: self.next_request.fetch_add(1, Relaxed) }
     }
@@ -116,6 +145,8 @@ impl Strict {
         self.removed.cancel();
     }
 
+    /// Returns a guard for the task that runs the Raft group. Dropping it resolves
+    /// [`Strict::ended`].
     pub(super) fn end_guard(&self) -> DropGuard {
         self.ended.clone().drop_guard()
     }
@@ -124,7 +155,8 @@ impl Strict {
         self.engine.me().incarnation()
     }
 
-    /// Hands a reply to a caller on this node, if it still waits.
+    /// Passes `reply` to this node's caller of the request `number`, if the caller still waits. The
+    /// caller uses the reply only after this node has applied the entry `index`.
     pub(super) fn reply_to_caller(&self, number: u64, reply: Reply, index: u64) {
         self.sequencer.callers().reply(RequestId { origin: self.me(), number }, reply, index);
     }
@@ -134,21 +166,25 @@ impl Strict {
         self.engine.life().unless_ended(self.group.refusal()).await?
     }
 
+    /// Rebuilds the Raft group after the permanent loss of its majority. Both results are texts for
+    /// the operator.
     pub(crate) async fn recover(&self) -> Result<String, String> {
         let recovered = self.engine.life().unless_ended(self.group.recover()).await;
         recovered.unwrap_or_else(|| Err("the node has stopped".to_owned()))
     }
 
+    /// Returns true if this node has caught up with the log since its start.
     pub(super) fn is_current(&self) -> bool {
         self.visible.borrow().stage() == Stage::Current
     }
 
-    /// Returns the logged offset of the time.
+    /// Returns the milliseconds by which the strict tables' time is ahead of the cluster time,
+    /// according to the log.
     pub(super) fn offset(&self) -> i64 {
         self.applied_catalog.load().as_ref().map_or(0, |catalog| catalog.data.offset)
     }
 
-    /// Returns this node's time of the strict tables.
+    /// Returns this node's current time for the strict tables.
     pub(super) fn time(&self) -> TimeReport {
         let offset = self.offset();
         self.timeline.lock().read(clocks(), offset)
@@ -160,12 +196,12 @@ impl Strict {
         self.timeline.lock().is_offset_suspect(offset, monotonic().0 as i64, || wall().0 as i64)
     }
 
-    /// Returns the table that other nodes know by this id.
+    /// Returns a table of the applied catalog.
     pub(super) fn table(&self, id: TableId) -> Option<RawTable> {
         self.applied_catalog.load().as_ref()?.tables.get(&id).cloned()
     }
 
-    /// Returns the tables whose records the log has.
+    /// Returns all tables of the applied catalog.
     pub(super) fn tables(&self) -> Vec<RawTable> {
         self.applied_catalog
             .load()
@@ -179,19 +215,24 @@ impl Strict {
         self.removed.cancelled().await;
     }
 
-    /// Gives the vote and the lead of this node to others, as far as it can.
+    /// Transfers this node's vote and Raft leadership to other nodes, as far as that is possible.
     pub(crate) async fn hand_over(&self) {
         self.group.hand_over().await;
     }
 
-    /// Waits until the files are closed, after the end of the node.
+    /// Waits until the Raft group has stopped and closed its files. That happens after the node has
+    /// stopped.
     pub(crate) async fn ended(&self) {
         self.ended.cancelled().await;
     }
 }
 
+/// Counts for how long this node has had no leader, and wakes the tasks that wait for an outage.
+///
+/// Only the task of [`Strict::run_periodic_tasks`] changes it.
 #[derive(Default)]
 pub(super) struct OutageMonitor {
+    /// The number of consecutive ticks at which this node has not kept up with a leader.
     leaderless_ticks: AtomicU64,
     outage: Notify,
 }
@@ -206,6 +247,7 @@ impl OutageMonitor {
         self.leaderless_ticks.load(Relaxed)
     }
 
+    /// Wakes the tasks that wait for an outage. Call this at every tick of an outage.
     pub(super) fn notify(&self) {
         self.outage.notify_waiters();
     }
@@ -215,37 +257,38 @@ impl OutageMonitor {
     }
 }
 
-/// The beginning of a command of the log.
+/// The header of a log entry.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {
     /// Begins a leader epoch. The first such entry of a log also creates the empty catalog.
     Begin(LeaderEpoch),
-    /// The entry of a round follows. It is void in another reign, because its table may have
-    /// changed since.
+    /// The writes and replies of one batch follow. The entry is ignored if another epoch has begun
+    /// before it in the log, because its table may have changed since the batch was executed.
     Batch { epoch: u64, table: u64 },
-    /// A change of the catalog follows, with the origin and the number of its request. It is void
-    /// in another reign, because its asker sends it again then.
+    /// A change of the catalog follows. `request` is the requester's incarnation and its number for
+    /// the request. The entry is ignored in another epoch, because the requester then sends the
+    /// change again.
     Change { epoch: u64, request: (u64, u64) },
 }
 
-/// The beginning of a message between two nodes.
+/// The header of a message about strict tables between two nodes.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
-    /// A message of the group follows.
+    /// A Raft message follows.
     Group,
-    /// A call follows, or nothing for a barrier.
+    /// A request for the leader. An encoded call follows, or nothing for a read barrier.
     Request { epoch: u64, table: u64, number: u64 },
-    /// The result of a request that wrote nothing, or its answer follows. It holds once the asker
-    /// has applied the entry `index`.
+    /// The reply to a request that wrote nothing. Unless it is a refusal, the reply payload
+    /// follows. The requester may use the reply once it has applied the entry `index`.
     Reply { number: u64, index: u64, refusal: Option<Refusal> },
-    /// A change of the catalog follows.
+    /// A request for the leader to log a change of the catalog. The change follows.
     Change { epoch: u64, number: u64 },
-    /// Asks for a `Reply` once the node shows this version of the catalog.
+    /// Requests a `Reply` as soon as the receiver has published this version of the catalog.
     Await { number: u64, version: u64 },
-    /// The sender knows of a group, whose tables may have these names and numbers. It is sent
-    /// on each new link, and again when the sender gets its first catalog or hears of more.
+    /// The sender knows of a Raft group, whose tables may have these names and database numbers. It
+    /// is sent on each new link, and again when the sender gets its first catalog or new hints.
     Hints { names: Vec<String>, numbers: Vec<u8> },
-    /// The time of a node, for its leader.
+    /// A node's time for the strict tables, which it sends to its leader at every tick.
     Time(TimeReport),
     /// The receiver was removed from the cluster.
     Removed,
@@ -254,7 +297,7 @@ pub(super) enum Message {
 /// The reason why a leader has not executed a request.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Refusal {
-    /// The leader has not heard of the table yet.
+    /// The leader does not know the table, or the requester should retry for another reason.
     Retry,
     /// The [number](Refused::number) of a refusal.
     Refused(usize),
@@ -281,7 +324,7 @@ impl Refusal {
     }
 }
 
-/// Returns the reply to a request that was executed, and wrote nothing.
+/// Returns the reply to a request that was executed and wrote nothing.
 pub(super) fn executed_reply(payload: &[u8]) -> Reply {
     Reply::Executed(ExecutedReply { payload: Some(payload.into()), ..ExecutedReply::default() })
 }

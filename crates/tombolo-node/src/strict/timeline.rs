@@ -1,24 +1,34 @@
-//! The time of the strict tables. It is the cluster time plus an offset that the log has, and it
-//! follows no jump of a clock.
+//! The time by which the keys of strict tables expire. It does not follow jumps of the clocks.
 //!
-//! When the cluster time jumps, each node goes on by its steady clock. If most voters then differ
-//! from the cluster time alike, the leader logs that as the new offset. Otherwise the jump was one
-//! node's, which soon returns to the logged offset. The leader uses no time that most voters
-//! refute.
+//! Suppose that the lock `job` has 30 s left, and NTP moves all clocks an hour ahead. If the tables
+//! followed the clocks, `job` would be free at once, while its owner still works. So the tables use
+//! the cluster time plus an *offset*, which is stored in the log.
+//!
+//! 1. When the cluster time jumps, each node goes on by its monotonic clock. Its own offset then
+//!    differs from the logged offset, here by minus one hour.
+//! 2. Each node sends its time and offset to the leader, in a [`TimeReport`].
+//! 3. If a majority of the voters has the same new offset, the leader logs that offset. Otherwise
+//!    only one node's clock has jumped, and that node soon returns to the logged offset.
+//!
+//! A monotonic clock can be wrong too, for example after a virtual machine was suspended. So the
+//! leader also compares its own time with the reports, and logs no time that a majority refutes.
+//!
+//! All times here are in milliseconds. [`Timeline`] reads no clock itself.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Least number of milliseconds by which two times may differ, and still count as the same.
+/// The lower limit of [`Timeline::tolerance`].
 const MIN_TOLERANCE_MS: i64 = 1_000;
 
-/// Milliseconds that the word of a voter may be old.
+/// The age that a voter's report may have when the leader uses it.
 const MAX_REPORT_AGE_MS: i64 = 1_000;
 
-/// Milliseconds after which a node with a leader gives up an offset that the leader has not logged.
+/// The time after which a node that has a leader discards an offset that the leader has not logged.
 const MAX_DIVERGENCE_MS: i64 = 10_000;
 
-/// Milliseconds in which the nodes notice that all clocks have come back, and log that.
+/// The time that the nodes need to notice that all clocks have jumped back, and to log the new
+/// offset.
 const CLOCK_RETURN_MS: i64 = 2_500;
 
 /// Readings of a node's clocks, in milliseconds.
@@ -28,34 +38,39 @@ pub(super) struct ClockReadings {
     pub(super) cluster: i64,
 }
 
-/// The time of one node, as it tells its leader.
+/// One node's time for the strict tables, as the node reports it to its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct TimeReport {
     pub(super) time: i64,
-    /// Milliseconds by which that is ahead of the node's cluster time.
+    /// Milliseconds by which `time` is ahead of the node's cluster time.
     pub(super) offset: i64,
 }
 
-/// One node's part in the time.
+/// One node's clock for the strict tables. On the leader, it also has the reports of the other
+/// nodes.
+///
+/// Invariant: `last_entry_time` never decreases.
 #[derive(Default)]
 pub(super) struct Timeline {
     /// Milliseconds by which two times may differ, and still count as the same.
     tolerance: i64,
-    /// Milliseconds by which the time is ahead of the steady clock.
+    /// Milliseconds by which this node's time is ahead of its monotonic clock.
     ahead: i64,
     /// The time of the latest entry, in any table.
     last_entry_time: i64,
-    /// The steady time since which this node's offset is not the logged one.
+    /// The monotonic time since which this node's offset has differed from the logged offset.
     diverged_since: Option<i64>,
-    /// The last words of the other nodes, by name.
+    /// The latest report of each other node, by name.
     reports: BTreeMap<String, TimeReport>,
-    /// The latest time that enough other voters have told. `None` if none are needed.
+    /// The latest time that enough other voters have reached to form a majority with this node. It
+    /// is 0 if too few have reported, and `None` if this node is the only voter.
     confirmed: Option<i64>,
-    /// The earliest time that another voter has told.
+    /// The earliest time among the reports of the other voters.
     earliest: Option<i64>,
-    /// The steady time since which all words of the voters have refuted this node's time.
+    /// The monotonic time since which this node's time has been beyond [`Timeline::limit`].
     refuted_since: Option<i64>,
-    /// The steady time since which this machine's clock has not fitted a large logged offset.
+    /// The monotonic time since which this machine's wall clock has not matched a large logged
+    /// offset.
     clock_moved_since: Option<i64>,
 }
 
@@ -66,7 +81,11 @@ impl Timeline {
         Timeline { tolerance: tolerance.max(MIN_TOLERANCE_MS), ..Timeline::default() }
     }
 
-    /// Returns this node's time, given the logged offset.
+    /// Returns this node's time, given the logged `offset`.
+    ///
+    /// Normally that is the cluster time plus `offset`. If the sum has jumped, the node goes on by
+    /// its monotonic clock for up to [`MAX_DIVERGENCE_MS`]. If the sum is behind the log's last
+    /// entry, the node goes on by its monotonic clock for as long as that lasts.
     pub(super) fn read(&mut self, now: ClockReadings, offset: i64) -> TimeReport {
         let agreed = now.cluster + offset;
         let own = now.monotonic + self.ahead;
@@ -85,25 +104,29 @@ impl Timeline {
         TimeReport { time, offset: time - now.cluster }
     }
 
-    /// Takes up the time when the node has caught up with the log. The clocks may have come back
-    /// while no node ran. So a positive offset counts only if the latest entry shows that they have
-    /// not: a lock may end late, but not early.
+    /// Sets this node's time when the node has caught up with the log.
+    ///
+    /// A positive `offset` makes up for clocks that jumped back. They may have been corrected while
+    /// no node ran, and the offset would then expire keys early. So it is used only if the cluster
+    /// time is still behind the last entry. A lock may end late, but never early.
     pub(super) fn resume(&mut self, now: ClockReadings, offset: i64) {
         let may_be_back = now.cluster + self.tolerance >= self.last_entry_time;
         self.reset(now, if may_be_back { offset.min(0) } else { offset });
         self.clock_moved_since = None;
     }
 
-    /// Goes by an offset, whatever the clocks have done.
+    /// Sets this node's time to the cluster time plus `offset`, even if that is a jump.
     fn reset(&mut self, now: ClockReadings, offset: i64) {
         self.ahead = now.cluster + offset - now.monotonic;
     }
 
-    /// Keeps this node's offset for longer, because no leader could have logged it.
+    /// Restarts the wait of [`MAX_DIVERGENCE_MS`]. Call this while there is no leader that could
+    /// log this node's offset.
     pub(super) fn keep_own_offset(&mut self) {
         self.diverged_since = None;
     }
 
+    /// Records the time of an applied entry.
     pub(super) fn note_entry(&mut self, time: i64) {
         self.last_entry_time = self.last_entry_time.max(time);
     }
@@ -114,15 +137,19 @@ impl Timeline {
             .map_or(i64::MAX, |time| time.saturating_add(self.tolerance + MAX_REPORT_AGE_MS))
     }
 
-    /// Returns true if the leader may use `time`: the voters are neither far behind it nor ahead.
+    /// Returns true if the leader may use `time`: it is neither far ahead of a majority of the
+    /// voters, nor far behind all other voters.
     pub(super) fn allows(&self, time: i64) -> bool {
         time <= self.limit()
             && self.earliest.is_none_or(|it| it <= time + self.tolerance + MAX_REPORT_AGE_MS)
     }
 
-    /// Returns true for a moment after this machine's clock has left the jump that the logged
-    /// offset stands for. All clocks may be back, and the offset would then falsify the absolute
-    /// expiries of clients.
+    /// Returns true if the logged `offset` may be about to change, so that the leader should wait.
+    ///
+    /// For example, all clocks jumped a day ahead, and the offset is minus one day. Now this
+    /// machine's wall clock jumps back. The other clocks may have done the same, and the old offset
+    /// would then shift a client's `EXPIREAT` by a day. The suspicion lasts for
+    /// [`CLOCK_RETURN_MS`].
     pub(super) fn is_offset_suspect(
         &mut self,
         offset: i64,
@@ -136,7 +163,7 @@ impl Timeline {
         self.clock_moved_since.is_some_and(|since| monotonic - since < CLOCK_RETURN_MS)
     }
 
-    /// Takes in the time of another node.
+    /// Stores the latest report of the node `name`.
     pub(super) fn add_report(&mut self, name: &str, report: TimeReport) {
         self.reports.insert(name.to_owned(), report);
     }
@@ -145,13 +172,14 @@ impl Timeline {
         self.reports.retain(|name, _| is_kept(name));
     }
 
-    /// Returns the words of `others`, and the number of them that are a majority with this node.
+    /// Returns the reports of the voters `others`, and how many of those voters form a majority
+    /// with this node.
     fn reports_of(&self, others: &[String]) -> (Vec<TimeReport>, usize) {
         let reports = others.iter().filter_map(|name| self.reports.get(name).copied());
         (reports.collect(), others.len().div_ceil(2))
     }
 
-    /// Sets the limit by the words of the other voters.
+    /// Recomputes the times that the leader may use from the reports of the voters `others`.
     pub(super) fn update_limits(&mut self, others: &[String]) {
         let (mut reports, needed) = self.reports_of(others);
         reports.sort_by_key(|report| std::cmp::Reverse(report.time));
@@ -160,12 +188,15 @@ impl Timeline {
             needed.checked_sub(1).map(|at| reports.get(at).map_or(0, |report| report.time));
     }
 
-    /// Takes the time of the voters, if their words keep refuting this node's. Call it after each
-    /// word. A single one may have been on its way for long.
+    /// Corrects this node's time if the voters refute it. Call this after each report of a voter.
+    ///
+    /// A time that is too far ahead is corrected only after [`MAX_REPORT_AGE_MS`], because a single
+    /// report may have been delayed.
     pub(super) fn yield_to_voters(&mut self, now: ClockReadings, offset: i64) {
         let own = now.monotonic + self.ahead;
         let is_beyond = own > self.limit();
-        // One voter that is ahead may be wrong itself, unless the cluster time agrees with it.
+        // This node is behind the voters. They may be wrong themselves, so jump ahead only if the
+        // cluster time agrees with them.
         if !is_beyond && !self.allows(own) && self.allows(now.cluster + offset) {
             return self.reset(now, offset);
         }
@@ -179,7 +210,8 @@ impl Timeline {
         }
     }
 
-    /// Returns the offset that the leader should log in place of `logged`, if most voters have it.
+    /// Returns the offset that the leader should log in place of `logged`: its `own` offset, if a
+    /// majority of the voters shares it. An offset close to 0 is rounded to 0.
     pub(super) fn agreed_offset(
         &self,
         own: TimeReport,
@@ -201,7 +233,7 @@ mod tests {
     const DAY: i64 = 86_400_000;
     const START: i64 = 1_000 * DAY;
 
-    /// The clocks after `passed` milliseconds, of which the cluster time has jumped by `jump`.
+    /// Returns the clocks after `passed` milliseconds, and after a `jump` of the cluster time.
     fn clocks(passed: i64, jump: i64) -> ClockReadings {
         ClockReadings { monotonic: START + passed, cluster: START + passed + jump }
     }

@@ -1,4 +1,18 @@
-//! The conditions under which a table takes a write. Writers check them without its lock.
+//! Decides whether a table accepts a write now, and where the write must run.
+//!
+//! Every write asks these questions, and the table's lock may be held for seconds by a large
+//! transaction. So [`WriteAccess`] answers them from atomics, without the lock. An answer may be
+//! stale, and the commit therefore checks the leader lease and the pause again under the lock.
+//!
+//! A table starts *closed*, *opens* for writes after its initial sync, and may be *dropped* at any
+//! time. A dropped table never opens again.
+//!
+//! # Pauses
+//!
+//! The application can pause an open table on its node with [`RawTable::pause`]. Writers that
+//! arrive meanwhile wait in the [`PauseQueue`], which keeps their order. For example, task 1 writes
+//! `x = 1` during a pause, and task 2 writes `x = 2` just after the pause has ended. Task 2 queues
+//! behind task 1, so `x` ends up as 2.
 
 use super::RawTable;
 use crate::clock::{moment, monotonic};
@@ -15,12 +29,12 @@ use tombolo_core::Millis;
 use tombolo_data::{Order, TableRules};
 use tombolo_status::PauseStatus;
 
-/// The place where a write is executed; from `WriteAccess::route`.
+/// Where a write is executed. Returned by [`RawTable::route`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     /// On the caller's thread, because the write needs no leader.
     Local,
-    /// On the caller's thread, because this node is the leader and no request is waiting.
+    /// On the caller's thread, because this node is the leader and no earlier request is queued.
     LocalLeader,
     /// In the sequencer of the leader, which may be this node.
     Leader,
@@ -35,25 +49,30 @@ impl Route {
     }
 }
 
-/// The life of a table as its writers see it: it opens, is led, pauses, and is withdrawn.
+/// The state that a writer checks before it takes the table's lock.
 pub(crate) struct WriteAccess {
+    /// True while the table accepts writes.
     is_open: AtomicBool,
-    /// True if the table was dropped, or if another node's has replaced it before it was ever open.
+    /// True if the table was dropped, or was replaced by another node's table before it opened.
+    ///
+    /// Invariant: `is_dropped` never becomes false again, and a dropped table is never opened.
     is_dropped: AtomicBool,
-    /// Notified when the table opens, or is withdrawn.
+    /// Notified when the table opens or is dropped.
     changed: Notify,
-    /// True if this node holds the leases, as of the last release of the table's lock.
+    /// True if this node is the leader and holds its leader leases. This is a copy of the core
+    /// table's state, which is updated at each release of the table's lock.
     leads: Arc<AtomicBool>,
-    /// True while requests wait in the sequencer, or one runs there.
+    /// True while the table has requests in this node's sequencer, queued or running.
     is_busy: AtomicBool,
     pause_queue: PauseQueue,
-    /// True if writes are accepted also while the node is short of memory.
+    /// True if writes are accepted even under memory pressure.
     writes_when_full: AtomicBool,
+    /// Cancelled when the node stops, or once the records of a dropped table are freed.
     running: CancellationToken,
 }
 
 impl WriteAccess {
-    /// Creates the access to a closed table. The machine keeps `leads` up to date.
+    /// Creates the state of a closed table. `LockedState` keeps `leads` up to date.
     pub(crate) fn new(leads: Arc<AtomicBool>, node: &CancellationToken) -> WriteAccess {
         WriteAccess {
             is_open: false.into(),
@@ -67,25 +86,27 @@ impl WriteAccess {
         }
     }
 
-    /// Decides where a write runs that asks for `order`. One that needs the leader runs here only
-    /// if this node holds the leases, and no request waits that it would overtake.
+    /// Decides where a write with this `order` runs. A write that needs the leader runs on the
+    /// caller's thread only if this node is the leader, and the write would overtake no queued
+    /// request.
     #[inline]
     pub(crate) fn route(&self, rules: TableRules, order: Order) -> Route {
         if !rules.needs_leader(order) {
             return Route::Local;
         }
-        // A paused table has no leader. Its writers go on to the lock, and find the pause there.
+        // A paused table never counts as leading. Let its writers go on to the lock, where they
+        // learn of the pause.
         let may_lead = self.leads() || !self.pause_queue.is_free();
         if may_lead && !self.is_busy() { Route::LocalLeader } else { Route::Leader }
     }
 
-    /// Returns true if this node may execute requests by its leases. The commit checks again.
+    /// Returns true if this node holds its leader leases. The commit checks that again.
     #[inline]
     pub(crate) fn leads(&self) -> bool {
         self.leads.load(Acquire)
     }
 
-    /// Returns true while a request has to wait for earlier ones.
+    /// Returns true while a new request would have to queue behind earlier ones.
     #[inline]
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Relaxed)
@@ -112,13 +133,13 @@ impl WriteAccess {
     }
 
     pub(crate) fn mark_dropped(&self) {
-        // In this order, so that a writer that finds the table closed also learns why.
+        // Set `is_dropped` first, so that a writer that finds the table closed also learns why.
         self.is_dropped.store(true, Release);
         self.is_open.store(false, Release);
         self.changed.notify_waiters();
     }
 
-    /// Returns a future that resolves when the table opens or is withdrawn, from this call on.
+    /// Returns a future that resolves the next time that the table opens or is dropped.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
     }
@@ -138,13 +159,12 @@ impl WriteAccess {
         self.writes_when_full.load(Relaxed)
     }
 
-    /// Returns the token that is cancelled when the node ends, or the table was dropped.
+    /// Returns the token that is cancelled when the node stops, or shortly after the table is
+    /// dropped.
     pub(crate) fn running(&self) -> &CancellationToken {
         &self.running
     }
 }
-
-// MERGED: Pausing a table on this node for the lifetime of a guard.
 
 /// Keeps a table paused on this node until the guard is dropped. Returned by
 /// `Table::pause`.
@@ -166,11 +186,11 @@ impl Drop for PauseGuard {
     }
 }
 
-/// Turn of a writer that waited for the end of a pause; see [`RawTable::unpaused`]. Dropping it
-/// lets the next waiting writer go.
+/// A writer's permission to write, from [`RawTable::unpaused`]. Dropping it admits the next writer
+/// in the queue.
 struct WriterTurn<'t> {
     pause_queue: &'t PauseQueue,
-    /// Place in the queue; `None` if the writer did not have to wait.
+    /// The writer's position at the head of the queue. `None` if the writer did not have to wait.
     _position: Option<(SemaphorePermit<'t>, QueueEntry<'t>)>,
 }
 
@@ -184,12 +204,12 @@ impl RawTable {
     /// - Local writes fail with [`WriteError::Paused`]. [`RawTable::unpaused`] and the writes of
     ///   typed tables wait instead, in the order in which they came.
     /// - Writes of other nodes are neither applied nor acknowledged. A writer on another node that
-    ///   asks for [`Ack::All`](crate::Ack::All) waits until its timeout.
-    /// - The table asks for no syncs, and expired values are hidden but not removed.
-    /// - Reads go on, and so do answers to the syncs of other nodes.
-    /// - If this node is the leader, the atomic operations of the whole island wait. If another
-    ///   node is the leader and has written since, no new leader can follow it before this node has
-    ///   those writes.
+    ///   requires [`Ack::All`](crate::Ack::All) waits until its timeout.
+    /// - The table requests no syncs, and expired values are hidden but not removed.
+    /// - Reads continue, and the table still responds to the sync requests of other nodes.
+    /// - If this node is the leader, the atomic operations of all its followers wait. If another
+    ///   node is the leader and has written during the pause, no successor can take over until this
+    ///   node has those writes.
     ///
     /// After the pause the table syncs with every linked node. A long pause costs a sync, but no
     /// memory.
@@ -214,8 +234,8 @@ impl RawTable {
         PauseGuard { table: self.clone() }
     }
 
-    /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
-    /// pause have not all written yet. It costs one load of an atomic.
+    /// Returns true if a new writer would have to wait: the table is paused, or writers from an
+    /// earlier pause are still queued. It costs one atomic load.
     #[inline]
     pub fn is_paused(&self) -> bool {
         !self.pause_queue().is_free()
@@ -235,7 +255,7 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call gives up its place in the queue.
+    /// A dropped call loses its position in the queue.
     pub async fn unpaused(&self) -> Result<impl Send + use<'_>, WriteError> {
         let pause_queue = self.pause_queue();
         if pause_queue.is_free() {
@@ -244,6 +264,7 @@ impl RawTable {
         self.enqueue_writer(pause_queue).await
     }
 
+    /// Joins the queue, and waits until this writer is the first and the table is not paused.
     async fn enqueue_writer<'t>(
         &self,
         pause_queue: &'t PauseQueue,
@@ -255,8 +276,9 @@ impl RawTable {
         Ok(WriterTurn { pause_queue, _position: Some((permit, entry)) })
     }
 
-    /// Calls `write` when it is this writer's turn. If the table is paused again before the write,
-    /// the writer keeps its place in the queue.
+    /// Calls `write` once the table is open and not paused, and all earlier writers have had their
+    /// turn. If `write` fails because the table was paused again, it is retried after that pause,
+    /// and keeps its position in the queue.
     pub async fn in_turn<R>(
         &self,
         mut write: impl FnMut() -> Result<R, WriteError>,
@@ -288,13 +310,14 @@ impl RawTable {
         }
     }
 
-    /// Returns the error of a write that timed out before its turn: the table was paused, or had
-    /// not opened yet.
+    /// Returns the error for a write that timed out in [`RawTable::in_turn`]. The error names what
+    /// the write was waiting for: the end of a pause, or the opening of the table.
     #[inline]
     pub fn waited_for(&self) -> WriteError {
         if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }
     }
 
+    /// Awaits `wait`, but fails if the node stops or the table is dropped first.
     async fn while_running<R>(&self, wait: impl Future<Output = R>) -> Result<R, WriteError> {
         tokio::select! {
             // Prefer a completed wait, even if the node stops at the same moment.
@@ -312,12 +335,11 @@ impl RawTable {
     }
 }
 
-// MERGED: Queue of the writers that wait for a paused table.
-
-/// The writers that wait for a paused table, in the order in which they came.
+/// The pause guards of a table, and the writers that wait for the pause to end, in the order of
+/// their arrival.
 pub(crate) struct PauseQueue {
-    /// Number of guards, of waiting writers, and of writers whose turn it is. At 0, a writer does
-    /// not have to look at the queue.
+    /// The number of guards plus the number of queued writers, including the writer whose turn it
+    /// is. At 0, a writer can skip the queue, so the usual case costs one atomic load.
     entries: AtomicUsize,
     guards: Mutex<PauseGuards>,
     /// Notified when the last guard is gone.
@@ -329,6 +351,7 @@ pub(crate) struct PauseQueue {
 #[derive(Default)]
 struct PauseGuards {
     count: usize,
+    /// The monotonic time at which the pause began, in milliseconds.
     since: u64,
 }
 
@@ -343,7 +366,7 @@ impl Default for PauseQueue {
     }
 }
 
-/// Guard for one count in `entries`. Dropping it decrements the count.
+/// Counts one writer in [`PauseQueue::entries`] until it is dropped.
 struct QueueEntry<'t>(&'t PauseQueue);
 
 impl<'t> QueueEntry<'t> {
@@ -360,7 +383,8 @@ impl Drop for QueueEntry<'_> {
 }
 
 impl PauseQueue {
-    /// Returns the number of guards and the time of the first, or `None` without one.
+    /// Returns the number of guards and the time at which the pause began. `None` if there is no
+    /// pause.
     fn guards(&self) -> Option<(usize, u64)> {
         let guards = self.guards.lock();
         (guards.count > 0).then_some((guards.count, guards.since))
@@ -377,11 +401,11 @@ impl PauseQueue {
         self.entries.load(SeqCst) == 0
     }
 
-    /// Adds a guard. The first one pauses the table.
+    /// Adds a guard. Calls `pause` if it is the first.
     fn add_guard(&self, pause: impl FnOnce()) {
         let mut guards = self.guards.lock();
-        // Count the guard before the pause begins. Otherwise a refused writer could find the
-        // turnstile free, and retry at once.
+        // Count the guard before the pause begins. Otherwise a refused writer could find the queue
+        // free, and retry in a busy loop.
         self.entries.fetch_add(1, SeqCst);
         guards.count += 1;
         if guards.count == 1 {
@@ -390,14 +414,14 @@ impl PauseQueue {
         }
     }
 
-    /// Removes a guard. The last one ends the pause.
+    /// Removes a guard. Calls `unpause` if it was the last.
     fn remove_guard(&self, unpause: impl FnOnce()) {
         let mut guards = self.guards.lock();
         debug_assert!(guards.count > 0, "each `PauseGuard` is added once and removed once");
         guards.count -= 1;
         if guards.count == 0 {
-            // The lock is held until the table is open. So a writer that finds no guard can write
-            // at once.
+            // `guards` stays locked until the table is unpaused, so a writer that finds no guard
+            // can write at once.
             unpause();
             self.unpaused.notify_waiters();
         }

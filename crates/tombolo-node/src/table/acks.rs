@@ -1,4 +1,17 @@
-//! The writes of this node to one table, their acknowledgements, and those who wait for them.
+//! Tracks which of this node's writes the peers have acknowledged, and wakes the waiting writers.
+//!
+//! Acknowledgements are cumulative, as in TCP. Suppose that 50 tasks on node A have made the writes
+//! A.1 to A.50, and wait. When B has acknowledged A.50 and C has acknowledged A.40,
+//! [`AckTracker::acked`] becomes 40, and the first 40 tasks are woken together. A waiting writer
+//! costs one entry in a queue that is sorted by sequence number.
+//!
+//! A timer costs more than a write, and nearly all writes are acknowledged long before their
+//! timeout. So writers normally wait without a timer. A periodic task calls
+//! [`AckTracker::request_timers`], which wakes the few writers that have waited for a full period.
+//! Those then set their timers.
+//!
+//! A leader also waits for acknowledgements on behalf of the followers whose requests it has
+//! executed. [`DeferredReplies`] has the replies that it owes them.
 
 use super::work_lists::WorkListHandle;
 use crate::receipt::Receipt;
@@ -13,19 +26,25 @@ use std::task::Waker;
 use tokio::time::Instant;
 use tombolo_core::{Incarnation, RequestId};
 
-/// The progress of this node's writes. The numbers change only under the table's lock.
+/// The acknowledgements of this node's writes to one table.
+///
+/// Invariant: `acked <= written`, and `written` only grows. Both change only under the table's
+/// lock.
 pub(crate) struct AckTracker {
     /// Sequence number of this node's last write.
     written: AtomicU64,
-    /// Sequence number up to which every peer that writers wait for has acknowledged.
+    /// Sequence number up to which all awaited peers have acknowledged. A peer is *awaited* if
+    /// `Ack::All` waits for it.
     acked: AtomicU64,
-    /// Writers that wait until every peer has a write of this node.
+    /// Writers that wait until all awaited peers have one of this node's writes. `acked` alone
+    /// decides when they are woken.
     for_all: AckWaiters,
-    /// Writers that wait for anything else, such as a number of copies. They check again after
-    /// every acknowledgement.
+    /// Writers that wait for anything else, such as a number of copies. They are woken after every
+    /// step of the core table, and check their condition themselves.
     for_some: AckWaiters,
-    /// A sequence number, and the sorted names of all peers at a moment when each had that write.
-    /// The writers of one acknowledgement all return these names, and need no lock for them.
+    /// A cache for `Acked::by`: a sequence number, and the sorted names of all peers at a moment
+    /// when each had that write. All writers that one acknowledgement releases return these names,
+    /// without taking the table's lock.
     ///
     /// Invariant: `confirmed` changes under the table's lock, and is reset when the peers change.
     confirmed: ArcSwap<(u64, Arc<[String]>)>,
@@ -53,18 +72,18 @@ impl AckTracker {
         self.written.load(Acquire)
     }
 
-    /// Returns the sequence number up to which every peer that writers wait for has acknowledged.
+    /// Returns the sequence number up to which all awaited peers have acknowledged.
     #[inline]
     pub(crate) fn acked(&self) -> u64 {
         self.acked.load(Acquire)
     }
 
-    /// Returns the requests that this node executed for others and has not answered.
+    /// Returns the replies that this node owes for requests that it has executed as the leader.
     pub(crate) fn deferred_replies(&self) -> &DeferredReplies {
         &self.deferred_replies
     }
 
-    /// Notes a write. `is_acked` is true if it waits for no peer.
+    /// Records this node's latest write. `is_acked` is true if there is no peer to wait for.
     #[inline]
     pub(crate) fn wrote(&self, seq: u64, is_acked: bool) {
         debug_assert!(seq > self.written(), "sequence numbers grow");
@@ -74,13 +93,13 @@ impl AckTracker {
         }
     }
 
-    /// Notes how far all peers have acknowledged. Returns true if that has changed.
+    /// Records how far all awaited peers have acknowledged. Returns true if that has changed.
     pub(crate) fn note_acked(&self, acked: u64) -> bool {
         debug_assert!(acked <= self.written(), "only a write can be acknowledged");
         self.acked.swap(acked, AcqRel) != acked
     }
 
-    /// Notes that all linked peers, which have these `names`, have the writes up to `seq`.
+    /// Caches that all linked peers, whose `names` are given, have the writes up to `seq`.
     pub(crate) fn confirm(&self, seq: u64, names: Arc<[String]>) {
         self.confirmed.store(Arc::new((seq, names)));
     }
@@ -90,14 +109,15 @@ impl AckTracker {
         self.confirmed.store(Arc::default());
     }
 
-    /// Returns the names of the last [`AckTracker::confirm`], if that has covered the write `seq`.
+    /// Returns the cached names of the peers, if all of them are known to have the write `seq`.
     #[inline]
     pub(crate) fn confirmed_by(&self, seq: u64) -> Option<Arc<[String]>> {
         let (confirmed, names) = &**self.confirmed.load();
         (seq <= *confirmed).then(|| Arc::clone(names))
     }
 
-    /// Wakes the writers whose wait a step may have ended. The caller holds no lock.
+    /// Wakes the writers whose wait a step of the core table may have ended. `has_moved` is the
+    /// result of [`AckTracker::note_acked`]. The caller must hold no lock.
     pub(crate) fn release(&self, has_moved: bool, delegation: &Delegation) {
         if has_moved {
             self.for_all.release(self.acked(), delegation);
@@ -106,22 +126,23 @@ impl AckTracker {
         self.for_some.release_all();
     }
 
-    /// Wakes all waiting writers after the end of the node.
+    /// Wakes all waiting writers, because the node has stopped.
     pub(crate) fn release_all(&self) {
         self.for_all.release_all();
         self.for_some.release_all();
     }
 
-    /// Returns true if the writer of `seq` is alone: no earlier op is in flight, and no other
-    /// writer was released with it.
+    /// Returns true if the writer of `seq` seems to be the only active one: all earlier writes are
+    /// acknowledged, and the last acknowledgement woke at most two writers. Such a writer should
+    /// flush the links at once, because nobody would share a later flush.
     #[inline]
     pub(crate) fn is_alone(&self, seq: u64) -> bool {
         self.acked() + 1 >= seq && !self.for_all.woke_many()
     }
 
-    /// Registers the writer of `seq`, and returns the number of writers that wait like it.
-    /// `is_for_all` is true if [`AckTracker::acked`] alone ends its wait, and `is_timed` if it has set a
-    /// timer.
+    /// Registers the waker of the writer of `seq`, and returns the number of writers in its queue.
+    /// `is_for_all` is true if [`AckTracker::acked`] alone ends the wait. `is_timed` is true if the
+    /// writer has already set a timer.
     #[inline]
     pub(crate) fn register(
         &self,
@@ -141,16 +162,16 @@ impl AckTracker {
         let for_all = self.for_all.request_timers();
         let for_some = self.for_some.request_timers();
         if for_all || for_some {
-            // Newer writers are still waiting, so list the table for the next nudge.
+            // Newer writers still wait without a timer, so list the table for the next call.
             self.awaiting_acks.add();
         }
     }
 }
 
-// MERGED: Writers that wait for acknowledgements of one table.
-
-/// Wakers in the order of the writes that they wait for. One acknowledgement releases many, and a
-/// write needs no allocation.
+/// A queue of waiting writers. One acknowledgement releases a prefix of the queue, and registering
+/// a writer normally allocates nothing.
+///
+/// Invariant: the queue is sorted by sequence number.
 #[derive(Default)]
 struct AckWaiters {
     queue: Mutex<WaitQueue>,
@@ -168,17 +189,18 @@ struct WaitQueue {
 struct WaitingWriter {
     seq: u64,
     waker: Waker,
-    /// True if the writer has set a timer, and needs no nudge.
+    /// True if the writer has set a timer, so that [`AckWaiters::request_timers`] can skip it.
     timed: bool,
 }
 
 impl AckWaiters {
-    /// Registers `waker`, to be woken once [`AckWaiters::release`] is called with `seq` or more. If
-    /// its writer gives up, the waker may stay: it is woken once, without effect. Returns the
-    /// number of wakers that wait now.
+    /// Registers `waker`, to be woken once [`AckWaiters::release`] is called with `seq` or more.
+    /// Returns the number of waiting wakers.
+    ///
+    /// A writer that stops waiting need not unregister. Its waker is woken once, without effect.
     fn register(&self, seq: u64, waker: &Waker, timed: bool) -> usize {
         let waiting = &mut self.queue.lock().waiting;
-        // Threads may register their writes out of order. The line must be sorted, because a
+        // Threads may register their writes out of order. The queue must be sorted, because a
         // release stops at the first write that is not acknowledged yet.
         let mut at = waiting.len();
         while at > 0 && waiting[at - 1].seq > seq {
@@ -220,28 +242,28 @@ impl AckWaiters {
         }
     }
 
-    /// Returns true if the last release woke so many writers that they will share the next flush.
+    /// Returns true if the last release woke so many writers that their next writes can share a
+    /// flush.
     fn woke_many(&self) -> bool {
         self.woken.load(Relaxed) > 2
     }
 
     /// Wakes all waiters, so that they check their conditions again.
     fn release_all(&self) {
-        // Take the whole line first: a woken writer may register again before the last one is
-        // woken.
+        // Take the entire queue first, because a woken writer may register again before the last
+        // one is woken.
         let all = std::mem::take(&mut self.queue.lock().waiting);
         all.into_iter().for_each(|waiting| waiting.waker.wake());
     }
 
-    /// Wakes the writers without a timer that have waited since before the last nudge, so that they
-    /// set one. Nearly all writes are acknowledged earlier, and never need a timer. Returns true if
-    /// some are left that may need a later nudge.
+    /// Wakes the writers that have no timer and were already waiting at the previous call, so that
+    /// they set one. Returns true if newer writers without a timer remain, which need another call.
     fn request_timers(&self) -> bool {
         let mut due = Vec::new();
         let are_left = {
             let WaitQueue { waiting, last_checked } = &mut *self.queue.lock();
             let last = waiting.back().map_or(0, |last| last.seq);
-            // All writers up to the mark were already waiting at the last call.
+            // The writers up to `last_checked` were already waiting at the previous call.
             let reached = std::mem::replace(last_checked, last);
             waiting.retain_mut(|one| {
                 let waits = one.timed || one.seq > reached;
@@ -258,31 +280,38 @@ impl AckWaiters {
     }
 }
 
-// MERGED: Atomic operations that this node executed for others and has not answered (rule 12).
-
-/// A request that was executed, and is answered once its write is acknowledged.
+/// The reply to a request that this node has executed as the leader. It is sent once the peers have
+/// acknowledged the write (rule "Requests to the leader").
 pub(crate) struct DeferredReply {
     pub(crate) requester: Incarnation,
     pub(crate) id: RequestId,
+    /// The number of the attempt with which the requester has sent the request.
     pub(crate) attempt: u32,
     pub(crate) receipt: Receipt,
+    /// The output of the procedure.
     pub(crate) payload: Option<Arc<[u8]>>,
+    /// True if the request was executed earlier, and its output was not kept.
     pub(crate) is_payload_lost: bool,
+    /// The time at which the reply is sent even if acknowledgements are missing.
     pub(crate) deadline: Instant,
 }
 
-/// The requests to one table whose writes every linked node must acknowledge, in the order of their
-/// deadlines. One task waits for all of them, because one acknowledgement covers many.
+/// The deferred replies of one table that wait for all awaited peers. One task serves the entire
+/// queue, because one acknowledgement usually covers many writes.
+///
+/// Invariant: the queue is sorted by deadline.
 #[derive(Default)]
 pub(crate) struct DeferredReplies(Mutex<VecDeque<DeferredReply>>);
 
 impl DeferredReplies {
-    /// Adds a request, and returns the number of requests. If it is the only one, the caller must
-    /// start the task that waits. A request whose deadline is before that of the last one is
-    /// returned as the error.
+    /// Appends a reply, and returns the length of the queue. If the length is 1, the caller must
+    /// start the task that serves the queue.
+    ///
+    /// Returns the reply as the error if its deadline is earlier than that of the last one. The
+    /// caller must then wait for that reply separately.
     pub(crate) fn push(&self, reply: DeferredReply) -> Result<usize, DeferredReply> {
         let mut all = self.0.lock();
-        // The deadlines must stay in order, because the task that waits watches only the first.
+        // The task watches only the first deadline, so no later entry may have an earlier one.
         if all.back().is_some_and(|last| last.deadline > reply.deadline) {
             return Err(reply);
         }
@@ -290,15 +319,16 @@ impl DeferredReplies {
         Ok(all.len())
     }
 
+    /// Returns the write and the deadline of the oldest reply.
     pub(crate) fn first(&self) -> Option<(Receipt, Instant)> {
         self.0.lock().front().map(|first| (first.receipt, first.deadline))
     }
 
-    /// Takes the first request, and those behind it whose writes have a sequence number up to
-    /// `acked`. The flag is true if none is left: then the task that waits ends.
+    /// Removes the first reply, and the replies after it whose writes have a sequence number up to
+    /// `acked`. The flag is true if the queue is now empty, so that its task must end.
     pub(crate) fn take(&self, acked: u64) -> (Vec<DeferredReply>, bool) {
         let mut all = self.0.lock();
-        // The first request is due in any case: its write is acknowledged, or its deadline has
+        // The first reply is due in any case: its write is acknowledged, or its deadline has
         // passed.
         let others = all.iter().skip(1).take_while(|reply| reply.receipt.seq <= acked).count();
         let count = all.len().min(1 + others);

@@ -1,4 +1,12 @@
-//! Bags: any number of distinct objects under one key (rule 11).
+//! Bags: tables in which a key has any number of distinct values, called *objects*.
+//!
+//! Each object is a record of its own (rule "Bags"). Its key in the store is a *composite key*: the
+//! bag's key, followed by the object's identity. So if node A adds `red` to `colours` while node B
+//! adds `blue`, they write different records, and there is no conflict. The store keeps composite
+//! keys sorted, so that the objects of one key lie together.
+//!
+//! Normally an object is its own identity. If the table's policy names a *secondary key*, the
+//! identity is that field of the object, and the entire object is stored as the record's value.
 
 use super::RawTable;
 use super::read::RawRecord;
@@ -12,17 +20,17 @@ use tombolo_core::Kind;
 use tombolo_data::encoding::composite;
 
 impl RawTable {
-    /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
-    /// exists is still a write, so that a concurrent delete on another node does not remove it.
+    /// Adds an object to a bag. Equal objects are stored once. Adding an object that already exists
+    /// is still a write, so that a concurrent delete on another node does not remove it.
     ///
-    /// If the policy names a second key (`last_version(FIELD,per=FIELD)`), objects that agree in
+    /// If the policy names a secondary key (`last_version(FIELD,per=FIELD)`), objects that agree in
     /// that field are versions of one object, and the bag keeps one of them. If one writer had seen
     /// the other's version, the later write stays. If the writes were concurrent, the greater
     /// version stays.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; nothing is changed then.
+    /// After any [`WriteError`], nothing has changed.
     pub fn insert_object(
         &self,
         key: &[u8],
@@ -35,8 +43,9 @@ impl RawTable {
         self.put_record(&composite, value, expires)
     }
 
-    /// Adds several objects in their order, with few acquisitions of the lock. If one cannot be
-    /// added, none is.
+    /// Adds several pairs of key and object in their order, and takes the lock only once. If one
+    /// cannot be added, none is. Unlike [`RawTable::insert_object`], this does not check their
+    /// encoding.
     pub fn add_many<'o>(
         &self,
         objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
@@ -53,12 +62,13 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; nothing is changed then.
+    /// After any [`WriteError`], nothing has changed.
     pub fn remove_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
         self.batch().remove_object(key, object).write()
     }
 
-    /// Deletes all objects of a key that this node holds. Returns the receipt of the last delete.
+    /// Deletes all objects of a key that this node currently sees. Returns the receipt of the last
+    /// delete.
     pub(crate) fn remove_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         let composites = self.composites(key);
         if composites.is_empty() {
@@ -68,7 +78,7 @@ impl RawTable {
     }
 
     /// Calls `visit` with every object of a key of a bag, in the order of their bytes or of their
-    /// second key. It takes no lock. Does nothing if the table is not a bag.
+    /// secondary key. It takes no lock. Does nothing if the table is not a bag.
     pub fn for_objects(&self, key: &[u8], mut visit: impl FnMut(&[u8])) {
         let second = self.has_second_key();
         self.walk_key(key, |composite, value| {
@@ -101,8 +111,8 @@ impl RawTable {
         self.read(&composite, |record| record.filter(|record| record.value == value)?.expires)
     }
 
-    /// True if the policy names a second key. Objects are then identified by that field, not by all
-    /// their bytes.
+    /// Returns true if the policy names a secondary key. Objects are then identified by that field,
+    /// and not by all their bytes.
     #[inline]
     pub fn has_second_key(&self) -> bool {
         self.conflict_resolver().objects.0.is_some()
@@ -138,7 +148,7 @@ impl RawTable {
         Some((key, if self.has_second_key() { record.value } else { identity }))
     }
 
-    /// Returns the composite key under which an object is kept, and the value that is stored there.
+    /// Returns the record that stores an object: its composite key and its value.
     pub fn record_of_object<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
         self.conflict_resolver().objects.record_of(key, object)
     }

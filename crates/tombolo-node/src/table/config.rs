@@ -1,4 +1,11 @@
-//! The declaration of a table, and what follows from it.
+//! A table's identity, which is fixed, and its configuration, which can be altered at run time.
+//!
+//! Every read and write needs some of these settings, so they are stored outside the table's lock.
+//! [`LiveConfig`] keeps each setting in an [`ArcSwap`], which an alteration replaces under the
+//! lock. A reader without the lock may briefly see a mix of old and new settings.
+//!
+//! [`ResolutionPasses`] coordinates the background passes that apply the configured conflict
+//! policy.
 
 use crate::callback::functions::Functions;
 use crate::callback::policy::{ConflictResolver, has_function};
@@ -14,20 +21,26 @@ use tombolo_core::{
 use tombolo_data::TableRules;
 use tombolo_store::Reader;
 
-/// End of the name of a table while a strict one has its own. Clients cannot create such a name.
+/// The suffix that a table's name gets while a strict table has taken the name. Clients cannot
+/// create a name with this suffix.
 const SHADOWED_SUFFIX: &str = "~shadowed";
 
-/// Maximum number of runs at a time. Each takes a thread.
+/// Maximum number of concurrent conflict resolution passes for one table. Each occupies a thread.
 const MAX_CONCURRENT_PASSES: usize = 8;
 
-/// Number of runs for which a node leaves the outcomes to each node before it: about two seconds.
+/// Number of passes for which a node waits for each node of a lower rank to write a resolution. It
+/// amounts to about two seconds.
 const PASSES_PER_RANK: usize = 40;
 
-/// The names of a table, on one process.
+/// The names of a table, and the facts about it that never change.
+///
+/// A strict table and another table can be created under one name, for example on two sides of a
+/// network partition. The strict table keeps the name. The other table is *shadowed*: it keeps its
+/// data, but this node shows `orders` as `orders~shadowed`.
 pub(crate) struct TableIdentity {
     me: Incarnation,
     id: TableId,
-    /// The declared name, followed by [`SHADOWED_SUFFIX`].
+    /// The original name, followed by [`SHADOWED_SUFFIX`]. Both names are slices of this string.
     shadowed_name: String,
     is_shadowed: AtomicBool,
     /// Number of times that a table of this name was dropped before.
@@ -95,7 +108,10 @@ impl TableIdentity {
     }
 }
 
-/// The settings that an alteration changes. Readers take no lock.
+/// The current configuration of a table, and the values that are derived from it. Readers take no
+/// lock.
+///
+/// Invariant: no alteration changes the table's kind, or whether it is strict.
 pub(crate) struct LiveConfig {
     config: ArcSwap<TableConfig>,
     history: ArcSwap<ConfigHistory>,
@@ -105,7 +121,7 @@ pub(crate) struct LiveConfig {
 }
 
 impl LiveConfig {
-    /// Declares the table of `records`.
+    /// Derives the settings of a new table, and configures its `records` accordingly.
     pub(crate) fn new(
         name: &str,
         config: &TableConfig,
@@ -122,7 +138,7 @@ impl LiveConfig {
         }
     }
 
-    /// Adopts an altered declaration. The caller holds the table's lock.
+    /// Switches to an altered configuration. The caller holds the table's lock.
     pub(crate) fn alter(
         &self,
         name: &str,
@@ -137,7 +153,8 @@ impl LiveConfig {
         debug_assert_eq!(before.kind, config.kind, "no alteration changes the kind");
         debug_assert_eq!(before.is_strict(), config.is_strict(), "a table keeps its back end");
         self.conflict_resolver.store(configure_records(name, config, functions, records));
-        // Last, so that a reader of the new epochs finds the new declaration.
+        // Store the history last, so that a reader who sees the new history also sees the new
+        // configuration.
         self.history.store(Arc::new(history));
     }
 
@@ -170,7 +187,8 @@ impl LiveConfig {
     }
 }
 
-/// Makes the records show siblings and note uses as the declaration says. Returns their judge.
+/// Tells the store which of several concurrent values readers see, and whether to track the use of
+/// keys for eviction. Returns the conflict resolver that it has installed.
 fn configure_records(
     name: &str,
     config: &TableConfig,
@@ -183,35 +201,40 @@ fn configure_records(
     conflict_resolver
 }
 
-/// Returns the rules that transactions follow in a table with this declaration.
+/// Returns the rules that transactions follow in a table with this configuration.
 pub(crate) fn rules(config: &TableConfig) -> TableRules {
     TableRules { has_function: has_function(&config.policy), ..TableRules::of(config) }
 }
 
-// MERGED: The names of a table, and the facts about it that never change.
-
-// MERGED: The runs that resolve the siblings of a table, and this node's turn to write outcomes
-// (rule 8).
-
-/// Tells whether some node can run the conflict function of a table.
+/// Whether any node can run the conflict function that a table's policy names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum FunctionState {
     /// A node has the function, or the policy needs none.
     #[default]
     Available,
-    /// The function was first found absent at this steady time. It may be on its way.
+    /// No node has had the function since this monotonic time. The application may be about to
+    /// register it, so there is no alarm yet.
     AwaitedSince(Millis),
     /// The function has been absent for so long that the alarm is raised.
     Missing,
 }
 
-/// The state that the runs of one table share.
+/// Coordinates the conflict resolution passes of one table (rule "Siblings").
+///
+/// A *pass* applies the conflict policy to keys with concurrent values. Every node runs passes, but
+/// only one should write the resolutions, because the resolutions of two nodes would conflict
+/// again. The nodes are ranked, and the node of rank 0 normally writes. That node may lack the
+/// application's conflict function, so a node of a higher rank steps in if nobody has written for a
+/// while.
 #[derive(Default)]
 pub(crate) struct ResolutionPasses {
+    /// The number of passes in progress.
+    ///
+    /// Invariant: `running <= MAX_CONCURRENT_PASSES`.
     running: AtomicUsize,
-    /// Number of runs that could have written an outcome, since a peer last wrote one.
+    /// The number of passes that have found a resolution since a peer last wrote one.
     passes_waited: AtomicUsize,
-    /// Only the engine's periodic check of functions writes this.
+    /// Only the engine's periodic check for missing conflict functions writes this.
     function: Mutex<FunctionState>,
 }
 
@@ -229,8 +252,10 @@ impl ResolutionPasses {
         self.function_state() == FunctionState::Missing
     }
 
-    /// Begins a run, unless one is at work: a second would resolve the same keys. Runs that may
-    /// hang in one of `hung_calls` calls do not count.
+    /// Tries to start a pass. After `true`, the caller must call [`ResolutionPasses::finish`].
+    ///
+    /// Returns `false` if a pass is running, because both would resolve the same keys. Up to
+    /// `hung_calls` passes are ignored, so that a hung conflict function cannot block other keys.
     pub(crate) fn try_start(&self, hung_calls: usize) -> bool {
         let one_more = |running| {
             (running <= hung_calls && running < MAX_CONCURRENT_PASSES).then_some(running + 1)
@@ -238,19 +263,20 @@ impl ResolutionPasses {
         self.running.fetch_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
-    /// Ends a run.
+    /// Ends a pass. `has_decided` is true if the pass has found a resolution for some key.
     pub(crate) fn finish(&self, has_decided: bool) {
         self.passes_waited.fetch_add(has_decided.into(), Relaxed);
         let running = self.running.fetch_sub(1, Relaxed);
         debug_assert!(running > 0, "only a pass that has started can finish");
     }
 
-    /// Notes that a peer writes outcomes.
+    /// Records that a peer has written a resolution, which restarts this node's wait.
     pub(crate) fn yield_to_peer(&self) {
         self.passes_waited.store(0, Relaxed);
     }
 
-    /// Returns true if the `rank` nodes before this one have let their turns pass.
+    /// Returns true if this node has waited long enough for the `rank` nodes before it, and may
+    /// write resolutions itself.
     pub(crate) fn has_waited_for_rank(&self, rank: usize) -> bool {
         self.passes_waited.load(Relaxed) >= rank * PASSES_PER_RANK
     }

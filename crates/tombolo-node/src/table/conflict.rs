@@ -1,4 +1,16 @@
-//! The conflict ledger, and the operations that resolve a conflict or undo a merge.
+//! Lets an operator inspect conflicts, resolve them by hand, and undo automatic resolutions.
+//!
+//! Suppose that during a network partition node A writes `x = 1` and node B writes `x = 2`. After
+//! the merge, `x` has two concurrent values, called *siblings* (rule "Siblings"). The table's
+//! policy then does one of two things:
+//!
+//! - It keeps one value, say 2. The discarded value goes into this node's *conflict log*.
+//!   [`RawTable::conflicts`] lists the log, and [`RawTable::undo`] writes 1 back.
+//! - It leaves the key *unresolved*. [`RawTable::unresolved`] lists such keys, and
+//!   [`RawTable::resolve`] chooses a value.
+//!
+//! Undoing and resolving are ordinary writes, which replace the values that this node sees. The
+//! automatic resolution is in `registry/maintenance.rs`.
 
 use super::RawTable;
 use super::write::WriteRequest;
@@ -13,10 +25,11 @@ use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outc
 use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
 use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
 
-/// Bytes of values at which a list of unresolved keys ends. They are copied under the table's lock.
+/// Bytes of values at which a list of unresolved keys is cut off, because the values are copied
+/// under the table's lock.
 const MAX_UNRESOLVED_LIST_BYTES: usize = 16 << 20;
 
-/// Decision about a key in conflict, for [`RawTable::resolve`].
+/// How [`RawTable::resolve`] resolves a key that has a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice<'a> {
     /// Keep the sibling with this dot; see [`KeyEvent::dot`].
@@ -90,10 +103,11 @@ fn describe_writes(known: &[String]) -> String {
 }
 
 impl RawTable {
-    /// Returns the ledger of this node, oldest entry first: the values that merges discarded, and
-    /// the keys that they could not decide.
+    /// Returns this node's conflict log, oldest entry first: the values that merges have discarded,
+    /// and the keys that they left unresolved.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        // Get the names before locking a table: the lock order puts the node's lock first.
+        // Get the node names before locking the table, because the core node's lock comes first in
+        // the lock order.
         let formatter = self.formatter();
         let mut all: Vec<Conflict> = self.with_core(|core| {
             let lost = core.conflict_log().iter().filter(|conflict| has_lost_data(conflict));
@@ -103,8 +117,9 @@ impl RawTable {
         all
     }
 
-    /// Returns at most `limit` of the keys that the policy leaves unresolved. They wait for a write
-    /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
+    /// Returns at most `limit` of the keys that the policy has left unresolved. Such a key stays
+    /// unresolved until it is written, or passed to [`RawTable::resolve`]. The list is cut off once
+    /// it contains 16 MiB of values.
     pub fn unresolved(&self, limit: usize) -> Vec<Unresolved> {
         self.unresolved_among(&self.unresolved_keys(&[], limit))
     }
@@ -115,8 +130,8 @@ impl RawTable {
         unresolved.into_iter().map(|open| open.key).collect()
     }
 
-    /// Returns the details of those `keys` that are still unresolved. The list ends with the key at
-    /// which it has 16 MiB of values.
+    /// Returns the details of those `keys` that are still unresolved. The list is cut off once it
+    /// contains 16 MiB of values.
     pub fn unresolved_among(&self, keys: &[Box<[u8]>]) -> Vec<Unresolved> {
         let formatter = self.formatter();
         let mut all: Vec<Unresolved> = Vec::new();
@@ -149,17 +164,18 @@ impl RawTable {
         entries.iter().map(|entry| formatter.version(key, entry)).collect()
     }
 
-    /// Returns size and counters of the conflict ledger.
+    /// Returns the size and the counters of the conflict log.
     pub fn conflict_log(&self) -> ConflictLogStatus {
         self.with_core(|core| conflict_log_status(core))
     }
 
     /// Resolves a key with an ordinary write. The write replaces all values of the key that this
-    /// node sees, and ends the alarm on every node. A sibling that is kept keeps its owner; see
-    /// [`OwnerDown`](crate::OwnerDown).
+    /// node sees, and clears the key's alarm on every node. A sibling that is kept keeps its owner;
+    /// see [`OwnerDown`](crate::OwnerDown).
     ///
-    /// With `seen`, the [dots](KeyEvent::dot) of the siblings that the decision was made for, the
-    /// leader writes only if the key has exactly these. So one of several rivals succeeds.
+    /// `seen` makes the write conditional. It lists the [dots](KeyEvent::dot) of the siblings on
+    /// which the caller has based its choice, and the leader writes only if the key still has
+    /// exactly those. So if two operators resolve a key at once, only one succeeds.
     ///
     /// # Errors
     ///
@@ -167,7 +183,7 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes its write as a whole, or not at all.
+    /// A dropped call either makes its write or changes nothing.
     pub async fn resolve(
         &self,
         key: &[u8],
@@ -187,7 +203,8 @@ impl RawTable {
         };
         let order = if seen.is_some() { Order::Leader } else { Order::Table };
         if seen.is_some() && check().is_err() {
-            // The caller may have seen them on a node that is ahead of this one.
+            // The caller may have read the siblings on a node that is ahead of this one. A read
+            // through the leader brings this node up to date before the check fails for good.
             let read = |at: &mut Transaction<'_>| {
                 stored::depend_on(at, key);
                 check()
@@ -197,8 +214,8 @@ impl RawTable {
         let siblings = self.peek_core(|core| core.visible(key, self.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
-                // In a bag the key of a record identifies its object, so another value would not
-                // match it.
+                // In a bag, the key of a record identifies its object, so another value would not
+                // match the key.
                 self.must_not_be_bag()?;
                 self.check_encoding(key, value)?;
                 (Some(value), None)
@@ -219,8 +236,9 @@ impl RawTable {
         self.rewrite(key, value, chosen, (order, check), ack, timeout).await
     }
 
-    /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of
-    /// `original`, if there is one.
+    /// Writes `value` to `record`, or deletes the record, provided that `check` passes inside the
+    /// transaction. If the value is a copy of the version `original`, it keeps that version's
+    /// expiry and owner.
     async fn rewrite(
         &self,
         record: &[u8],
@@ -237,7 +255,8 @@ impl RawTable {
                 common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
             }
         };
-        // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
+        // The copy keeps the original's owner (rule "Hidden owners"). Otherwise it would be hidden
+        // whenever this node is down.
         let owner = original.and_then(|entry| self.peek_core(|core| core.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {
             stored::rewrite(transaction, record, value, expires, owner)
@@ -247,8 +266,9 @@ impl RawTable {
         Ok(self.submit(WriteRequest::closure(order, write), ack, timeout).await?.acknowledged()?.0)
     }
 
-    /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
-    /// merge discarded. If the newest discarded event was a delete, it deletes the key again.
+    /// Undoes the resolution that has this `id` in the conflict log, with an ordinary write. It
+    /// writes the newest version that the merge has discarded. If that version was a delete, it
+    /// deletes the key again.
     ///
     /// # Errors
     ///
@@ -256,7 +276,7 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes its write as a whole, or not at all.
+    /// A dropped call either makes its write or changes nothing.
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
@@ -287,6 +307,7 @@ impl RawTable {
         VersionFormatter { names: named.collect(), table: self }
     }
 
+    /// Converts an entry of the conflict log to the form that operators see.
     fn describe_conflict(
         &self,
         conflict: &CoreConflict,
@@ -312,8 +333,8 @@ impl RawTable {
         }
     }
 
-    /// Returns a key as readable text. The text includes a bag's object or second key, or the name
-    /// of a collection's member.
+    /// Returns a stored key as readable text. For a record of a bag, the text includes the object
+    /// or its secondary key. For a record of a collection, it includes the name of the element.
     pub fn key_text(&self, key: &[u8]) -> String {
         let subject = Subject::of(key);
         if let Some(StreamPart::Entry(id)) = subject.stream_part() {
@@ -328,7 +349,8 @@ impl RawTable {
         }
         match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
             Some((key, identity)) if self.has_second_key() => {
-                // A value without the field is identified by a 0 byte and its own bytes.
+                // An object that lacks the secondary key's field is identified by a 0 byte followed
+                // by its own bytes.
                 let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);
                 let secondary_key = Scalar::show_bytes(identity).unwrap_or_else(value);
                 format!("{} {secondary_key}", self.show_key(&key))
@@ -356,8 +378,9 @@ pub(crate) fn conflict_log_status<S: tombolo_core::Store>(
     }
 }
 
-/// Returns false if two islands gave a member the same value, and only its position has lost, or
-/// if both have read with one group of a stream.
+/// Returns false for conflicts that would only confuse an operator, because no data was lost. That
+/// is the case if two sides gave an element the same value and only its position differs, or if the
+/// record is the bookkeeping of a stream, such as the position of a consumer group.
 fn has_lost_data(conflict: &CoreConflict) -> bool {
     let subject = Subject::of(&conflict.key);
     if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
@@ -371,7 +394,7 @@ fn has_lost_data(conflict: &CoreConflict) -> bool {
     conflict.lost.is_empty() || !lost.all(|lost| lost.is_some_and(is_moved))
 }
 
-/// Names of all members, by incarnation.
+/// Formats the versions of a key for operators, with node names in place of incarnation ids.
 struct VersionFormatter<'t> {
     names: BTreeMap<Incarnation, String>,
     table: &'t RawTable,
@@ -384,7 +407,8 @@ impl VersionFormatter<'_> {
 
     fn name(&self, Dot { origin, seq }: Dot) -> String {
         match self.names.get(&origin) {
-            // Each process of a node counts its writes from 1.
+            // Each process of a node counts its writes from 1, so part of the incarnation is needed
+            // to make the text unique.
             Some(node) => format!("{node}:{seq}@{:08x}", origin.0 >> 32),
             None => format!("{:016x}:{seq}", origin.0),
         }

@@ -1,4 +1,14 @@
-//! Eviction across the tables of a node, and the uses of keys across the nodes.
+//! Eviction across the tables of a node, and the sharing of key usage between nodes.
+//!
+//! All tables share one memory limit, so the best key to evict may be in another table. For
+//! example, a write to `pages` may choose an idle key of `thumbnails`. The writer holds only the
+//! lock of `pages`, and samples the other tables through their lock-free readers
+//! ([`NeighbourTables`]). It deletes the chosen keys after it has released its own lock
+//! ([`EvictableTables::evict_displaced`]).
+//!
+//! An eviction is a delete, which reaches every node. So a key that is read only on node B must not
+//! look idle to node A, and the nodes [report](RawTable::report_uses) to each other which keys were
+//! used.
 
 use super::state::LockedState;
 use super::{RawTable, TableState};
@@ -9,19 +19,22 @@ use std::sync::{Arc, Weak};
 use tombolo_core::{Evict, TableId};
 use tombolo_data::{NeighbourTables, Records, Victim};
 
-/// The tables in which this node may evict: they have a policy, and it may write them. The lock is
-/// taken after that of a table.
+/// The tables in which this node may evict keys now: they have an eviction policy, and this node
+/// may write to them.
+///
+/// Lock order: this lock may be taken while a table's lock is held.
 #[derive(Default)]
 pub(crate) struct EvictableTables(RwLock<BTreeMap<TableId, Weak<TableState>>>);
 
 impl EvictableTables {
-    /// Evicts about `bytes` bytes, from any of the tables. Returns false if there is no table.
+    /// Evicts about `bytes` bytes, from any of the tables. Returns false if there is no such table.
     pub(crate) fn evict(&self, bytes: usize) -> bool {
         let first = self.0.read().values().find_map(RawTable::upgrade);
         first.inspect(|table| table.with_writer(|writer| writer.evict(bytes))).is_some()
     }
 
-    /// Evicts the keys that the write to another table has displaced.
+    /// Evicts the keys that a write to another table has chosen. A table that stays locked for too
+    /// long is skipped, because this thread itself may hold that lock.
     #[cold]
     pub(crate) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
         let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();
@@ -50,7 +63,8 @@ impl NeighbourTables for RawTable {
 }
 
 impl RawTable {
-    /// Enters the table among the [`EvictableTables`], or removes it, if its state has changed so.
+    /// Adds the table to the [`EvictableTables`], or removes it, if its state has changed
+    /// accordingly.
     pub(crate) fn update_evictable(&self, locked: &mut LockedState) {
         let Some(is_evictable) = locked.update_evictable(self.is_writable()) else { return };
         match is_evictable {
@@ -65,8 +79,9 @@ impl RawTable {
         };
     }
 
-    /// Tells the peers which keys were used since the last call. Every node counts them, because
-    /// any may become the leader. A peer whose lane is busy misses them.
+    /// Tells the peers which keys were used since the last call. Every node tracks usage, because
+    /// any node may become the leader. The report is best effort: a peer whose connection has a
+    /// backlog does not get it.
     pub(crate) fn report_uses(&self) {
         let uses = self.state.records.take_uses();
         let links = self.state.locked.lock().peers().links().to_vec();

@@ -1,16 +1,18 @@
-//! The requests to a table's leader that concurrent calls are still filling.
+//! The requests to a table's leader that this node has not sent yet.
 //!
-//! This file has the state that the calls and their sender share. `engine/shared_requests.rs`
-//! explains why calls share a request, and drives that state:
+//! If many tasks on a follower forward writes at once, their operations share requests. A
+//! [`SharedRequest`] collects the operations of several calls until it is sent, and each call is
+//! one *part* of it. This file has the state that the calls and the sending task share.
+//! `engine/forwarding.rs` explains the mechanism, and drives that state through these steps:
 //!
 //! ```text
-//! UnsentRequests::add* ─► pop ─► seal ─► set_id ─► set_reply        cancel_part at any time
+//! UnsentRequests::add* ─► pop ─► freeze ─► set_id ─► set_reply        cancel_part at any time
 //! ```
 //!
-//! A call that cannot share a request takes its place in the same queue, as a [`SingleRequest`],
-//! if it has to wait for its turn at the node machine.
+//! A call that cannot share a request may have to wait for the core node's lock. It then joins the
+//! same queue as a [`SingleRequest`], so that later calls do not overtake it.
 //!
-//! Lock order: the node machine, the queue, the call of a request.
+//! Lock order: the core node, the queue, the content of a request.
 
 use crate::receipt::Ack;
 use crate::transport::delegation::Delegation;
@@ -23,7 +25,7 @@ use tokio::sync::{Notify, oneshot};
 use tombolo_core::{Incarnation, Reply, RequestId};
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
-/// The unsent requests of one table, oldest first. Only the newest takes further calls.
+/// The unsent requests of one table, oldest first. Only the newest accepts further calls.
 #[derive(Default)]
 pub(crate) struct UnsentRequests(Mutex<VecDeque<UnsentRequest>>);
 
@@ -33,7 +35,7 @@ pub(crate) enum UnsentRequest {
     Single(Arc<Mutex<SingleRequest>>),
 }
 
-/// The request of one call. Whichever task first has the turn at the node machine sends it.
+/// The request of a single call. Whichever task first gets the core node's lock sends it.
 #[derive(Default)]
 pub(crate) enum SingleRequest {
     Unsent {
@@ -42,20 +44,22 @@ pub(crate) enum SingleRequest {
         timeout: Duration,
     },
     Sent(Caller<Option<Incarnation>>),
-    /// The call has taken the request back, or the node has ended.
+    /// The call has cancelled the request, or the node has stopped.
     #[default]
     Gone,
 }
 
-/// One request, for calls that wait for the same acknowledgements and equally long.
+/// One request that carries the operations of several calls. All of them have the same `ack` mode
+/// and the same `timeout`.
 pub(crate) struct SharedRequest {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
     content: Mutex<SharedContent>,
-    /// Set once the node machine has the request.
+    /// Set once the request was handed to the core node.
     id: OnceLock<RequestId>,
     /// The reply, with the name of the leader if the reply is [`Reply::Uncertain`].
     reply: OnceLock<(Reply, Option<String>)>,
+    /// Notified when the last call of a frozen request is cancelled.
     abandoned: Notify,
 }
 
@@ -73,8 +77,9 @@ impl UnsentRequests {
         self.0.lock().is_empty()
     }
 
-    /// Adds the operations of a call. Returns their request, and their index in it. After index 0
-    /// the request is new, and the caller must start a sender.
+    /// Adds the operations of a call to the newest request if possible, and otherwise to a new one.
+    /// Returns the request, and the index of the call's part in it. Index 0 means that the request
+    /// is new, and the caller must start a task that sends it.
     pub(crate) fn add(
         &self,
         operations: &[AtomicOp],
@@ -113,7 +118,7 @@ impl UnsentRequests {
         self.0.lock().push_back(UnsentRequest::Single(request));
     }
 
-    /// Removes the request of a call that has gone away.
+    /// Removes the request of a call whose future was dropped.
     pub(crate) fn remove_single(&self, request: &Arc<Mutex<SingleRequest>>) {
         let is_request =
             |it: &_| matches!(it, UnsentRequest::Single(it) if Arc::ptr_eq(it, request));
@@ -130,7 +135,8 @@ impl UnsentRequests {
 }
 
 impl SharedRequest {
-    /// Encodes the call. `None` if all its parts were cancelled.
+    /// Encodes the request for sending, after which changes no longer reach the leader. Returns
+    /// `None` if all its parts were cancelled.
     pub(crate) fn freeze(&self, pressure: MemoryPressure) -> Option<Arc<[u8]>> {
         let SharedContent { call, is_frozen, .. } = &mut *self.content.lock();
         *is_frozen = true;
@@ -155,7 +161,8 @@ impl SharedRequest {
         }
     }
 
-    /// Returns the reply, or else has the call with the part `index` woken when the reply comes.
+    /// Returns the reply if it has arrived. Otherwise registers the waker of the call with the part
+    /// `index`.
     pub(crate) fn poll_reply(
         &self,
         index: usize,
@@ -172,8 +179,9 @@ impl SharedRequest {
         self.reply.get().map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Cancels the part of a call that has gone away, unless the reply has come. Returns true if
-    /// the request was sealed before, so that the caller has to cancel the part in its copies too.
+    /// Cancels the part of a call whose future was dropped, unless the reply has arrived. Returns
+    /// true if the request was already frozen. The caller must then also cancel the part in the
+    /// encoded request, which may be at the leader by now.
     pub(crate) fn cancel_part(&self, index: usize) -> bool {
         if self.reply.get().is_some() {
             return false;
@@ -190,20 +198,18 @@ impl SharedRequest {
         is_frozen
     }
 
-    /// Resolves once all calls of the sealed request have gone away.
+    /// Resolves once all calls of the frozen request have been cancelled.
     pub(crate) async fn abandoned(&self) {
         self.abandoned.notified().await;
     }
 }
 
-// MERGED: A call of this node that waits for the reply to its request. `sequencer/callers.rs` has
-// the list of all such calls, and hands out their replies.
-
-/// A caller that has joined the list. It must go on to `Callers::wait`, or call `Callers::leave`.
+/// A task on this node that has registered with `Callers::join` (`leader/queue.rs`) for the reply
+/// to a request. It must go on to `Callers::wait`, or call `Callers::leave`.
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,
-    /// Gets the reply, and a note `N` of the sequencer's back end.
+    /// Receives the reply, and a detail `N` from the sequencer's back end.
     pub(crate) reply: oneshot::Receiver<(Reply, N)>,
-    /// Number of the callers that waited when this one joined, itself included.
+    /// The number of waiting callers when this one registered, including itself.
     pub(crate) waiting_callers: usize,
 }

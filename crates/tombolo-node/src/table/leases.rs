@@ -1,8 +1,8 @@
 //! Lists and revokes the client leases of a table, whichever user has taken them.
 //!
 //! The server offers this to operators, and uses it to end the leases of a deleted user. Listings
-//! come from the table's lease index, so a page costs time in proportion to its length. They hold
-//! the table's lock meanwhile: ask for about a thousand leases at a time.
+//! come from the table's lease index, so a page costs time in proportion to its length. A listing
+//! holds the table's lock, so request about a thousand leases at a time. See rule "Client leases".
 
 use super::RawTable;
 use super::write::WriteRequest;
@@ -17,7 +17,8 @@ use tombolo_data::{Order, Transaction};
 pub struct GrantedLease {
     /// The id that the grant has returned.
     pub id: LeaseId,
-    /// The number of the user that has taken the lease. It is 0 for Rust programs.
+    /// The numeric id of the user that has taken the lease. It is 0 for leases taken through the
+    /// Rust API.
     pub user: u64,
     /// The time for which the lease lasts after each renewal.
     pub term: Duration,
@@ -65,12 +66,14 @@ impl RawTable {
         (examined.iter().filter_map(|lease| GrantedLease::of(lease, now)).collect(), next)
     }
 
-    /// Returns the numbers of at most `limit` users that have a lease, ascending from `after`.
+    /// Returns the ids of at most `limit` users that have a lease, in ascending order, starting
+    /// after `after`.
     pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
         self.peek_core(|core| core.lease_users(after, limit))
     }
 
-    /// Ends leases for good, in one transaction. Returns the number of `ids` that named a lease.
+    /// Revokes leases permanently, in one transaction. Returns the number of `ids` that named a
+    /// lease.
     ///
     /// # Errors
     ///

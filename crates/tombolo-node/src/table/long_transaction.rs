@@ -1,4 +1,13 @@
-//! The overseer of a long transaction: it grants memory, and notes progress.
+//! Limits the memory of a long transaction, and tracks whether it still makes progress.
+//!
+//! A Lua script, or a command such as `SORT` on a large list, can allocate gigabytes or hang. Such
+//! a transaction runs on its own thread with a [`Meter`], which calls the [`TransactionSupervisor`]
+//! at intervals. The supervisor charges the thread's allocations to the node's memory budget for
+//! clients, and halts the transaction if the budget is used up. Each call also counts as progress
+//! in [`JobProgress`], which the sequencer polls to detect a hung job.
+//!
+//! Removing data needs temporary memory too. That part is borrowed from the node instead of being
+//! charged to the client, so that a user can still delete data when memory is short.
 
 use crate::memory::{Account, Loan, Memory};
 use parking_lot::Mutex;
@@ -10,31 +19,36 @@ use tombolo_data::{Meter, Supervisor};
 use tombolo_platform::task;
 use tombolo_store::allocated_by_thread;
 
-/// Number of milliseconds for which a transaction waits until closed accounts are empty.
+/// Maximum number of milliseconds for which a transaction waits until disconnected clients have
+/// freed their memory.
 const MAX_MEMORY_WAIT_MILLIS: usize = 200;
 
-/// The signs of life of a long job.
+/// The progress of a long job, shared between the job's thread and the task that watches it.
 #[derive(Default)]
 pub(crate) struct JobProgress {
-    /// True if the job has gone on since the last look.
+    /// True if the job has made progress since the last poll.
     has_progressed: AtomicBool,
-    /// True once the leader has given the job up. It changes only under the table's lock.
+    /// True once the leader has cancelled the job.
+    ///
+    /// Invariant: this changes only under the table's lock, where the job checks it before its
+    /// commit. So a cancelled job never commits.
     is_cancelled: AtomicBool,
 }
 
 impl JobProgress {
-    /// Notes that the job makes progress. Returns false if it was given up.
+    /// Records that the job makes progress. Returns false if the job was cancelled.
     pub(crate) fn report_progress(&self) -> bool {
         self.has_progressed.store(true, Relaxed);
         !self.is_cancelled.load(Relaxed)
     }
 
-    /// Returns true if the job has gone on since the last call.
+    /// Returns true if the job has made progress since the last call.
     pub(crate) fn take_progress(&self) -> bool {
         self.has_progressed.swap(false, Relaxed)
     }
 
-    /// Gives the job up, unless it has news. Returns true if it did.
+    /// Cancels the job, unless it has made progress since the last poll. Returns true if it was
+    /// cancelled. The caller holds the table's lock.
     pub(crate) fn cancel_if_idle(&self) -> bool {
         let is_idle = !self.has_progressed.load(Relaxed);
         self.is_cancelled.store(is_idle, Relaxed);
@@ -58,32 +72,35 @@ pub(crate) fn supervised_meter(memory: &Arc<Memory>, progress: Option<&Arc<JobPr
     })))
 }
 
-/// Watches a transaction on the thread that runs it. It asks the allocator what the thread holds,
-/// so that nothing is left out: writes, replies, sorted copies, the memory of scripts.
+/// Supervises a transaction on the thread that runs it. It gets the thread's memory usage from the
+/// allocator, so that nothing is missed: writes, replies, sorted copies, or the heap of a script.
 struct TransactionSupervisor {
     memory: Arc<Memory>,
     account: Account,
-    /// The thread's count of bytes at the beginning.
+    /// The bytes that the thread had allocated when the transaction began.
     before: usize,
-    /// The most that the transaction has had or announced, in bytes.
+    /// The most bytes that the transaction has used, or has announced that it will use.
     peak: AtomicUsize,
     removals: Mutex<RemovalMemory>,
     progress: Option<Arc<JobProgress>>,
 }
 
 impl TransactionSupervisor {
+    /// Returns the bytes that the thread has allocated, and not freed, since the transaction began.
     fn allocated(&self) -> usize {
         allocated_by_thread().wrapping_sub(self.before).cast_signed().max(0) as usize
     }
 
-    /// Borrows the memory of removals, if the node can lend it. Returns what is left for the
-    /// account: the bytes that are held, and those of `ahead`.
+    /// Borrows the memory that serves to remove data, if the node can lend it. `ahead` is the
+    /// number of bytes that the transaction is about to allocate.
+    ///
+    /// Returns what remains to be charged to the account, of the allocated bytes and of `ahead`.
     fn borrow(&self, ahead: usize) -> (usize, usize) {
         let allocated = self.allocated();
         let mut removals = self.removals.lock();
         let of_allocated = removals.part_of(allocated);
         let of_ahead = removals.began_with.map_or(0, |_| ahead);
-        // The commit takes as much again.
+        // Double it, because the commit needs about as much memory again.
         let needed = of_allocated.saturating_add(of_ahead).saturating_mul(2);
         if !removals.loan.raise_to(needed) {
             return (allocated, ahead);
@@ -107,13 +124,14 @@ impl Supervisor for TransactionSupervisor {
         let (allocated, ahead) = self.borrow(ahead);
         let peak = self.peak.load(Relaxed).max(allocated.saturating_add(ahead));
         self.peak.store(peak, Relaxed);
-        // The commit and the way to the client take as much again.
+        // Reserve twice the peak, because the commit and the reply need about as much memory again.
         let promised = peak.saturating_mul(2) - allocated;
         for _ in 0..MAX_MEMORY_WAIT_MILLIS {
             if self.account.set_usage_and_promise(allocated, promised).is_err() {
                 return false;
             }
-            // Clients that were closed for this one need a moment to free their memory.
+            // Clients that were disconnected to free memory for this transaction need a moment to
+            // release it.
             if !self.memory.is_being_freed() {
                 break;
             }
@@ -129,15 +147,15 @@ impl Supervisor for TransactionSupervisor {
 
 /// The part of a transaction's memory that serves to remove data, in bytes.
 struct RemovalMemory {
-    /// Memory of the removals that have ended.
+    /// The memory that finished removals still use.
     ended: usize,
-    /// Memory of the transaction when the running removal began.
+    /// The transaction's memory when the current removal began. `None` between removals.
     began_with: Option<usize>,
     loan: Loan,
 }
 
 impl RemovalMemory {
-    /// Returns their part of the transaction's `allocated` bytes.
+    /// Returns how many of the transaction's `allocated` bytes belong to removals.
     fn part_of(&self, allocated: usize) -> usize {
         (self.ended + allocated).saturating_sub(self.began_with.unwrap_or(allocated)).min(allocated)
     }

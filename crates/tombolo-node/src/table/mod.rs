@@ -6,6 +6,10 @@
 //! so that readers do not need it. This file has the type, its life cycle and the access to its
 //! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
 //!
+//! These files use three terms. The *core table* is the state machine [`Table`] inside the lock.
+//! The *core node* is the state machine `tombolo_core::Node`, which the engine drives under another
+//! lock. The *feed* is the core table's buffer of recent changes, from which watches read.
+//!
 //! # Who keeps whom alive
 //!
 //! A node runs until the application drops its last `Node` and its last table, so a table must own
@@ -19,7 +23,8 @@
 //! | with a lent `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
 //! | without a node | [`RawTable::without_node`] | no | the engine, watches |
 //!
-//! The lent `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its writes.
+//! The lent `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
+//! writes.
 //!
 //! Invariant: the engine stores only handles without a node, and the application gets only handles
 //! with one. A handle without a node can read, and can commit on this node. It must not be used for
@@ -88,21 +93,23 @@ use work_lists::WorkLists;
 /// that a busy key cannot starve the transaction.
 const OPTIMISTIC_RUNS: usize = 4;
 
-/// Bytes of replaced records that the capture of a small table may hold.
+/// Bytes of overwritten records that a copy-on-write snapshot may keep alive, even if the table is
+/// small.
 const SMALL_TABLE_SNAPSHOT_BUDGET: usize = 64 << 20;
 
-/// Bytes that a capture may hold however low the node's memory limit is.
+/// Bytes that a copy-on-write snapshot may keep alive, however low the node's memory limit is.
 const MIN_SNAPSHOT_BUDGET: usize = 16 << 20;
 
-/// Parts of the node that all its tables use.
+/// The resources of a node that all its tables share.
 #[derive(Clone)]
 pub(crate) struct NodeResources {
     pub(crate) mesh: Arc<Mesh>,
+    /// The conflict functions that the application has registered.
     pub(crate) functions: Arc<Functions>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) evictable_tables: Arc<EvictableTables>,
     pub(crate) lists: WorkLists,
-    /// Cancelled when the node ends.
+    /// Cancelled when the node stops.
     pub(crate) running: CancellationToken,
 }
 
@@ -123,15 +130,16 @@ impl NodeResources {
     }
 }
 
-/// A table whose keys and values are bytes.
+/// A table whose keys and values are bytes. Clones are cheap, and refer to the same table.
 ///
-/// Reads are local, and do not take the table's lock. A read may wait while the same key is edited
-/// in place, which only Redis commands and writes to collections do. A write is applied here at
-/// once and sent to every linked node. [`RawTable::acknowledged`] waits until other nodes have it.
+/// Reads use this node's replica, and do not take the table's lock. A read may wait while the same
+/// key is edited in place, which only Redis commands and writes to collections do. A local write is
+/// applied at once and sent to every linked node. [`RawTable::acknowledged`] waits until other
+/// nodes have it.
 ///
-/// A [typed](RawTable::is_typed) table takes only the bytes of keys and values, as
-/// [`RawTable::parse_key`] and [`RawTable::parse_value`] return them. It refuses the transactions
-/// and calls of this type: use `Table::transaction`.
+/// A [typed](RawTable::is_typed) table accepts only well-formed encodings of keys and values, such
+/// as [`RawTable::parse_key`] and [`RawTable::parse_value`] return. It refuses the transactions and
+/// calls of `RawTable`, which could write any bytes: use `Table::transaction` instead.
 #[derive(Clone)]
 pub struct RawTable {
     state: Arc<TableState>,
@@ -141,29 +149,31 @@ pub struct RawTable {
 
 debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.len());
 
-/// The fields that all handles of a table share. The core's state machine is behind a lock
-/// that is held briefly. The records beside it are read without a lock.
+/// The state that all handles of a table share. Only `locked` needs the table's lock.
 ///
-/// Lock order: the node machine, a table, a link's queue. None is held over a wait. The waiters'
-/// lock is taken last. Wakers are called while neither it nor a table's lock is held.
+/// Locks are taken in this order: the core node, a table, a link's send queue, and last a queue of
+/// waiting writers. No lock is held across an `await`. Wakers are called only while neither the
+/// table's lock nor that of the waiting writers is held, because a waker may run any code.
 struct TableState {
     identity: TableIdentity,
     resources: NodeResources,
     live_config: LiveConfig,
     clock: TableClock,
+    /// Reads the records without the lock. The writing half of the store is in the core table.
     records: Reader,
     locked: NotifyingLock<LockedState>,
     hub: WatchHub,
     acks: AckTracker,
     access: WriteAccess,
     unsent_requests: UnsentRequests,
-    /// The shapes of the keys and the values that this process has first opened the table with.
+    /// The shapes of the key type and the value type with which this process first opened the
+    /// table.
     shapes: [OnceLock<Shape>; 2],
 }
 
 /// Creating a table, and handles to it.
 impl RawTable {
-    /// Creates a closed table, and returns a handle without a node.
+    /// Creates a table that is still closed for writes, and returns a handle without a node.
     pub(crate) fn new(
         new: NewTable<'_>,
         table: Table<ConcurrentStore>,
@@ -236,7 +246,8 @@ impl RawTable {
         self.is_strict().then(|| &self.node().strict)
     }
 
-    /// Returns the guard of this handle's writes, if the handle belongs to a clean-up hook.
+    /// Returns the guard that restricts this handle's writes. Only the handles of a hook that
+    /// cleans up after a node that is down have one.
     #[inline]
     pub(crate) fn guard(&self) -> Option<&Arc<CleanupGuard>> {
         self.node.as_ref()?.guard.as_ref()
@@ -266,15 +277,15 @@ impl RawTable {
         self.guard().is_some()
     }
 
-    /// Registers a conflict resolver for this table under `name`, and ends the alarm for a missing
-    /// function.
+    /// Registers a conflict function for this table under `name`, and clears the table's alarms, so
+    /// that its unresolved conflicts are tried again.
     pub fn add_resolver(&self, name: &str, resolver: impl Resolver) {
         self.engine().tables().functions.add_resolver(name, Some(self.name()), Arc::new(resolver));
         self.with_core(|table| table.end_alarms());
     }
 
-    /// Registers the function that extracts the version from a value of this table under `name`,
-    /// and ends the alarm for a missing function.
+    /// Registers, under `name`, the function that extracts the version from a value of this table.
+    /// Clears the table's alarms, as [`RawTable::add_resolver`] does.
     pub fn add_versioner(
         &self,
         name: &str,
@@ -290,13 +301,13 @@ impl RawTable {
         self.state.identity.name()
     }
 
-    /// Returns the current declaration. It can be altered while the cluster runs.
+    /// Returns the current configuration. It can be altered while the cluster runs.
     pub fn config(&self) -> TableConfig {
         TableConfig::clone(&self.state.live_config.config())
     }
 
-    /// True if the table takes writes: the node has joined its cluster, and the table is filled.
-    /// Until then reads see the records that have arrived so far, which may be none.
+    /// Returns true if the table accepts writes: the node has joined its cluster, and the table has
+    /// finished its initial sync. Until then, reads see only the records that have arrived so far.
     #[inline]
     pub fn is_writable(&self) -> bool {
         self.state.access.is_open()
@@ -308,23 +319,26 @@ impl RawTable {
         self.peek_core(|table| table.is_catching_up())
     }
 
-    /// True if the table was dropped, or replaced by another node's. This handle never works again.
+    /// Returns true if the table was dropped, or was replaced by another node's table before it
+    /// opened. This handle will never accept a write again.
     #[inline]
     pub fn is_dropped(&self) -> bool {
         self.state.access.is_dropped()
     }
 
-    /// Accepts writes of this node to the table also while the node's memory is full. This is for a
-    /// few small records that must be changed at such a time, such as the rights of users.
+    /// Makes the table accept this node's writes even while the node's memory is full. This is
+    /// meant for a few small records that an operator must be able to change then, such as ACL
+    /// users.
     pub fn accept_writes_when_full(&self) {
         self.access().accept_writes_when_full();
     }
 
-    /// Waits until the table takes writes.
+    /// Waits until the table [accepts writes](RawTable::is_writable).
     ///
     /// # Errors
     ///
-    /// [`WriteError::TableDropped`] or [`WriteError::Stopped`], if the table will never take any.
+    /// [`WriteError::TableDropped`] or [`WriteError::Stopped`], if the table will never accept a
+    /// write.
     ///
     /// # Cancel safety
     ///
@@ -360,7 +374,8 @@ impl RawTable {
         if self.takes_collections() || self.records().collections().is_empty() {
             return false;
         }
-        // In other kinds of tables, a key may only look like a record of a collection.
+        // Could the table have collections without the settings that hide them? If not, its keys
+        // only happen to look like the records of a collection.
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
         let config = TableConfig { policy, owner_down, ttl: None, ..self.config() };
@@ -370,13 +385,14 @@ impl RawTable {
     /// Returns the time that is left until `expires`.
     #[inline]
     pub fn time_until(&self, expires: SystemTime) -> Duration {
-        // The time of a strict table stands still while it is idle, and may be ahead after a jump.
+        // Use the later of both clocks. A strict table's time stands still while the table is idle,
+        // and may be ahead after the cluster time has jumped.
         let of_table = self.clock_offset().to_cluster(self.now());
         let now = of_table.max(crate::clock::now());
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
-    /// Returns true if the table is declared `consistency=strict`.
+    /// Returns true if the table has `consistency=strict`, so that its writes go through Raft.
     #[inline]
     pub fn is_strict(&self) -> bool {
         self.state.clock.follows_log()
@@ -389,14 +405,18 @@ impl RawTable {
         !self.is_strict()
     }
 
-    /// Returns the number of records: keys that hold a value, or objects of a bag. An expired
-    /// record counts until it is swept, some seconds later. This counts what is stored, so it
-    /// includes hidden records, and the two records that each lease has for itself.
+    /// Returns the number of stored records: keys that have a value, or objects of a bag. It takes
+    /// the table's lock.
+    ///
+    /// The count includes records that readers do not see: expired records until they are freed
+    /// some seconds later, hidden records, and two internal records for each client lease.
+    /// [`RawTable::shown_len`] leaves out the last two kinds.
     pub fn len(&self) -> usize {
         self.with_core(|table| table.len())
     }
 
-    /// Returns the number of deleted records that are remembered until every member knows of them.
+    /// Returns the number of tombstones: deletes that are remembered until every node has seen
+    /// them.
     pub fn tombstones(&self) -> usize {
         self.with_core(|table| table.tombstones())
     }
@@ -411,8 +431,9 @@ impl RawTable {
         self.len() == 0
     }
 
-    /// Returns the sum of hashes over the live records: dot, key, value and expiry of each. Two
-    /// nodes that have taken in the same writes and have the same fingerprint have the same table.
+    /// Returns a checksum of the live records, which covers the dot, key, value and expiry of each.
+    /// If two nodes have applied the same writes and have the same fingerprint, their replicas are
+    /// equal.
     pub fn fingerprint(&self) -> u64 {
         self.with_core(|table| table.fingerprint())
     }
@@ -423,7 +444,7 @@ impl RawTable {
         self.state.identity.kind()
     }
 
-    /// Returns true if the declaration has changed since the table was created.
+    /// Returns true if the configuration has changed since the table was created.
     pub fn was_altered(&self) -> bool {
         self.config_history().current() > 0
     }
@@ -435,7 +456,7 @@ impl RawTable {
         self.records().bytes() > 0 || self.peek_core(|table| !table.seen().is_empty())
     }
 
-    /// Returns the declaration, size and peers of the table.
+    /// Returns the table's configuration, size and peers. It briefly locks the node and the table.
     pub fn info(&self) -> TableInfo {
         let view = self.engine().view_of(self);
         let leader = self.engine().driver().lock().leader_name().to_owned();
@@ -473,7 +494,7 @@ impl RawTable {
     }
 }
 
-/// The parts of the state, for the rest of this crate.
+/// Accessors for the rest of this crate, and the table's clock.
 impl RawTable {
     /// Returns the shapes of the key and value types that the table was first opened with.
     #[inline]
@@ -496,8 +517,8 @@ impl RawTable {
         self.state.identity.id()
     }
 
-    /// Returns the name by which the node machine knows the table. It differs from
-    /// [`RawTable::name`] while a strict table has that name.
+    /// Returns the name under which the table was created, and by which the core node knows it. It
+    /// differs from [`RawTable::name`] while a strict table has taken that name.
     pub(crate) fn original_name(&self) -> &str {
         self.state.identity.original_name()
     }
@@ -510,7 +531,7 @@ impl RawTable {
         self.state.live_config.config_history()
     }
 
-    /// Returns the message that declares this table.
+    /// Returns the message that tells a peer of this table and its configuration.
     pub(crate) fn declare(&self) -> Message {
         let config = self.config();
         Message::Declare {
@@ -520,7 +541,8 @@ impl RawTable {
         }
     }
 
-    /// Returns the name by which nodes identify this table to each other.
+    /// Returns the name by which nodes identify this table to each other. It includes the
+    /// generation, so that a new table differs from a dropped one of the same name.
     pub(crate) fn full_name(&self) -> String {
         self.state.identity.full_name()
     }
@@ -541,13 +563,13 @@ impl RawTable {
         &self.state.resources.memory
     }
 
-    /// Returns the current rules of transactions.
+    /// Returns the settings that transactions need, as derived from the current configuration.
     #[inline]
     pub(crate) fn rules(&self) -> TableRules {
         self.state.live_config.rules()
     }
 
-    /// Returns the current judge of siblings, which applies the table's policy.
+    /// Returns the resolver that applies the table's current conflict policy to concurrent values.
     pub(crate) fn conflict_resolver(&self) -> Arc<ConflictResolver> {
         self.state.live_config.conflict_resolver()
     }
@@ -556,14 +578,19 @@ impl RawTable {
         self.state.live_config.resolution_passes()
     }
 
-    /// Returns the time by which readers see expiries.
+    /// Returns the time against which readers check expiries: the cluster time, or in a strict
+    /// table the time of its last log entry.
     #[inline]
     pub(crate) fn now(&self) -> Millis {
         self.state.clock.log_time().unwrap_or_else(now)
     }
 
-    /// Returns true if renewals may wait unread, because the process has paused. A deadline that
-    /// has passed by this node's clock is then no proof that its key has expired.
+    /// Returns true if this process has just been suspended, so that TTL updates may still be
+    /// unread in its sockets. Expiries are deferred meanwhile.
+    ///
+    /// For example, node B freezes for ten seconds, while node A extends the TTL of `session`. When
+    /// B wakes up, its old deadline has passed, but B must not announce that `session` has expired.
+    /// A strict table needs no deferral, because its time advances only with its log.
     #[inline]
     pub(crate) fn may_lack_ttl_updates(&self, monotonic_now: Millis) -> bool {
         let pauses = self.mesh().pauses();
@@ -573,20 +600,24 @@ impl RawTable {
                 || self.state.clock.is_expiry_check_late(monotonic_now, pauses.longest_unnoticed()))
     }
 
-    /// Extends the deferral of expiries beyond the time for which the node is behind, or ends that
-    /// extension. An extension must begin before the node counts as caught up.
+    /// Sets whether the table still lacks writes that it missed while the process was suspended.
+    /// Expiries stay deferred meanwhile, even if the node as a whole has caught up. To leave no
+    /// gap, set this before the node counts as caught up.
     pub(crate) fn set_lacks_missed_writes(&self, lacks: bool) {
         self.state.clock.set_lacks_missed_writes(lacks);
     }
 
-    /// Notes that the task of [`RawTable::publish_expiries`] runs.
+    /// Records that the task of [`RawTable::publish_expiries`] has just run. If its next run is
+    /// late, the process was probably suspended.
     pub(crate) fn note_expiry_check(&self) {
         self.state.clock.note_expiry_check(monotonic());
     }
 
-    /// Returns [`RawTable::now`] and the steady time for a step of the locked `table`, and
-    /// [defers its expiries](Table::defer_expiries) if renewals may be missing. Both come from one
-    /// reading of the clock, so no step gets the time after a pause without the deferral.
+    /// Returns [`RawTable::now`] and the monotonic time, and [defers the
+    /// expiries](Table::defer_expiries) of the locked `table` if TTL updates may be missing.
+    ///
+    /// All of that comes from one reading of the clock. Otherwise a step could get the time after a
+    /// suspension, but not the deferral.
     #[inline]
     fn read_clock(&self, table: &mut Table<ConcurrentStore>) -> (Millis, Millis) {
         let (now, nanos) = now_and_nanos();
@@ -602,10 +633,11 @@ impl RawTable {
         table.set_wall(now);
     }
 
-    /// Returns the offset of [`RawTable::now`] and of the stored times from the cluster time.
+    /// Returns how far the table's time, which stored expiries use, is ahead of the cluster time.
+    /// Only a strict table has an offset.
     #[inline]
     pub(crate) fn clock_offset(&self) -> ClockOffset {
-        // Reads of other tables do not pay for loading the rules.
+        // Test first, so that reads of other tables do not pay for loading the rules.
         if self.state.clock.follows_log() { self.rules().clock_offset } else { ClockOffset::NONE }
     }
 
@@ -638,7 +670,7 @@ impl RawTable {
 
 /// The table's life cycle, and steps under its lock.
 impl RawTable {
-    /// Adopts an altered declaration.
+    /// Switches the table to an altered configuration.
     pub(crate) fn adopt(&self, config: &TableConfig, history: ConfigHistory) {
         let mut locked = self.state.locked.lock();
         locked.table_mut().adopt(config, history.clone());
@@ -654,7 +686,9 @@ impl RawTable {
         self.update_evictable(&mut locked);
     }
 
-    /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
+    /// Runs a short `step` on the core table under the lock, and then reacts to what the step may
+    /// have changed. It updates the peers that get ops, and wakes the writers whose
+    /// acknowledgements have arrived. Use [`RawTable::peek_core`] if the step needs none of that.
     pub(crate) fn with_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut locked = self.state.locked.lock();
         self.set_clock(locked.table_mut());
@@ -662,14 +696,14 @@ impl RawTable {
         if locked.update_receivers() {
             self.state.acks.forget_confirmed();
         }
-        // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
-        // values (rule 9).
+        // Sync messages and acknowledgements pass through here, and may reveal a TTL update of a
+        // value that was deleted concurrently. Delete such updates (rule "Expiry and clocks").
         if self.is_writable() {
             self.write_to(&mut locked, |writer| writer.delete_overtaken());
         }
         self.update_evictable(&mut locked);
-        // A node that ends closes its links. Without peers to wait for, all writes would seem
-        // acknowledged.
+        // A node that stops closes its links. With no peers left to wait for, all its writes would
+        // wrongly seem acknowledged.
         let has_moved =
             !self.mesh().has_ended() && self.state.acks.note_acked(locked.table().acked_by_all());
         drop(locked);
@@ -677,12 +711,14 @@ impl RawTable {
         result
     }
 
-    /// Runs a short step on the machine that cannot end the wait of any writer.
+    /// Runs a short `step` on the core table under the lock. Unlike [`RawTable::with_core`], this
+    /// neither passes the time to the core table nor wakes writers. So `step` must not attach or
+    /// detach a peer, or record an acknowledgement.
     pub(crate) fn peek_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         step(self.state.locked.lock().table_mut())
     }
 
-    /// Runs a short step on the machine and the lines of clients that wait for its keys.
+    /// Runs a short `step` under the lock, on the core table and the queues of blocked clients.
     pub(crate) fn with_wait_queues<R>(
         &self,
         step: impl FnOnce(&mut Table<ConcurrentStore>, &mut KeyWaitQueues) -> R,
@@ -692,14 +728,16 @@ impl RawTable {
         step(table, queues)
     }
 
-    /// True if a large transaction keeps a thread waiting for the table's lock. Each further writer
-    /// would occupy another thread, unless it waits for [`RawTable::decongested`] first.
+    /// Returns true while a large transaction keeps a thread waiting for the table's lock. Each
+    /// further writer would block another thread, so an async caller should await
+    /// [`RawTable::decongested`] first.
     #[inline]
     pub fn is_congested(&self) -> bool {
         self.congestion().is_contended()
     }
 
-    /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
+    /// Waits until the table is no longer [congested](RawTable::is_congested), or a waiting thread
+    /// has got its lock.
     ///
     /// # Cancel safety
     ///
@@ -714,8 +752,8 @@ impl RawTable {
         self.update_evictable(&mut self.state.locked.lock());
     }
 
-    /// Marks the table as dropped, or as replaced by another before it was ever open. No writer
-    /// waits for peers any more.
+    /// Marks the table as dropped. This is also used for a table that another node's table replaces
+    /// before it opens. All peers are detached, so that no writer keeps waiting for them.
     pub(crate) fn mark_dropped(&self) {
         self.state.access.mark_dropped();
         self.with_core(|table| {
@@ -724,12 +762,14 @@ impl RawTable {
         });
     }
 
-    /// Keeps changes in the feed from now on. Returns the number of the last change so far.
+    /// Makes the core table record changes in its feed from now on. Changes are numbered
+    /// consecutively; returns the number of the last change so far.
     pub(crate) fn start_feed(&self) -> u64 {
         self.peek_core(Table::watch)
     }
 
-    /// Returns at most `limit` changes after the one with the given number.
+    /// Returns at most `limit` changes that follow the change `number`. Fails if the feed has
+    /// already discarded some of them.
     pub(crate) fn changes_since(
         &self,
         number: u64,
@@ -738,14 +778,15 @@ impl RawTable {
         self.peek_core(|table| table.changes_since(number, limit))
     }
 
-    /// Returns a number that grows whenever a finished write has left changes for watches. It takes
-    /// no lock, so it is a cheap way to find out that a watch has nothing new.
+    /// Returns a number that grows whenever a finished write has added changes to the feed. It
+    /// takes no lock, so it is a cheap way to find out that a watch has nothing new.
     pub fn feed_version(&self) -> u64 {
         self.state.locked.change_count()
     }
 
-    /// Waits for the end of the write that is being applied, if there is one. Readers may see a
-    /// write before [`RawTable::feed_version`] counts it. A large transaction is not waited for.
+    /// Blocks until the write that is being applied, if any, has finished. This is needed because
+    /// readers may see a write before [`RawTable::feed_version`] counts it. It does not wait for a
+    /// large transaction.
     pub fn wait_for_current_write(&self) {
         self.state.locked.wait_for_short_holder();
     }
@@ -760,7 +801,8 @@ impl RawTable {
         self.state.locked.changed().await;
     }
 
-    /// Does one step of upkeep. Returns true if the current round has more to do.
+    /// Does one short step of garbage collection, which frees stable tombstones and expired values.
+    /// Returns true if the current round has more to do.
     pub(crate) fn gc_step(&self, may_sweep: SweepScope) -> bool {
         let mut locked = self.state.locked.lock();
         let (now, monotonic_now) = self.read_clock(locked.table_mut());
@@ -772,12 +814,14 @@ impl RawTable {
         has_more
     }
 
-    /// Returns the first deadline of a collection, or the first that follows `after`.
+    /// Returns the earliest time at which a collection is due to expire something. With `after`,
+    /// considers only the deadlines that follow it.
     pub(crate) fn next_deadline(&self, after: Option<&DueCollection>) -> Option<Millis> {
         Some(tombolo_data::Records::due(&self.state.records, after, Millis(u64::MAX), 1).pop()?.0)
     }
 
-    /// Does one step of the upkeep of collections.
+    /// Does one short step of the garbage collection of collections and client leases. It may
+    /// write, so it does nothing while the table is closed.
     pub(crate) fn collection_gc_step(&self) -> tombolo_data::GcProgress {
         let mut locked = self.state.locked.lock();
         if !self.is_dropped() {
@@ -790,9 +834,8 @@ impl RawTable {
     }
 }
 
-// MERGED: Facts about a table: declaration, size, and the nodes that have it.
-
-/// Declaration and size of a table, and the nodes that have it.
+/// The configuration and size of a table, and the nodes that have it. Returned by
+/// [`RawTable::info`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TableInfo {
@@ -802,31 +845,30 @@ pub struct TableInfo {
     pub kind: Kind,
     /// Policy for concurrent writes.
     pub policy: Policy,
-    /// The whole declaration.
+    /// The entire configuration.
     pub config: TableConfig,
-    /// Number of keys that hold a value.
+    /// Number of stored records: see [`RawTable::len`].
     pub records: usize,
     /// Bytes of all keys and values, and about 40 more for each record.
     pub bytes: usize,
     /// Names of the linked nodes that also have the table.
     pub other_nodes: Vec<String>,
-    /// Nodes among `other_nodes` that the table is synced with, by name.
+    /// Names of those `other_nodes` with which the table is synced.
     pub joined: Vec<String>,
-    /// Name of the leader of this node's island.
+    /// Name of the leader. During a network partition, this is the leader of this node's side.
     pub leader: String,
-    /// True if the table takes writes on this node.
+    /// True if the table accepts writes on this node.
     pub writable: bool,
     /// Pause of the table on this node, if there is one.
     pub paused: Option<PauseStatus>,
 }
 
-// MERGED: Captures of several tables at one moment, for backups and exports.
-
-/// Begins a capture of each table, all at one moment. Returns them with the time of that moment,
-/// or else a table that is catching up.
+/// Starts a copy-on-write snapshot of each table, all at the same moment, for a backup or an
+/// export. Returns the snapshots and the time of that moment. Fails with a table that is catching
+/// up, because its snapshot could contain half of a transaction.
 ///
-/// This is the only place that holds the locks of several tables, and it never waits long for one
-/// while it holds another.
+/// To get one moment, this locks all tables at once. If a lock is busy, it releases the others,
+/// waits for the busy one, and starts again. So one busy table cannot stall the rest.
 pub(crate) fn snapshot_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Millis), &RawTable> {
     let mut locks = Vec::with_capacity(tables.len());
     while let Some(table) = tables.get(locks.len()) {
@@ -849,7 +891,8 @@ pub(crate) fn snapshot_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Mil
     Ok((tables.iter().zip(&mut locks).map(begin).collect(), now()))
 }
 
-/// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.
+/// Returns the bytes of overwritten records that a snapshot may keep alive. The limit stops a slow
+/// reader of the snapshot from filling the node's memory.
 fn snapshot_budget(table: &RawTable) -> usize {
     let node_limit = (table.memory().max_request_bytes() / 16).max(MIN_SNAPSHOT_BUDGET);
     (table.state.records.bytes() / 4).max(SMALL_TABLE_SNAPSHOT_BUDGET).min(node_limit)

@@ -4,13 +4,16 @@
 //! [`RawTable::read`] wait only while their own key is edited in place. Redis commands and writes
 //! to collections do that, but the writes of plain strings from Rust never do.
 //!
-//! A read of several records must also see one consistent state: if a transaction moves a value
-//! from key `a` to key `b`, no reader may find it under both.
-//! [`RawTable::read_transaction`] therefore runs optimistically, checks afterwards that no writer interfered,
-//! and takes the table's lock only after several failed attempts.
+//! A read of several records must also see one consistent state. For example, if a transaction
+//! moves a value from key `a` to key `b`, no reader may find the value under both keys.
+//! [`RawTable::read_transaction`] therefore runs optimistically, checks afterwards that no writer
+//! interfered, and takes the table's lock only after several failed attempts.
 //!
 //! This node's copy may lag behind the leader's. In a strict table, [`RawTable::barrier`] waits
 //! until the copy has all acknowledged writes, which makes the next read linearizable.
+//!
+//! The file also has the reads in key order, and the conversion of keys and values to and from text
+//! for people.
 
 use super::long_transaction::supervised_meter;
 use super::write::{RecordsVersion, TransactionBatch};
@@ -32,19 +35,21 @@ use tombolo_data::{
 use tombolo_store::{OwnedRecord, RecordFilter};
 use tracing::Instrument;
 
-/// Number of runs of a long read.
+/// Number of attempts after which [`RawTable::read_long`] fails.
 const LONG_READ_ATTEMPTS: usize = 2;
 
-/// Maximum number of collection members that one call of a scan skips.
+/// Maximum number of records that one call of a scan skips because they are elements of
+/// collections.
 const MAX_SKIPPED_PER_SCAN: usize = 4_096;
 
-/// Maximum number of records that are tried as examples for a key.
+/// Maximum number of stored records that are examined to infer the type of a key or value given as
+/// text.
 const MAX_EXAMPLES: usize = 4_096;
 
-/// Length of a key from which fewer examples are tried, in bytes.
+/// Length of a key, in bytes, above which fewer than [`MAX_EXAMPLES`] records are examined.
 const LONG_KEY_BYTES: usize = 1_024;
 
-/// Value and expiry of a key, borrowed while the closure that reads them runs.
+/// The value and expiry of a key, borrowed from the store while a closure reads them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RawRecord<'a> {
     /// The value.
@@ -53,7 +58,7 @@ pub struct RawRecord<'a> {
     pub expires: Option<SystemTime>,
 }
 
-/// A value that outlives the read. It dereferences to its bytes, which its clones share.
+/// A value that can be kept after the read. It dereferences to its bytes, and clones share them.
 #[derive(Clone)]
 pub struct Value {
     bytes: ValueBytes,
@@ -62,7 +67,7 @@ pub struct Value {
 
 #[derive(Clone)]
 enum ValueBytes {
-    /// Bytes in the memory of this node's table.
+    /// A reference-counted record in the memory of this node's table.
     Shared(OwnedRecord),
     /// A copy, for example from another node's table.
     Copied(Arc<[u8]>),
@@ -104,10 +109,12 @@ impl Deref for Value {
     }
 }
 
-/// Reads of strings. A counter with increments is a string too (`docs/reference/data-types.md`).
+/// Reads of strings. Readers see a counter as a string too, although it is stored as several
+/// shards.
 impl RawTable {
-    /// Calls `read` with the record of `key`, without a lock or a copy. `read` should be short and
-    /// must not wait, because the table frees no memory meanwhile.
+    /// Calls `read` with the record of `key`, or with `None` if the key has no string. It takes no
+    /// lock and makes no copy. `read` should be short and must not wait, because the table cannot
+    /// free memory meanwhile.
     pub fn read<R>(&self, key: &[u8], read: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
         self.read_entry(key, |entry| {
             read(entry.and_then(|entry| record_of(&entry, self.clock_offset())))
@@ -138,16 +145,18 @@ impl RawTable {
         Some(Value { bytes: ValueBytes::Shared(record), expires })
     }
 
-    /// Returns the receipt of the write that readers see under `key`. It changes with every write,
-    /// also of the same value or of the expiry, and is equal on nodes that show the same write.
-    /// `None` if the key holds no string.
+    /// Returns the receipt of the write whose value readers see under `key`, or `None` if the key
+    /// has no string.
+    ///
+    /// The receipt can serve as a version number. It changes with every write, even one that writes
+    /// the same value or only the expiry, and it is equal on all nodes that show the same write.
     pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
         let dot = self.read_entry(key, |entry| Some(entry?.dot))?;
         Some(Receipt { origin: dot.origin, seq: dot.seq })
     }
 
     /// Prefetches the records of several keys into the processor's caches. Call it before you read
-    /// or write these keys: the program then waits for memory once instead of once for each key.
+    /// or write these keys: the processor then waits for memory once instead of once for each key.
     /// Some dozens of keys at a time are best.
     ///
     /// ```
@@ -166,8 +175,9 @@ impl RawTable {
         self.records().prefetch_keys(keys);
     }
 
-    /// Does [`RawTable::len`], but leaves out hidden records, keys that the conflict function has
-    /// deleted, and the grants and terms of leases.
+    /// Returns the number of records like [`RawTable::len`], but without hidden records, keys that
+    /// the conflict function has deleted, and the internal records of client leases. It may have to
+    /// scan the table.
     pub fn shown_len(&self) -> usize {
         let records: &dyn tombolo_data::Records = self.records();
         let may_have_deleted = self.rules().function_may_delete && records.has_siblings();
@@ -177,7 +187,8 @@ impl RawTable {
         if let Some(bag) = records.bag(&mut |_| true) {
             return bag.count_all();
         }
-        // Only a read finds the keys that a function deletes. The lock keeps the counters in step.
+        // Use the store's counters if they suffice; the lock keeps them consistent with each other.
+        // Keys that a conflict function deletes are not counted anywhere, and need a scan.
         let counted = self.with_core(|_| {
             let hidden = records.hidden_keys().filter(|_| !may_have_deleted)?;
             Some(records.keys().saturating_sub(hidden))
@@ -189,18 +200,21 @@ impl RawTable {
         })
     }
 
-    /// Calls `visit` with every record, in no order. A record that exists during the whole call is
-    /// shown exactly once. Members of collections are left out: see [`RawTable::read_transaction`].
+    /// Calls `visit` with every string record, in no particular order. A record that exists during
+    /// the entire call is visited exactly once. Elements of collections are left out: read them
+    /// with [`RawTable::read_transaction`].
     pub fn for_each(&self, mut visit: impl FnMut(&[u8], RawRecord<'_>)) {
         self.records().for_each(self.now(), |key, entry| {
             visit_if_string(self, key, entry, &mut visit);
         });
     }
 
-    /// Continues a scan at `cursor`, or starts one at 0. It calls `visit` with `at_least` records or
-    /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
-    /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
-    /// exists during the whole scan is shown exactly once. Members of collections are left out: see
+    /// Does one step of a scan, like `SCAN`. Start with the cursor 0, and pass the returned cursor
+    /// to the next call. The scan is complete when 0 is returned.
+    ///
+    /// A step calls `visit` with `at_least` records or a few more. Where most keys are tombstones
+    /// it visits fewer, or even none, so that it never takes long. A record that exists during the
+    /// entire scan is visited exactly once. Elements of collections are left out: read them with
     /// [`RawTable::read_transaction`].
     pub fn scan(
         &self,
@@ -210,7 +224,8 @@ impl RawTable {
     ) -> u64 {
         let mut shown = 0;
         let mut skipped = 0;
-        // The keys of members have no special meaning in tables without collections.
+        // Of the records of collections, scan only counters. In a table without collections, a key
+        // that looks like an element is an ordinary key.
         let parts =
             if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
@@ -236,7 +251,8 @@ impl RawTable {
         read(self.get_record(key).as_ref().map(OwnedRecord::entry))
     }
 
-    /// Returns the record that readers see under `key`, without copying its value.
+    /// Returns the record that readers see under `key`. A plain string is not copied. The value of
+    /// a counter is computed from its shards.
     #[inline(never)]
     pub fn get_record(&self, key: &[u8]) -> Option<OwnedRecord> {
         if !self.state.records.collections().has(key) {
@@ -246,7 +262,8 @@ impl RawTable {
         self.read_transaction(|transaction| transaction.string(key, to_record)).ok().flatten()
     }
 
-    /// Passes a scanned record to `visit` as [`stored::fold`] does.
+    /// Passes a scanned record to `visit`, with the shards of a counter merged into one value: see
+    /// [`stored::visit_merging_counters`].
     pub(crate) fn visit_merging_counters(
         &self,
         record: &[u8],
@@ -262,8 +279,9 @@ impl RawTable {
 }
 
 impl TransactionBatch<'_> {
-    /// Does the same as [`RawTable::read_transaction`], as the next transaction of the batch. It sees the
-    /// earlier writes of the batch, and does not take the lock unless other writers disturb it.
+    /// Runs a read-only transaction like [`RawTable::read_transaction`], as the next transaction of
+    /// the batch. It sees the batch's earlier writes, and takes the lock only if other writers keep
+    /// interfering.
     #[inline]
     pub fn read<R>(&mut self, mut read: impl FnMut(&mut Transaction<'_>) -> R) -> R {
         let table = self.table();
@@ -271,7 +289,8 @@ impl TransactionBatch<'_> {
         let before = RecordsVersion::of(table);
         let mut transaction = Transaction::new(records, self.next_read_context(before));
         let result = read(&mut transaction);
-        // A single write changes one record in one step, so it cannot disturb the read of one key.
+        // Validate the read as a seqlock does. A read of one record is safe from single writes,
+        // which are atomic. It still needs the check for commits of several records.
         let is_undisturbed = transaction.is_single_read()
             || before.changes.is_some() && records.change_count() == before.changes;
         if is_undisturbed && before.batches.is_some() && records.batch_count() == before.batches {
@@ -284,15 +303,17 @@ impl TransactionBatch<'_> {
 
 /// Read-only transactions.
 impl RawTable {
-    /// Calls `read` with a transaction that may only read, and sees this node's copy as it is at
-    /// one moment. It takes no lock. If writers come in between, `read` is called again, at last
-    /// under the table's lock; so it must have no other effects.
+    /// Calls `read` with a read-only transaction that sees this node's replica as of one moment.
+    ///
+    /// It normally takes no lock. If a writer interferes, `read` is called again, and after several
+    /// failures it is called under the table's lock. So `read` must have no side effects.
     #[inline]
     pub fn read_transaction<R>(&self, read: impl FnMut(&mut Transaction<'_>) -> R) -> R {
         self.transactions().read(read)
     }
 
-    /// Repeats a read that writers have disturbed, at last under the table's lock.
+    /// Repeats a read with which writers have interfered: a few times without the lock, and then
+    /// under the lock.
     #[cold]
     fn retry_read<R>(&self, mut read: &mut dyn FnMut(&mut Transaction<'_>) -> R) -> R {
         if let Some(result) = (0..OPTIMISTIC_RUNS).find_map(|_| self.try_read_unlocked(&mut read)) {
@@ -306,8 +327,9 @@ impl RawTable {
         })
     }
 
-    /// Does the same as [`RawTable::read_transaction`], and passes the [barrier](RawTable::barrier) of a strict
-    /// table first. So the read is linearizable there. Other tables are read at once.
+    /// Runs a read-only transaction like [`RawTable::read_transaction`], but first passes the
+    /// [barrier](RawTable::barrier). In a strict table the read is therefore linearizable. Other
+    /// tables are read at once.
     ///
     /// # Errors
     ///
@@ -331,12 +353,14 @@ impl RawTable {
         }
     }
 
-    /// Does the same as [`RawTable::read_transaction`], for a `read` that may take long. Call it on a thread
-    /// that may block. It never holds up writers, and its memory counts for the
-    /// [budget of clients](crate::Account): the transaction's meter halts if that is used up.
+    /// Runs a read-only transaction like [`RawTable::read_transaction`], for a `read` that may take
+    /// long. Call it on a thread that may block.
     ///
-    /// Returns `None` if writers keep changing what it reads.
-    /// A [call](RawTable::call) to the leader is not disturbed so.
+    /// `read` never runs under the lock. Its memory counts towards the [memory budget of
+    /// clients](crate::Account), and the transaction's meter halts if that budget is used up.
+    ///
+    /// Returns `None` if writers keep changing the keys that it reads. Use [`RawTable::call`] then,
+    /// which the leader orders with those writers.
     pub fn read_long<R>(&self, mut read: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
         let mut supervised = |transaction: &mut Transaction<'_>| {
             transaction.set_meter(supervised_meter(self.memory(), None));
@@ -345,11 +369,13 @@ impl RawTable {
         (0..LONG_READ_ATTEMPTS).find_map(|_| self.try_read_unlocked(&mut supervised))
     }
 
-    /// Calls `read` once, without the lock. `None` if it has not seen one state of the table.
+    /// Calls `read` once, without the lock. Returns `None` if it may have seen an inconsistent
+    /// state.
     fn try_read_unlocked<R>(&self, read: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
         let time = self.state.clock.log_time();
         let mut transaction = Transaction::optimistic(&self.state.records, self.read_context());
-        // The records of an entry must not be read at the time of the one before.
+        // A strict table has applied a log entry meanwhile. The new records must not be read with
+        // the time of the previous entry.
         if self.state.clock.log_time() != time {
             return None;
         }
@@ -361,22 +387,24 @@ impl RawTable {
         self.peek_core(|_| reads.is_valid(&self.state.records)).then_some(result)
     }
 
-    /// Returns the conditions of a transaction that reads the table now.
+    /// Returns the rules, time and random seed for a read that starts now.
     #[inline]
     fn read_context(&self) -> TransactionContext {
         let (now, nanos) = now_and_nanos();
         let now = self.state.clock.log_time().unwrap_or(now);
-        // Picking a random member needs no better seed, and most reads need none.
+        // The seed serves commands such as `SRANDMEMBER`, for which the clock is random enough.
         TransactionContext::read_only(self.rules(), now, nanos)
     }
 }
 
 /// Linearizable reads of strict tables.
 impl RawTable {
-    /// Waits until this node's copy of a strict table has every write that was acknowledged before
-    /// the call, on any node, and the leader's time. A read that follows is linearizable. Costs a
-    /// round trip to the leader, and one from there to a majority. Returns at once for other
-    /// tables.
+    /// Makes the next read of a strict table linearizable, like ReadIndex in Raft. Returns at once
+    /// for other tables.
+    ///
+    /// It waits until this node's replica has the leader's time, and every write that was
+    /// acknowledged on any node before the call. That costs a round trip to the leader, and one
+    /// from the leader to a majority.
     ///
     /// # Errors
     ///
@@ -395,9 +423,12 @@ impl RawTable {
         Ok(())
     }
 
-    /// Returns the reason why this node does not serve the table, and its copy may be outdated.
-    /// That is [`WriteError::Stopped`] for a node that has ended. A strict table also has an outage
-    /// after some seconds without a leader, without keeping up with it, or with a disk that hangs.
+    /// Returns the reason why this node's replica may be outdated and should not be served, or
+    /// `None` if there is no such *outage*.
+    ///
+    /// A node that has stopped returns [`WriteError::Stopped`]. A strict table returns
+    /// [`WriteError::NoMajority`] after some seconds in which this node had no leader, could not
+    /// keep up with the leader, or had a disk that hangs.
     pub fn outage(&self) -> Option<WriteError> {
         if self.engine().life().has_ended() {
             return Some(WriteError::Stopped);
@@ -418,21 +449,21 @@ impl RawTable {
         self.engine().life().unless_ended(without_leader).await.unwrap_or(WriteError::Stopped)
     }
 
-    /// Returns the number of times that this node has begun to replace its copy of a strict table,
-    /// by a snapshot or after a fault of its disk. A barrier covers no read after the next time.
+    /// Returns how often this node has begun to replace its replica of a strict table, with a Raft
+    /// snapshot or after a disk fault.
+    ///
+    /// A replica is incomplete during the replacement. So a read after a
+    /// [barrier](RawTable::barrier) is linearizable only if this number has not changed since
+    /// before the barrier.
     pub fn reloads(&self) -> u64 {
         self.state.clock.reloads()
     }
 }
 
-// MERGED: Records as readers see them.
-
-// MERGED: Reading tables in the order of their keys.
-
 impl RawTable {
     /// Calls `visit` with the records from `from` to `to`, in the order of their keys' bytes, until
-    /// `visit` returns `Break`. It takes no lock. A record that exists during the whole call is shown
-    /// exactly once.
+    /// `visit` returns `Break`. It takes no lock. A record that exists during the entire call is
+    /// visited exactly once.
     ///
     /// # Errors
     ///
@@ -448,7 +479,7 @@ impl RawTable {
         Ok(())
     }
 
-    /// As [`RawTable::range`], in the reverse order: the greatest key first.
+    /// Does the same as [`RawTable::range`] in reverse order: the greatest key first.
     ///
     /// # Errors
     ///
@@ -516,6 +547,8 @@ impl RawTable {
         self.first_in_range(Bound::Unbounded, Bound::Excluded(key), true, read)
     }
 
+    /// Calls `read` with the first record between `from` and `to`, or with the last if `back` is
+    /// true.
     fn first_in_range<R>(
         &self,
         from: Bound<&[u8]>,
@@ -543,9 +576,9 @@ impl RawTable {
         if kind == Kind::OrderedSet { Ok(()) } else { Err(ReadError::NotSorted(kind)) }
     }
 
-    /// Calls `visit` with the records from `from` to `to` in the order of their keys, or in reverse
-    /// with `back`. In a bag these are composite keys, which keep the objects of a key together. A
-    /// table of kind `set` has no order, and shows nothing.
+    /// Calls `visit` with the stored records from `from` to `to` in the order of their keys, or in
+    /// reverse if `back` is true. In a bag these are composite keys, which keep the objects of one
+    /// key together. A table of kind `set` has no order, so nothing is visited.
     pub fn in_order(
         &self,
         from: Bound<&[u8]>,
@@ -566,32 +599,32 @@ impl RawTable {
     }
 }
 
-// MERGED: Keys and values as text for people: JSON in a typed table, and the bytes themselves in
-// others.
-
 impl RawTable {
-    /// Returns true if the table holds Rust values: see [`Encoding::Typed`].
+    /// Returns true if the table contains serialized Rust values: see [`Encoding::Typed`].
     #[inline]
     pub fn is_typed(&self) -> bool {
         self.state.identity.encoding() == Encoding::Typed
     }
 
-    /// Returns a key as text. In a typed table that is JSON. In others, bytes that are not UTF-8
-    /// are replaced.
+    /// Returns a key as text for people. In a typed table the text is JSON. In other tables it is
+    /// the key itself, with invalid UTF-8 replaced.
     pub fn show_key(&self, key: &[u8]) -> String {
         let json = self.is_typed().then(|| json::show_key(self.kind(), key)).flatten();
         json.unwrap_or_else(|| String::from_utf8_lossy(key).into_owned())
     }
 
-    /// Returns a value or an object as text, as [`RawTable::show_key`] does. If it has more than
-    /// `limit` bytes, the text ends after about that many.
+    /// Returns a value, or an object of a bag, as text like [`RawTable::show_key`]. A value of more
+    /// than `limit` bytes is cut off after about that many.
     pub fn show_value(&self, value: &[u8], limit: usize) -> String {
         let limit = if value.len() > limit { limit } else { usize::MAX };
         let json = self.is_typed().then(|| json::show_value(value, limit)).flatten();
         json.unwrap_or_else(|| String::from_utf8_lossy(&value[..limit.min(value.len())]).into())
     }
 
-    /// Returns the key that a text means. A typed table takes JSON, or a string without its quotes.
+    /// Converts text to a key, as the inverse of [`RawTable::show_key`].
+    ///
+    /// A typed table takes JSON, or a string without its quotes. JSON does not say which Rust type
+    /// is meant, so the keys that the table already has serve as examples of the encoding.
     ///
     /// # Errors
     ///
@@ -611,7 +644,8 @@ impl RawTable {
             });
             if has_examples { found } else { json::write_key(self.kind(), json, None) }
         };
-        // In an empty table `17` may mean a number, so it must not become a string.
+        // In an empty table, no example says whether `17` is a number or a string. Valid JSON is
+        // then never taken as a string without quotes.
         let bare = bare.as_deref().filter(|_| json.is_none() || !self.is_empty());
         json.into_iter().chain(bare).find_map(write).ok_or_else(|| {
             WriteError::Json(format!(
@@ -622,12 +656,14 @@ impl RawTable {
         })
     }
 
-    /// Returns the value or object that a text means under `key`. A typed table takes JSON.
+    /// Converts text to a value, or to an object of a bag, that can be written under `key`. A typed
+    /// table takes JSON, and uses the key's current value or another one as an example of the
+    /// encoding.
     ///
     /// # Errors
     ///
-    /// [`WriteError::Json`] if the table is typed, and the text is not JSON, or is a number, say,
-    /// among values that are strings.
+    /// [`WriteError::Json`] if the table is typed, and the text is not JSON or is of the wrong
+    /// kind, such as a number in a table of strings.
     pub fn parse_value(&self, key: &[u8], text: &str) -> Result<Vec<u8>, WriteError> {
         if !self.is_typed() {
             return Ok(text.into());
@@ -648,7 +684,8 @@ impl RawTable {
         value.ok_or_else(|| refused(&"this value is nested too deeply, or has an invalid string"))
     }
 
-    /// Returns the kind of the table's values, if none of its examples is of the kind of `json`.
+    /// Compares `json` with a sample of the table's values. If none of them is the same kind of
+    /// JSON value, returns a description of their kind, such as "numbers".
     fn other_kind_than(&self, json: &str) -> Option<&'static str> {
         // An enum may be a string or an object, and an `Option` may be null.
         let kind_of = |json: &str| match json.trim_start().as_bytes().first()? {
@@ -667,7 +704,7 @@ impl RawTable {
         other.filter(|_| same.is_none())
     }
 
-    /// Calls `read` with the keys and values of about `limit` records, until it returns something.
+    /// Calls `read` with the keys and values of about `limit` records, until it returns `Some`.
     fn find_example<T>(
         &self,
         limit: usize,
@@ -689,7 +726,8 @@ impl RawTable {
         }
     }
 
-    /// Refuses bytes that are not one key and one value of a typed table.
+    /// In a typed table, fails with [`WriteError::Typed`] unless `key` and `value` are well-formed
+    /// encodings.
     #[inline]
     pub(crate) fn check_encoding(&self, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
         let is_valid = || {
@@ -699,7 +737,8 @@ impl RawTable {
         if !self.is_typed() || is_valid() { Ok(()) } else { Err(WriteError::Typed) }
     }
 
-    /// Refuses an operation that would leave other bytes than a value in a typed table.
+    /// In a typed table, fails unless the operation is sure to leave a well-formed value. An
+    /// increment, for example, would store plain digits.
     pub(crate) fn check_operation(&self, op: &AtomicOp) -> Result<(), WriteError> {
         match &op.edit {
             Edit::Put { value, .. } => self.check_encoding(&op.key, value),
@@ -708,21 +747,23 @@ impl RawTable {
         }
     }
 
-    /// Refuses a typed table, for calls that may write any bytes.
+    /// Fails if the table is typed. This is for calls that could write any bytes.
     #[inline]
     pub(crate) fn must_not_be_typed(&self) -> Result<(), WriteError> {
         if self.is_typed() { Err(WriteError::Typed) } else { Ok(()) }
     }
 }
 
-/// Returns the record that an entry of a table with this `offset` holds; `None` for a tombstone.
+/// Converts a stored entry to the record that readers see, or `None` for a tombstone. `offset` is
+/// the table's clock offset.
 #[inline]
 pub(crate) fn record_of<'a>(entry: &EntryRef<'a>, offset: ClockOffset) -> Option<RawRecord<'a>> {
     let expires = entry.expires.map(|at| offset.shown(at));
     entry.value.map(|value| RawRecord { value, expires })
 }
 
-/// Passes a scanned record to `visit` if readers see it as a string. Returns false if they do not.
+/// Passes a scanned record to `visit` if readers see it as a string. Returns false if it was
+/// skipped.
 fn visit_if_string(
     table: &RawTable,
     stored: &[u8],
@@ -731,7 +772,7 @@ fn visit_if_string(
 ) -> bool {
     let mut is_shown = false;
     table.visit_merging_counters(stored, entry, |key, entry| {
-        // The keys of members have no special meaning in tables without collections.
+        // In a table without collections, a key that looks like an element is an ordinary key.
         is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
         let shown = record_of(&entry, table.clock_offset()).filter(|_| is_shown);
         shown.into_iter().for_each(|record| visit(key, record));

@@ -1,4 +1,15 @@
-//! A table and its peers: their ops, and their copies of its writes.
+//! A table's dealings with its peers.
+//!
+//! The core table implements the replication rules. This file connects it to the links and to the
+//! callers, in five parts:
+//!
+//! 1. **Ops.** [`RawTable::attach`] starts the stream of this node's ops to a peer.
+//!    [`RawTable::apply_transactions`] applies the ops that a peer sends (rule "Applying ops").
+//! 2. **Acknowledgements.** After node A has made the write A.7, [`RawTable::acknowledged`] waits
+//!    until the peers that the [`Ack`] mode requires have acknowledged A.7 or a later write.
+//! 3. **Freshness:** an upper bound on how far this node's replica lags behind the others.
+//! 4. **Comparison** of replicas, by version vectors and by [`Digest`]s.
+//! 5. **Dumps,** which read a peer's replica over the link.
 
 use super::state::LockedState;
 use super::{RawTable, Value};
@@ -24,31 +35,33 @@ use tombolo_platform::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
 use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
 
-/// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
-/// in each turn.
+/// Units of tokio's cooperative budget that a write with `Ack::Local` consumes. A task has 128
+/// units each time that it is polled, so it yields after eight such writes.
 const LOCAL_WRITE_BUDGET: usize = 16;
 
-/// Number of this node's own records that are copied before other tasks get a turn.
+/// Number of records that a dump of the local replica copies before it yields to other tasks.
 const RECORDS_PER_DUMP_STEP: usize = 1_024;
 
 impl RawTable {
-    /// Number of a peer's records that are applied under one hold of the lock. Only a single
-    /// transaction may have more.
+    /// Maximum number of a peer's records that are applied under one acquisition of the lock. Only
+    /// a single transaction may have more.
     pub(crate) const RECORDS_PER_LOCK: usize = 64;
 
-    /// Applies `transactions` of `origin` that the peer `from` has sent, and passes them on if that
-    /// is due. Readers see all of a transaction or nothing. Returns [`OpArrival::InOrder`] only if
-    /// every transaction followed the one before it.
+    /// Applies `transactions` that `origin` has made and the peer `from` has sent, and relays them
+    /// if other peers get them through this node. Readers see each transaction entirely or not at
+    /// all. Returns [`OpArrival::InOrder`] only if every transaction directly followed the previous
+    /// one.
     ///
-    /// All of that happens under one hold of the lock, so the caller passes at most
+    /// The table stays locked for all of them, so the caller must pass at most
     /// [`Self::RECORDS_PER_LOCK`] records, or one transaction.
     pub(crate) fn apply_transactions(
         &self,
         (origin, from): (Incarnation, Incarnation),
         transactions: &[&[OpRef<'_>]],
     ) -> OpArrival {
-        // Load the records into the CPU cache first, all at once and without the lock. This makes
-        // the time under the lock a third shorter. More records would displace each other.
+        // Load the records into the CPU cache first, all at once and without the lock. This
+        // shortens the time under the lock by a third. With more records, they would evict each
+        // other from the cache.
         let records = transactions.iter().copied().flatten();
         self.records().prefetch_keys(records.take(Self::RECORDS_PER_LOCK).map(|record| record.key));
         let mut writes = 0;
@@ -58,7 +71,9 @@ impl RawTable {
             bytes += record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
         }
         self.track_long_lock(writes, bytes, || {
-            // Within the hold, or the node machine would wait for these steps with its lock held.
+            // Ops cannot be refused, so first free memory for them: the elements of deleted
+            // collections, in short steps. Do that inside `track_long_lock`, or the core node would
+            // wait for these steps while it holds its own lock.
             if writes > 0 && !self.records().collections().is_empty() {
                 let free_memory = |done: usize| {
                     self.peek_core(|table| {
@@ -71,6 +86,7 @@ impl RawTable {
         })
     }
 
+    /// The part of [`RawTable::apply_transactions`] that runs under the lock.
     fn lock_and_apply(
         &self,
         (origin, from): (Incarnation, Incarnation),
@@ -81,7 +97,8 @@ impl RawTable {
         let mut worst = OpArrival::InOrder;
         let mut to_relay = Vec::new();
         for records in transactions {
-            // The resolution of a conflict is a commit of its own.
+            // The resolution of a conflict is always a transaction of its own, so the first record
+            // identifies it.
             if records[0].entry.meta.is_resolution {
                 self.state.live_config.resolution_passes().yield_to_peer();
             }
@@ -98,21 +115,21 @@ impl RawTable {
         worst
     }
 
-    /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they
-    /// start.
+    /// Starts sending this node's ops to the peer of `link`. The first message, `Attach`, tells the
+    /// peer after which sequence number the ops start.
     pub(crate) fn attach(&self, link: &Arc<Link>) {
         let mut locked = self.state.locked.lock();
         link.send(&Message::Attach { table: self.id(), seq: locked.attach(link) });
         self.acks().forget_confirmed();
     }
 
-    /// Resumes the ops on a link whose queue has dropped some of them. Tells the peer where the ops
-    /// continue, and repeats the last acknowledgement.
+    /// Resumes the stream of ops on a link whose send queue has overflowed and discarded some
+    /// (rule "Slow peers"). Tells the peer where the ops continue, and repeats this node's last
+    /// acknowledgement.
     pub(crate) fn resume(&self, link: &Arc<Link>) {
         let mut locked = self.state.locked.lock();
         if locked.table().is_attached(link.incarnation()) {
-            // The ops in between were dropped with the queue. The peer sees the gap, and asks for a
-            // sync.
+            // The peer will see the gap left by the discarded ops, and request a sync.
             let seq = locked.table_mut().resume();
             link.send(&Message::Attach { table: self.id(), seq });
             if let Some(seq) = locked.table_mut().ack_for(link.incarnation()) {
@@ -121,18 +138,19 @@ impl RawTable {
         }
     }
 
-    /// Takes in the acknowledgement by `peer` of this node's ops up to `seq`.
+    /// Records that `peer` has acknowledged this node's ops up to `seq`.
     pub(crate) fn on_ack(&self, peer: Incarnation, seq: u64) {
         self.with_core(|table| table.on_ack(peer, seq));
     }
 
-    /// Returns true if every member is known to have a write (rule 6).
+    /// Returns true if every node is known to have the write (rule "Stability").
     pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
         self.state.locked.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
-    /// Does [`RawTable::acked_by`] for a write whose wait has just ended. Of the writers that one
-    /// acknowledgement has released, only the first takes the table's lock.
+    /// Does the same as [`RawTable::acked_by`], but is faster for a write whose wait has just
+    /// ended. Of the writers that one acknowledgement has released, only the first takes the
+    /// table's lock. It caches the names for the others.
     #[inline]
     pub(crate) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
         if receipt.origin != self.me() {
@@ -162,7 +180,7 @@ impl RawTable {
         copies.filter(|(_, has)| *has).map(|(name, _)| name).collect()
     }
 
-    /// Returns true if every linked peer that writers wait for is known to have a write.
+    /// Returns true if every linked peer that [`Ack::All`] waits for is known to have the write.
     pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
         let locked = self.state.locked.lock();
         let table = locked.table();
@@ -178,7 +196,7 @@ impl RawTable {
         locked.table().attached_peers().any(|(_, progress)| progress.acked() < written)
     }
 
-    /// Returns the names of the linked peers, each with true if the peer is known to have a write.
+    /// Returns the name of each linked peer, and whether that peer is known to have the write.
     pub(crate) fn copies(&self, receipt: Receipt) -> Vec<(String, bool)> {
         let locked = self.state.locked.lock();
         let table = locked.table();
@@ -194,17 +212,17 @@ fn all_peers_if_they_have(locked: &LockedState, receipt: Receipt) -> Option<Arc<
     all_have.then(|| locked.peers().names())
 }
 
-// MERGED: Waiting for the acknowledgements of a write.
-
 impl RawTable {
-    /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
-    /// to the table. A timeout of 200 ms or more may be exceeded by up to 100
-    /// ms, because the clock is only read once the wait has lasted for some time.
+    /// Waits until the nodes that `ack` requires have the write of `receipt`. They then also have
+    /// all earlier writes of the same node to this table.
+    ///
+    /// A timeout of 200 ms or more may be exceeded by up to 100 ms, because its timer is set only
+    /// once the wait has lasted for a while.
     ///
     /// # Errors
     ///
-    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
-    /// on replicating.
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write is not rolled
+    /// back, and continues to replicate.
     ///
     /// # Cancel safety
     ///
@@ -215,13 +233,14 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, AckTimeout> {
-        // A writer that never waits would keep the other tasks of its thread from running: other
-        // writers, and perhaps the node's links. So it yields after eight writes.
+        // A writer that never waits would starve the other tasks of its thread, which may include
+        // the node's links. So make it yield after eight writes.
         let work = if ack == Ack::Local { LOCAL_WRITE_BUDGET } else { 1 };
         for _ in 0..work {
             tokio::task::coop::consume_budget().await;
         }
-        // The receipt of a strict table is given only once a majority has the write.
+        // A strict table issues a receipt only once a majority has the write, so there is nothing
+        // to wait for.
         if ack == Ack::Local || !self.is_replicated_by_ops() {
             self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
@@ -243,15 +262,17 @@ impl RawTable {
         })
     }
 
-    /// Claims the next flush for a writer that is about to write, and then to wait for `ack`. Pass
-    /// the claim to [`RawTable::all_acknowledged`]. `mesh/delegation.rs` explains the purpose.
+    /// Lets a writer take over the next flush of the links from the node's background task, which
+    /// saves a thread switch. Call it before a write that will wait for `ack`, and pass the claim
+    /// to [`RawTable::all_acknowledged`]. `transport/delegation.rs` explains the mechanism.
     #[inline]
     pub fn claim_flush(&self, ack: Ack) -> Option<FlushClaim<'_>> {
-        // A writer that waits for nobody would pay for the system calls that the node can make.
+        // A writer that waits for nobody should not pay for the system calls of a flush.
         if ack == Ack::Local { None } else { self.mesh().claim_flush() }
     }
 
-    /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
+    /// Waits for the acknowledgements of `last`, the last write of a call. Returns at once if the
+    /// call wrote nothing. `claim` comes from [`RawTable::claim_flush`].
     pub async fn all_acknowledged(
         &self,
         last: Option<Receipt>,
@@ -272,17 +293,17 @@ impl RawTable {
     }
 }
 
-/// Future that resolves to true once enough nodes have the write. It resolves to false after the
-/// timeout, or if the node has ended before.
+/// A future that resolves to true once enough nodes have a write. It resolves to false after the
+/// timeout, or if the node stops first.
 struct AckWait<'a> {
     table: &'a RawTable,
     receipt: Receipt,
     ack: Ack,
     polled: bool,
     timeout: Duration,
-    /// Timer of the timeout. Most writes are acknowledged within microseconds, and a timer costs
-    /// more than the write. So it is set only if the wait lasts (`Waiters::request_timers`), and a long
-    /// timeout ends up to 100 ms late.
+    /// The timer of the timeout. Most writes are acknowledged within microseconds, and a timer
+    /// costs more than the write. So a long timeout gets its timer only at the second poll, which
+    /// `AckTracker::request_timers` causes at the latest.
     timer: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>>,
 }
 
@@ -300,6 +321,7 @@ impl<'a> AckWait<'a> {
         }));
     }
 
+    /// Returns the result of the wait if it is over, apart from the timeout.
     fn outcome(&self) -> Option<bool> {
         let satisfied = self.is_satisfied();
         (satisfied || self.table.mesh().has_ended()).then_some(satisfied)
@@ -336,7 +358,7 @@ impl Future for AckWait<'_> {
                 self.set_timer();
             }
             if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
-                // No other writer would share the flush.
+                // No other writer would share the flush, so do not delay it.
                 self.table.mesh().flush();
             }
         } else if self.timer.is_none() {
@@ -359,8 +381,6 @@ impl Future for AckWait<'_> {
     }
 }
 
-// MERGED: Age of a table's local copy.
-
 /// An error from `Table::fresh_within`: the local copy may be older
 /// than the caller allows. Retry later, or read anyway if stale data is acceptable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -375,9 +395,11 @@ pub struct Stale {
 }
 
 impl RawTable {
-    /// Returns upper bounds on the age of this node's copy of the table. It briefly locks the node
-    /// and the table, so do not call it for every read. The age of a strict table is not known:
-    /// use [`RawTable::barrier`].
+    /// Returns upper bounds on the age of this node's replica, that is, on how long ago a write
+    /// could have been made that is still missing here.
+    ///
+    /// It briefly locks the node and the table, so do not call it for every read. The age of a
+    /// strict table is not known: use [`RawTable::barrier`] instead.
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
@@ -387,14 +409,17 @@ impl RawTable {
         )
     }
 
-    /// Returns `Ok` if this node's copy is known to have everything that any member had written
+    /// Returns `Ok` if this node's replica is known to have every write that any node had made
     /// `bound` ago. A subsequent read sees at least those writes.
     ///
-    /// A member that is down counts, because it may be alive on the other side of a split, until it
-    /// says goodbye or a newer process of its name comes. Where that is too strict, compare with
-    /// [`Freshness::reachable`]. In a healthy cluster, a bound below 300 ms is missed now and then,
-    /// and one below 1.3 s may be missed by the first call in 10 s. In an idle cluster of more than
-    /// nine nodes, that call may miss a bound of many seconds: see [`Freshness`].
+    /// A node that is down counts too, because it may be running on the other side of a network
+    /// partition. It stops counting when it says goodbye, or when a restarted process takes its
+    /// name. If that is too demanding, compare with [`Freshness::reachable`] instead.
+    ///
+    /// Small bounds fail even in a healthy cluster. A bound below 300 ms is missed now and then. A
+    /// bound below 1.3 s may be missed by the first call after 10 s without one. In an idle cluster
+    /// of more than nine nodes, that first call may miss a bound of many seconds: see
+    /// [`Freshness`].
     ///
     /// # Errors
     ///
@@ -406,14 +431,16 @@ impl RawTable {
     }
 }
 
-// MERGED: Comparison of a table between nodes: convergence, and the keys that differ.
-
-/// State of a table at one moment, for comparison with other nodes.
+/// A summary of one replica, for finding the keys in which two replicas differ.
+///
+/// The keys are hashed into [`Digest::PARTS`] parts. Compare the `parts` of two nodes, and then
+/// list the keys of each part that differs with [`RawTable::digest_part`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Digest {
-    /// Number of writes applied from each process, as pairs of process id and count.
+    /// The version vector: the number of writes applied from each process, as pairs of process id
+    /// and count.
     pub seen: Vec<(u64, u64)>,
-    /// Sum of hashes over all live records: dot, key, value and expiry of each.
+    /// The table's [fingerprint](RawTable::fingerprint).
     pub fingerprint: u64,
     /// Fingerprint of each part of the keys. Records that expire before the moment given to
     /// [`RawTable::digest`] are left out.
@@ -429,9 +456,11 @@ impl Digest {
 }
 
 impl RawTable {
-    /// Compares this table with that of every other member, by the last report of each.
+    /// Compares this node's replica with that of every other node. It sends no message, but uses
+    /// the version vector and fingerprint that each node has last reported.
     ///
-    /// For a strict table it compares the positions in the log, which all strict tables share.
+    /// For a strict table it compares the nodes' positions in the Raft log, which all strict tables
+    /// share.
     pub fn converged(&self) -> Convergence {
         let others = self.engine().driver().other_nodes();
         let start = |(_, node): &(Incarnation, String)| {
@@ -441,7 +470,7 @@ impl RawTable {
         let mut nodes: Vec<NodeConvergence> = others.iter().map(start).collect();
         if let Some(raft) = self.raft_backend() {
             let group = raft.status().unwrap_or_default();
-            // Before its group is founded, the table is empty on all nodes.
+            // Before the Raft group is bootstrapped, the table is empty on all nodes.
             for convergence in nodes.iter_mut().filter(|_| group.bootstrapped) {
                 compare_log_positions(&group, &self.engine().me().name, convergence);
             }
@@ -459,12 +488,12 @@ impl RawTable {
         Convergence { converged: nodes.iter().all(equal), nodes }
     }
 
-    /// Returns a digest of the table in 256 parts. It walks the whole table, and releases the lock
-    /// after each short step.
+    /// Computes a [`Digest`] of the table. It scans the entire table, and releases the lock after
+    /// each short step.
     ///
-    /// Records that expire before `lasting` are left out of the parts. Nodes sweep expired records
-    /// at different times, so compare parts only for a moment in the future. `UNIX_EPOCH` leaves
-    /// nothing out.
+    /// Records that expire before `lasting` are left out of the parts. Nodes free expired records
+    /// at different times, so pass the same time in the future on all nodes that you compare.
+    /// `UNIX_EPOCH` leaves nothing out.
     pub fn digest(&self, lasting: SystemTime) -> Digest {
         let before = self.seen_and_fingerprint();
         let mut parts = vec![0u64; Digest::PARTS as usize];
@@ -492,7 +521,7 @@ impl RawTable {
         keys.into_iter().collect()
     }
 
-    /// Returns the number of writes taken in from each process, and the fingerprint of the table.
+    /// Returns the version vector and the fingerprint of the table, as of one moment.
     fn seen_and_fingerprint(&self) -> (Vec<(u64, u64)>, u64) {
         self.with_core(|table| {
             let seen = table.seen().iter().map(|(origin, seq)| (origin.0, seq)).collect();
@@ -520,7 +549,8 @@ impl RawTable {
     }
 }
 
-/// Compares the table with the copy of `peer`, and stores the result in `convergence`.
+/// Compares the table with the last report of `peer`, and stores the result in `convergence`.
+/// `seen` is this node's version vector.
 fn compare_with_peer<S: Store>(
     table: &Table<S>,
     seen: &VersionVector,
@@ -543,7 +573,8 @@ fn compare_with_peer<S: Store>(
     convergence.ahead = ahead;
 }
 
-/// Compares the position of a member in the log of the strict tables with that of the node `me`.
+/// Compares the position of another node in the Raft log with that of the node `me`, and stores the
+/// result in `convergence`.
 fn compare_log_positions(group: &StrictStatus, me: &str, convergence: &mut NodeConvergence) {
     let lag = |name: &str| group.nodes.iter().find(|it| it.name == name && it.up)?.lag;
     let Some((ours, theirs)) = lag(me).zip(lag(&convergence.node)) else {
@@ -553,8 +584,6 @@ fn compare_log_positions(group: &StrictStatus, me: &str, convergence: &mut NodeC
     convergence.lacks = theirs.saturating_sub(ours);
     convergence.ahead = ours.saturating_sub(theirs);
 }
-
-// MERGED: Another node's copy of a table, read over the link part by part.
 
 /// An error from `Table::remote_dump`. It is safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -602,8 +631,8 @@ impl RawTable {
     /// Returns every record of the table as readers on the linked node `node` see it: keys and
     /// values, or keys and objects of a bag. With this node's own name it returns the local copy.
     ///
-    /// A record that exists during the whole call is returned exactly once. The copy is read in
-    /// parts of 256 KiB. `timeout` is the limit for each part, not for the whole call; zero is
+    /// A record that exists during the entire call is returned exactly once. The copy is read in
+    /// parts of 256 KiB. `timeout` is the limit for each part, not for the entire call; zero is
     /// always too short for another node. All records are held in memory until the call returns.
     ///
     /// # Errors
@@ -651,7 +680,6 @@ impl RawTable {
                     left = left.saturating_sub(1);
                     if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 });
-                // Other tasks of the thread run between two steps.
                 yield_cpu().await;
             }
         } else {
@@ -668,6 +696,7 @@ impl RawTable {
         })
     }
 
+    /// Appends all records of the peer's replica to `records`, page by page.
     async fn dump_from(
         &self,
         link: &Link,
@@ -695,8 +724,8 @@ impl RawTable {
         }
     }
 
-    /// Reads the part of the peer's copy of a table that begins at `cursor`. `None` if the peer has
-    /// no such table.
+    /// Requests the page of the peer's replica that begins at `cursor`. Returns `None` if the peer
+    /// does not have the table, or no longer knows the cursor.
     async fn dump_part(
         &self,
         link: &Link,
@@ -714,8 +743,7 @@ impl RawTable {
         });
         tokio::select! {
             reply = timer::timeout(timeout, pending) => match reply {
-                // A late answer can arrive before the coarse timer fires, so check the elapsed
-                // time.
+                // A late reply can arrive before the coarse timer fires, so check the elapsed time.
                 Ok(Some(part)) if begun.elapsed() < timeout => Ok(part.page),
                 Ok(None) => Err(DumpError::Lost { node: node() }),
                 Ok(Some(_)) | Err(_) => Err(DumpError::Timeout { node: node() }),
@@ -725,7 +753,7 @@ impl RawTable {
         }
     }
 
-    /// Returns the key and the object of a bag's record.
+    /// Splits a dumped record of a bag into its key and its object.
     fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
         let (key, identity) = composite::decode(&composite)?;
         let object = match self.has_second_key() {

@@ -1,4 +1,17 @@
-//! The state of a table that only the holder of its lock may touch.
+//! The state behind a table's lock, and the lock itself.
+//!
+//! Many code paths change a table: local writes, the ops of peers, syncs and garbage collection.
+//! Each change needs the same follow-up. Its ops must be queued for the peers, watchers and blocked
+//! clients must be woken, and background tasks must learn that the table has work. A path that
+//! forgot one of these would cause a rare hang.
+//!
+//! So the follow-up is tied to the lock. [`NotifyingLock`] calls [`LockedState::before_unlock`] at
+//! every release. For example, an op from node A pushes an element to `jobs`. The code that applies
+//! the op knows nothing about clients, but when it unlocks the table, a client that is blocked in
+//! `BLPOP jobs` wakes up.
+//!
+//! The file also has the parts of that state, [`PeerOutbox`] and [`KeyWaitQueues`], and the
+//! [`TableClock`], which readers use without the lock.
 
 use super::work_lists::{WorkListHandle, WorkLists};
 use crate::blocking::{LockContention, LongHeldMutex};
@@ -19,24 +32,30 @@ use tombolo_data::{Keyspace, Outbox, TableRules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::OpsEncoder;
 
-/// Milliseconds since the last check for expiries that indicate a short pause of the process. The
-/// checks are 50 ms apart.
+/// The checks for expiries are 50 ms apart. If the last one was at least this many milliseconds
+/// ago, the process was probably suspended.
 const SHORT_PAUSE_MILLIS: u64 = 150;
 
-/// Milliseconds by which the short pauses overlap with those that the node notices by itself.
+/// Milliseconds by which the suspensions that a late expiry check detects overlap with the longer
+/// ones that the node's watchdog detects, so that none falls between the two.
 const PAUSE_OVERLAP_MILLIS: u64 = 400;
 
-/// The core's table with its keyspace, and the links that its ops go to.
+/// Everything that only the holder of a table's lock may touch.
 pub(crate) struct LockedState {
+    /// The core table: the replication state machine, with the writing half of the store.
     table: Table<ConcurrentStore>,
+    /// The state that `tombolo-data` keeps between transactions.
     keyspace: Keyspace,
     peers: PeerOutbox,
     queues: KeyWaitQueues,
     records: Reader,
-    /// True while the table is among the caches of the node.
+    /// True while the table is registered in the node's `EvictableTables`.
     is_evictable: bool,
-    /// The overruns at the last alarm of each budget.
+    /// For each memory budget, the number of discarded items at the last warning.
     warned: Overruns,
+    /// A copy of `table.leads()` for writers that do not hold the lock.
+    ///
+    /// Invariant: both are equal while the table is unlocked.
     leads: Arc<AtomicBool>,
     collection_gc_due: WorkListHandle,
     dirty: WorkListHandle,
@@ -44,7 +63,7 @@ pub(crate) struct LockedState {
 }
 
 impl LockedState {
-    /// Creates the machine of the table `id`. It keeps `leads` up to date.
+    /// Creates the state of the table `id`.
     pub(crate) fn new(
         id: TableId,
         table: Table<ConcurrentStore>,
@@ -54,7 +73,8 @@ impl LockedState {
         leads: Arc<AtomicBool>,
     ) -> LockedState {
         let gc_due = lists.gc_due.handle_for(id);
-        // A first round of upkeep gives the table the time base for remembering atomic operations.
+        // Request a first round of garbage collection. It gives the core table the monotonic time,
+        // by which the table later forgets executed requests.
         gc_due.add();
         LockedState {
             table,
@@ -96,7 +116,7 @@ impl LockedState {
         &self.peers
     }
 
-    /// Returns what a write needs.
+    /// Borrows the three parts that a write needs at once.
     #[inline]
     pub(crate) fn split_for_write(
         &mut self,
@@ -104,15 +124,15 @@ impl LockedState {
         (&mut self.table, &mut self.keyspace, &mut self.peers)
     }
 
-    /// Returns the table, and the lines of the clients that wait for its keys.
+    /// Borrows the core table and the queues of blocked clients at once.
     pub(crate) fn table_and_wait_queues(
         &mut self,
     ) -> (&mut Table<ConcurrentStore>, &mut KeyWaitQueues) {
         (&mut self.table, &mut self.queues)
     }
 
-    /// Runs before each release of the lock, also during a panic. Returns true if there are changes
-    /// for watchers.
+    /// Does the follow-up of whatever the lock's holder has changed. It runs before each release of
+    /// the lock, even during a panic. Returns true if the feed has new changes for watchers.
     pub(crate) fn before_unlock(&mut self) -> bool {
         self.peers.queue_ops();
         if self.leads.load(Ordering::Relaxed) != self.table.leads() {
@@ -129,7 +149,8 @@ impl LockedState {
         self.table.take_changed()
     }
 
-    /// Lists the table for the next upkeep of collections, if it has any, or leases of clients.
+    /// Lists the table for the next garbage collection of collections, if it has any collections or
+    /// client leases that may need it.
     #[inline]
     pub(crate) fn request_collection_gc(&self) {
         if !self.records.collections().is_empty() || self.table.needs_lease_gc() {
@@ -137,7 +158,8 @@ impl LockedState {
         }
     }
 
-    /// Sends the ops to `link` from now on. Returns the sequence number of the last op before.
+    /// Attaches a peer, so that it gets this node's ops over `link` from now on. Returns the
+    /// sequence number of the last op before the attachment.
     pub(crate) fn attach(&mut self, link: &Arc<Link>) -> u64 {
         self.peers.change(|links| {
             links.retain(|other| other.incarnation() != link.incarnation());
@@ -147,8 +169,8 @@ impl LockedState {
         self.table.attach(link.incarnation())
     }
 
-    /// Makes the ops go to the peers that the core has chosen. A detached one must get no more.
-    /// Returns true if a peer was detached.
+    /// Updates the links to match the core table, which may have detached peers or changed which of
+    /// them get ops. Returns true if a peer was detached.
     pub(crate) fn update_receivers(&mut self) -> bool {
         let has_detached = self.peers.links.len() > self.table.attached_peers().count();
         if has_detached {
@@ -164,15 +186,15 @@ impl LockedState {
     }
 
     fn choose_receivers(&mut self) {
-        // A dropped table loses its receivers and gets no more garbage collection, but clients may
-        // hold it.
+        // Free the buffer here too. A dropped table loses its receivers and gets no more garbage
+        // collection, but clients may keep it alive for long.
         self.peers.free_encoder();
         let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation()));
         self.peers.receivers = chosen.cloned().collect();
     }
 
-    /// Applies the records of one transaction of `origin`, which the peer `from` has sent. Returns
-    /// true if the transaction is to be [passed on](LockedState::relay).
+    /// Applies the records of one transaction that `origin` has made and the peer `from` has sent.
+    /// The flag is true if this node must [relay](LockedState::relay) the transaction.
     #[inline]
     pub(crate) fn apply_transaction(
         &mut self,
@@ -186,10 +208,11 @@ impl LockedState {
         (arrival, !self.table.relays(origin, from, arrival).is_empty())
     }
 
-    /// Queues transactions for the peers that follow the leader through this node. That needs the
-    /// lock, so that they stay ahead of this node's next op.
+    /// Sends transactions of the leader on to the peers that reach the leader only through this
+    /// node. This happens under the lock, so that they stay ahead of this node's next op.
     ///
-    /// The transactions are encoded again, because they may be only some of those of their frames.
+    /// The transactions are encoded again, because their frames may have contained others that must
+    /// not be relayed.
     pub(crate) fn relay(
         &self,
         (origin, from): (Incarnation, Incarnation),
@@ -209,11 +232,12 @@ impl LockedState {
         send_ops(&mut relayed, links());
     }
 
-    /// Checks if this node may evict in the table. Returns the answer if it has changed.
+    /// Determines whether this node may evict keys of the table now. Returns the new value if it
+    /// has changed since the last call.
     pub(crate) fn update_evictable(&mut self, is_open: bool) -> Option<bool> {
         let rules = self.keyspace.rules();
-        // A joining node may be the only one that is short of memory, and a delete reaches every
-        // node.
+        // An eviction is a delete, which reaches every node. So a table that is not open must not
+        // evict: the joining node may be the only one that is short of memory.
         let is_evictable = rules.evict != Evict::NoEviction
             && is_open
             && if rules.is_ordered { self.table.leads() } else { !self.table.is_paused() };
@@ -221,8 +245,8 @@ impl LockedState {
             .then_some(is_evictable)
     }
 
-    /// Logs the budgets that were exceeded: at the first item, and whenever there are ten times as
-    /// many.
+    /// Logs a warning for each exceeded budget of merge metadata: at the first discarded item, and
+    /// again whenever their number has grown tenfold.
     pub(crate) fn warn_of_overruns(&mut self, table: &str) {
         let overruns = self.table.overruns();
         for budget in Budget::ALL {
@@ -243,7 +267,8 @@ impl LockedState {
         }
     }
 
-    /// Does one step of the core's upkeep. Returns true if the current round has more to do.
+    /// Does one step of the core table's garbage collection. Returns true if the current round has
+    /// more to do.
     pub(crate) fn gc_step(
         &mut self,
         monotonic_now: Millis,
@@ -254,7 +279,8 @@ impl LockedState {
         if has_more {
             return true;
         }
-        // Every change lists the table for garbage collection, so this follows the last write.
+        // The round is over, so free the spare buffers. Every change triggers a round, so this also
+        // happens after the last write of a burst.
         self.table.store_mut().free_removed();
         self.peers.free_encoder();
         if self.table.needs_gc() {
@@ -264,20 +290,20 @@ impl LockedState {
     }
 }
 
-// MERGED: Lock of a table's state machine. It notifies the table's hub when a step has left changes
-// for watchers.
-
 /// The attached peers of a table, and the ops on their way to them.
 ///
-/// Queueing a packet takes a checksum, and a lock for each link. So the commits of one writer, such
-/// as those of 32 pipelined commands, are encoded into one frame. [`PeerOutbox::take_last_seq`] queues that
-/// frame when the writer has finished, and [`LockedState::before_unlock`] does so after a panic.
-/// Without receivers, nothing is encoded.
+/// Queueing a packet costs a checksum, and a lock for each link. So all commits under one
+/// acquisition of the table's lock, such as those of 32 pipelined commands, are encoded into one
+/// frame. [`PeerOutbox::take_last_seq`] queues that frame when the writer has finished, and
+/// [`LockedState::before_unlock`] does so after a panic. Without receivers, nothing is encoded.
 pub(crate) struct PeerOutbox {
+    /// The links to all attached peers, sorted by name.
     links: Vec<Arc<Link>>,
-    /// The links that get this node's ops: all but those to the followers in other sites.
+    /// The links that get this node's ops directly. Followers in other sites are left out, because
+    /// they get the ops through their own leader (rule "Sites").
     receivers: Vec<Arc<Link>>,
-    /// The sorted names of all peers, shared because each fully acknowledged write returns them.
+    /// The sorted names of all peers. They are shared, because each fully acknowledged write
+    /// returns them.
     names: Arc<[String]>,
     /// Ops that are not queued yet.
     ///
@@ -346,16 +372,16 @@ impl PeerOutbox {
     }
 }
 
-/// Mutex that notifies a waiting task when it is unlocked and its contents have changes to report.
-/// So no code path that writes a table can forget the watchers.
+/// A mutex that calls a function on its content before each release, even during a panic. If the
+/// function returns true, the mutex notifies the task that waits in [`NotifyingLock::changed`].
 ///
-/// The check for changes runs before each release of the lock, also during a panic. A table uses
-/// the check to queue the ops that its writer has left behind.
+/// So no code path that changes a table can forget to wake the watchers, or to queue its ops.
 pub(crate) struct NotifyingLock<T> {
     inner: LongHeldMutex<T>,
     before_unlock: fn(&mut T) -> bool,
     notify: Notify,
-    /// Number of the steps that have left changes. Only the holder of the lock writes it.
+    /// The number of releases at which `before_unlock` returned true. Only the holder of the lock
+    /// writes it.
     change_count: AtomicU64,
 }
 
@@ -392,7 +418,7 @@ impl<T> NotifyingLock<T> {
         }
     }
 
-    /// Returns the number of the finished steps that have left changes.
+    /// Returns the number of releases that have reported changes.
     pub(crate) fn change_count(&self) -> u64 {
         self.change_count.load(Ordering::Acquire)
     }
@@ -402,14 +428,14 @@ impl<T> NotifyingLock<T> {
         self.inner.wait_for_short_holder();
     }
 
-    /// Waits for the next notification. One that came while no task waited counts.
+    /// Waits until a release reports changes. Returns at once if one did since the last call.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }
 }
 
-/// Guard of a [`NotifyingLock`]. The order of the fields matters: `guard` is dropped first, so the lock
-/// is free when `notification` notifies the waiting task.
+/// The guard of a [`NotifyingLock`]. The order of the fields matters: `guard` is dropped first, so
+/// the lock is already free when `notification` wakes the waiting task.
 pub(crate) struct NotifyingGuard<'a, T> {
     guard: MutexGuard<'a, T>,
     notification: NotifyOnDrop<'a>,
@@ -424,7 +450,7 @@ struct NotifyOnDrop<'a> {
 
 impl<T> Drop for NotifyingGuard<'_, T> {
     fn drop(&mut self) {
-        // Check for changes while the lock is still held, because the check mutates the contents.
+        // `guard` is still alive here, so `before_unlock` runs under the lock.
         self.notification.is_due = (self.before_unlock)(&mut self.guard);
         if self.notification.is_due {
             self.change_count
@@ -455,17 +481,20 @@ impl<T> DerefMut for NotifyingGuard<'_, T> {
     }
 }
 
-// MERGED: Clients that wait until something arrives under a key.
-
-/// Clients that compete for the same elements: those with a rank by that, and then the others in
-/// the order in which they came.
+/// Blocked clients that compete for the same elements, each with its optional rank. Clients with a
+/// rank come first, lowest rank first. The others follow in the order of their arrival.
 type WaitQueue = VecDeque<(Option<u64>, Arc<Notify>)>;
 
-/// The lines of each key, by their numbers.
+/// The clients that are blocked on keys of the table, as in `BLPOP` or `XREADGROUP`.
+///
+/// Waking every client for one element would make all but one of them retry in vain. So competing
+/// clients share a queue, and only the first of each queue is woken. A key can have several queues,
+/// identified by numbers, for example one for each consumer group of a stream.
 #[derive(Default)]
 pub(crate) struct KeyWaitQueues(BTreeMap<Box<[u8]>, BTreeMap<u64, WaitQueue>>);
 
 impl KeyWaitQueues {
+    /// Adds `client` to the queue `number` of `key`.
     pub(crate) fn join(
         &mut self,
         key: &[u8],
@@ -482,8 +511,8 @@ impl KeyWaitQueues {
         );
     }
 
-    /// Removes a client, and wakes the next if it was the first. It may have been woken for an
-    /// element that it does not take, or for one of several.
+    /// Removes a client from a queue. If the client was the first, wakes the next one: the leaving
+    /// client may have been woken for an element that it has not taken, or for one of several.
     pub(crate) fn leave(&mut self, key: &[u8], number: u64, client: &Arc<Notify>) {
         let Some(queues) = self.0.get_mut(key) else { return };
         let Some(queue) = queues.get_mut(&number) else { return };
@@ -499,14 +528,16 @@ impl KeyWaitQueues {
         }
     }
 
-    /// Returns true if `client` is the first in the line `number` of `key`.
+    /// Returns true if `client` is the first in the queue `number` of `key`.
     pub(crate) fn is_first(&self, key: &[u8], number: u64, client: &Arc<Notify>) -> bool {
         let first = self.0.get(key).and_then(|queues| queues.get(&number)?.front());
         first.is_some_and(|(_, first)| Arc::ptr_eq(first, client))
     }
 
-    /// Wakes the first client of each line of this key. Without an arrival, only if it has a rank:
-    /// a client of another node may have been before it.
+    /// Wakes the first client in each queue of a key that has changed.
+    ///
+    /// If no element has arrived, only a client with a rank is woken. Ranks order clients across
+    /// nodes, so the change may mean that the client before it, on another node, has been served.
     pub(crate) fn wake(&self, key: &[u8], is_arrival: bool) {
         let queues = self.0.get(key).into_iter().flat_map(BTreeMap::values);
         let woken = queues.filter_map(VecDeque::front).filter(|it| is_arrival || it.0.is_some());
@@ -514,20 +545,22 @@ impl KeyWaitQueues {
     }
 }
 
-// MERGED: The time by which the readers of a table see expiries.
-
-/// The cluster time, or in a strict table the time of its log. Readers take no lock.
+/// The time by which a table's keys expire. Readers use it without a lock.
+///
+/// Most tables use the cluster time. A strict table uses the time of its last log entry instead, so
+/// that a key expires at the same position of the log on every node.
 #[derive(Default)]
 pub(crate) struct TableClock {
+    /// True for a strict table.
     follows_log: bool,
-    /// The time of the last entry.
+    /// The time of the last applied log entry, in milliseconds.
     log_time: AtomicU64,
-    /// Number of times that the records began to be replaced by those of a snapshot.
+    /// The number of times that the table has begun to replace its records with a Raft snapshot.
     reloads: AtomicU64,
-    /// The steady time of the last check for expiries that watchers get on time.
+    /// The monotonic time at which `RawTable::publish_expiries` last checked for expiries.
     expiries_checked: AtomicU64,
-    /// True while the table lacks writes that were made during a pause of the process, although the
-    /// node serves again.
+    /// True while the table still lacks writes that were made while this process was suspended,
+    /// although the node serves again.
     lacks_missed_writes: AtomicBool,
 }
 
@@ -541,7 +574,7 @@ impl TableClock {
         self.follows_log
     }
 
-    /// Returns the time of the last entry. `None` if the table goes by the cluster time.
+    /// Returns the time of the last log entry. `None` if the table uses the cluster time.
     #[inline]
     pub(crate) fn log_time(&self) -> Option<Millis> {
         self.follows_log.then(|| Millis(self.log_time.load(Acquire)))
@@ -564,10 +597,12 @@ impl TableClock {
         self.expiries_checked.store(monotonic_now.0, Relaxed);
     }
 
-    /// Returns true if the next check for expiries is so late that the process may have paused.
+    /// Returns true if the next check for expiries is so late that the process was probably
+    /// suspended.
     ///
-    /// The node itself notices a pause of more than `longest_unnoticed` milliseconds. A check that
-    /// is even later does not count, because the checks may have stopped for good.
+    /// This detects only short suspensions. The node's watchdog notices those of more than
+    /// `longest_unnoticed` milliseconds. A check that is much later than that is ignored, because
+    /// the task that checks may have stopped for good.
     #[inline]
     pub(crate) fn is_expiry_check_late(
         &self,

@@ -1,17 +1,25 @@
-//! The steps of a strict table's log under its lock.
+//! The steps by which the Raft log changes a strict table (rule "Strict tables").
+//!
+//! The leader executes a batch of requests into a log entry, without changing the table
+//! ([`RawTable::begin_entry`]). Once the entry is committed, every node applies its writes and its
+//! time ([`RawTable::apply`]). A node that is too far behind installs a Raft snapshot instead,
+//! between [`RawTable::begin_install`] and [`RawTable::end_install`].
+//!
+//! The module `strict` drives these steps. They are here because they need the table's lock.
 
 use super::RawTable;
 use crate::clock::ClockOffset;
 use tombolo_core::{InstalledDots, Millis, RequestId, WalkCursor};
 use tombolo_data::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition, Records};
 
-/// Number of bytes of an entry that hold about one write.
+/// Approximate size of one write in a log entry, in bytes.
 const ENTRY_BYTES_PER_WRITE: usize = 32;
 
-/// Number of copies of an entry on its way to the disk and to the followers, or about that.
+/// Approximate number of copies of an entry that exist while it goes to the disk and to the
+/// followers.
 const ENTRY_COPIES: usize = 6;
 
-/// Bytes that a transaction may write however short the memory is.
+/// Bytes that a transaction may write, however little memory the budget of clients has left.
 const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 impl RawTable {
@@ -24,14 +32,17 @@ impl RawTable {
         locked.keyspace().set_rules(self.rules());
     }
 
-    /// Returns true if an entry at `time` would make a key expire, or one is still to be freed.
+    /// Returns true if a key would expire if the log's time advanced to `time`, or if an expired
+    /// key has not been freed yet. The leader then has a reason to append an entry even without a
+    /// write.
     pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
         let time = time.max(self.now());
         self.peek_core(|table| table.has_expired(time))
             || !self.state.records.due(None, time, 1).is_empty()
     }
 
-    /// Begins a round at `time`, whose entry is appended to `entry`.
+    /// Starts the log entry of a batch that executes at `time`. The builder appends to `entry`. The
+    /// size of transactions is limited so that all copies of the entry fit into memory.
     pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
         let budget = (self.memory().left_for_clients() / ENTRY_COPIES).max(MIN_ENTRY_BUDGET);
         self.with_writer(|writer| {
@@ -40,7 +51,8 @@ impl RawTable {
         })
     }
 
-    /// Applies an entry of `bytes` bytes.
+    /// Applies a committed log entry, whose encoding has `bytes` bytes. Calls `on_reply` for each
+    /// request in the entry.
     pub(crate) fn apply(
         &self,
         entry: LogEntry<'_>,
@@ -55,12 +67,15 @@ impl RawTable {
         })
     }
 
+    /// Begins to replace the records with those of a Raft snapshot. The result collects the dots
+    /// that the snapshot brings.
     pub(crate) fn begin_install(&self) -> InstalledDots {
         self.state.clock.note_reload();
         self.peek_core(|table| table.begin_install())
     }
 
-    /// Removes the records that a snapshot has not brought, and continues the log after it.
+    /// Finishes the installation of a snapshot: removes the records that the snapshot did not
+    /// contain, and continues the log at `position`.
     pub(crate) fn end_install(&self, installed: &InstalledDots, position: LogPosition) {
         let mut next = Some(WalkCursor::START);
         while let Some(from) = next {

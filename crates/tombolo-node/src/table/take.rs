@@ -1,7 +1,28 @@
-//! Operations that take something from a key, and must not lose it when their future is dropped.
+//! Makes operations that take a value out of the table, such as a pop, safe to cancel.
 //!
-//! A request cannot be called back from the leader. So the node finishes the operation. Its result
-//! goes to a caller that asks for the same meanwhile, or else back into the table.
+//! # The problem
+//!
+//! A worker on node B runs `jobs.pop()` in a `select!` with a timeout. The timeout fires and drops
+//! the future, but the leader A has already removed the job, and a request cannot be recalled.
+//! Without further care, the job would be lost.
+//!
+//! # The mechanism
+//!
+//! [`RawTable::take`] keeps the operation in a [`PendingTake`] instead of in the caller's future.
+//! If the caller is dropped, the operation becomes an [`AbandonedTake`], and a background task
+//! finishes it. The value then goes to one of two places:
+//!
+//! - A caller on this node that makes the same operation meanwhile
+//!   [claims](RawTable::claim_abandoned) the value. So the worker's next `pop` gets that very job.
+//! - Otherwise the task puts the value back into the table.
+//!
+//! Invariant: an abandoned value goes to at most one place. If the result of putting it back is
+//! uncertain, the possible loss is logged, because a retry could duplicate the value.
+//!
+//! # Exceptions
+//!
+//! Entries that were delivered from a stream are not put back, because they stay pending in their
+//! consumer group. They can be claimed for a limited time.
 
 use super::RawTable;
 use crate::error::WriteError;
@@ -24,17 +45,20 @@ use tombolo_platform::timer;
 type Operation = Pin<Box<dyn Future<Output = Result<AtomicResult, WriteError>> + Send>>;
 
 impl RawTable {
-    /// Returns what this operation has taken for a future that was dropped, if that is not back.
+    /// Returns the value that an identical operation has taken for a caller that was dropped,
+    /// unless the value has been put back. It waits for such operations if they are still running.
     pub async fn claim_abandoned(&self, op: &AtomicOp) -> Option<Box<[u8]>> {
-        // The stray may be a record that a clean-up must spare.
+        // A guarded handle must not get the value, which may come from a record that the guard
+        // protects.
         if self.guard().is_some() && is_undoable(op) {
             return None;
         }
         Some(self.node().abandoned_takes.claim_abandoned(self.id(), op).await?.bytes)
     }
 
-    /// Does the same as [`RawTable::first_result`], for a first operation that takes something from
-    /// its key and returns it. Call [`RawTable::claim_abandoned`] before.
+    /// Executes `ops` like [`RawTable::first_result`], where the first operation takes a value from
+    /// its key and returns it. If the future is dropped, the value is not lost: it is put back, or
+    /// handed to a later caller. Call [`RawTable::claim_abandoned`] first, to receive such a value.
     pub async fn take(
         &self,
         ops: Arc<[AtomicOp]>,
@@ -55,8 +79,9 @@ impl RawTable {
         poll_fn(|context| caller.take.poll(context)).await
     }
 
-    /// Has the leader execute operations. Returns the result of the first, even if a slow node has
-    /// not acknowledged them in time. An operation that expects a value has that as its result.
+    /// Executes `ops` on the leader, and returns the result of the first. A timeout of the
+    /// acknowledgements is ignored, because the caller must not lose a value that was removed. If
+    /// the first operation expects a certain value and has written, that value is the result.
     pub async fn first_result(
         &self,
         ops: &[AtomicOp],
@@ -66,7 +91,8 @@ impl RawTable {
         let committed = self.operate(ops, Order::Leader, ack, timeout).await?;
         let is_written = !committed.acked.is_ok_and(|acked| acked.receipt.is_none());
         match (committed.output.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
-            // Without a write, the clean-up after a node has spared the record.
+            // If the operation succeeded without a write, a guard has protected the record, and
+            // nothing was taken.
             (AtomicResult::Done(_), Expect::Value(value)) => {
                 Ok(AtomicResult::Done(is_written.then(|| value.clone())))
             }
@@ -74,7 +100,8 @@ impl RawTable {
         }
     }
 
-    /// Puts the value of a stray back, unless an heir comes first.
+    /// Puts an abandoned value back, unless a caller claims it first. Retries as long as the errors
+    /// are temporary, and say for certain that nothing was written.
     async fn put_back(&self, abandoned: &AbandonedTake) {
         use WriteError::{MemoryFull, NoLeader, NoMajority, NotReady, Paused};
         loop {
@@ -88,12 +115,14 @@ impl RawTable {
                 Err(error) => return self.report_loss(abandoned, &error),
             }
             *slot = Some(taken);
-            // An heir must get its turn: on a full node, only the workers can make room.
+            // Unlock between attempts, so that a caller can claim the value. If the memory is full,
+            // only such workers can free some.
             drop(slot);
             timer::sleep(PUT_BACK_RETRY_DELAY).await;
         }
     }
 
+    /// Makes the write that reverses `op`: pushes a popped element, or restores a deleted value.
     async fn undo_taking(&self, op: &AtomicOp, taken: &TakenValue) -> Result<(), WriteError> {
         let when = |expect, edit| AtomicOp { expect, ..AtomicOp::new(&op.key[..], edit) };
         let value = taken.bytes.clone();
@@ -107,11 +136,12 @@ impl RawTable {
                 if matches!(pushed, AtomicResult::Done(_)) || left.is_zero() {
                     return Ok(());
                 }
-                // The expiry has gone with the last element.
+                // The pop removed the last element, and the list's TTL with it. Restore both.
                 let expire = Edit::Expire(Expiry::KeepOr(left));
                 vec![when(Expect::Anything, push), when(Expect::Anything, expire)]
             }
-            // A value that was written meanwhile would have replaced this one.
+            // Restore the value only if the key is still absent. A newer write would have replaced
+            // it anyway.
             (_, expires) => vec![when(Expect::Absent, Edit::Put { value, expiry: expires.into() })],
         };
         self.first_result(&ops, Ack::Local, PUT_BACK_TIMEOUT).await.map(drop)
@@ -124,12 +154,14 @@ impl RawTable {
     }
 }
 
-/// An operation that the node finishes if its caller is gone.
+/// A running operation whose caller still waits. The caller polls it, but does not own it, so that
+/// a background task can take over.
 struct PendingTake {
     table: RawTable,
     ops: Arc<[AtomicOp]>,
     expires: Option<SystemTime>,
-    /// The operation and the waker of its caller. `None` once it has ended or is a stray.
+    /// The operation, and the waker of its caller. `None` once the operation has finished or was
+    /// abandoned.
     pending: Mutex<Option<(Operation, Waker)>>,
 }
 
@@ -149,13 +181,15 @@ impl PendingTake {
 /// Abandons an operation when its caller's future is dropped.
 struct AbandonOnDrop {
     take: Arc<PendingTake>,
-    /// The number as a taker. `None` if a leaving node could put nothing back.
+    /// The operation's number in [`PendingTakes`]. `None` if its value cannot be put back, so that
+    /// it is not registered there.
     number: Option<u64>,
 }
 
 impl Drop for AbandonOnDrop {
     fn drop(&mut self) {
-        // In this order a leaving node finds the operation as a taker or as a stray.
+        // Abandon before unregistering, so that a node that shuts down always finds the operation
+        // in one of the two lists.
         self.take.abandon();
         if let Some(number) = self.number {
             self.take.table.node().abandoned_takes.remove_pending(number);
@@ -184,10 +218,10 @@ impl Abandon for PendingTake {
             }
             drop(result);
             if is_undoable(&abandoned.op) {
-                // No guard may keep a value from going back.
+                // Use a handle without a guard, because a guard could refuse the write.
                 table.lend().put_back(&abandoned).await;
             } else {
-                // The table would keep the node running.
+                // Drop the handle before the wait, because it would keep the node running.
                 drop(table);
                 let _ = timer::timeout(UNCLAIMED_ENTRIES_TTL, abandoned.emptied.cancelled()).await;
             }
@@ -196,24 +230,23 @@ impl Abandon for PendingTake {
     }
 }
 
-// MERGED: Strays: values that were taken from a table for a caller that has dropped its future.
-
-/// The result of an operation that has taken something from a key.
+/// The value that an operation has taken from a key.
 struct TakenValue {
     bytes: Box<[u8]>,
     /// The expiry that the key had.
     expires: Option<SystemTime>,
 }
 
-/// An operation whose caller is gone.
+/// An operation whose caller was dropped, with the value that it has taken.
 struct AbandonedTake {
     table: TableId,
     op: AtomicOp,
-    /// Locked while the operation, or an attempt to undo it, is under way. The lock is fair, so an
-    /// heir that has waited for the operation comes before the undoing.
+    /// The value, until it is claimed or put back. The mutex is locked while the operation runs,
+    /// and during each attempt to put the value back. It is fair, so a claimant that has waited for
+    /// the operation comes before the first attempt.
     taken: Arc<FairMutex<Option<TakenValue>>>,
-    /// Held by the one caller that waits for `taken`. So a future that is not polled holds up no
-    /// other caller.
+    /// Held by the one caller that waits for `taken`. Other callers skip this entry, so a claimant
+    /// whose future is not polled cannot block them.
     claimant: FairMutex<()>,
     /// Cancelled once `taken` is known to stay empty.
     emptied: CancellationToken,
@@ -221,12 +254,14 @@ struct AbandonedTake {
 
 type TakesOfKey = Vec<Arc<AbandonedTake>>;
 
-/// An operation whose caller is still there.
+/// A running operation that can be handed over to a background task.
 trait Abandon: Send + Sync {
-    /// Makes the operation a stray, unless its caller has the result.
+    /// Turns the operation into an [`AbandonedTake`], unless it has finished.
     fn abandon(&self);
 }
 
+/// The running operations whose values can be put back, so that a shutdown can abandon them in
+/// time.
 #[derive(Default)]
 struct PendingTakes {
     by_number: BTreeMap<u64, Arc<dyn Abandon>>,
@@ -234,16 +269,17 @@ struct PendingTakes {
     is_closed: bool,
 }
 
-/// The strays of a node, and the operations that may become some.
+/// The abandoned operations of a node, and the running ones that may still be abandoned.
 #[derive(Default)]
 pub(crate) struct AbandonedTakes {
-    /// The oldest of each key comes first.
+    /// The abandoned operations on each key, oldest first.
     by_key: Mutex<HashMap<Vec<u8>, TakesOfKey>>,
     pending: Mutex<PendingTakes>,
 }
 
 impl AbandonedTakes {
-    /// Adds a taker, and returns its number. `None` if the node is leaving.
+    /// Registers a running operation, and returns its number. Returns `None` if the node is
+    /// shutting down.
     fn add_pending(&self, take: Arc<dyn Abandon>) -> Option<u64> {
         let mut pending = self.pending.lock();
         let number = (!pending.is_closed).then_some(pending.latest + 1)?;
@@ -256,15 +292,16 @@ impl AbandonedTakes {
         self.pending.lock().by_number.remove(&number);
     }
 
-    /// Abandons all takers, and admits no more. A future that is dropped after the end of the node
-    /// could not put its value back.
+    /// Abandons all running operations, and refuses new ones. A shutdown calls this early, because
+    /// a future that is dropped after the node has stopped could not put its value back.
     pub(crate) fn abandon_pending(&self) {
         let closed = PendingTakes { is_closed: true, ..PendingTakes::default() };
         let pending = std::mem::replace(&mut *self.pending.lock(), closed);
         pending.by_number.values().for_each(|take| take.abandon());
     }
 
-    /// Adds an operation that is under way. Returns it with the place for its result.
+    /// Registers an abandoned operation that is still running. Returns it with the locked slot for
+    /// its value.
     fn add(
         &self,
         table: TableId,
@@ -296,14 +333,12 @@ impl AbandonedTakes {
         self.by_key.lock().values().flatten().any(|abandoned| matches(&abandoned.op))
     }
 
-    /// Waits for the strays of the same operation, and returns the first value that is not put
-    /// back. So a loop that drops its futures keeps the order of a list. It also makes progress if
-    /// no single future lasts for a round trip.
-    async fn claim_abandoned(
-        &self,
-        table: TableId,
-        op: &AtomicOp,
-    ) -> Option<TakenValue> {
+    /// Waits for the abandoned operations that equal `op`, oldest first, and returns the first
+    /// value that has not been put back.
+    ///
+    /// So a loop that keeps dropping its futures still gets the elements of a list in order. It
+    /// also makes progress even if none of its futures lives for a full round trip.
+    async fn claim_abandoned(&self, table: TableId, op: &AtomicOp) -> Option<TakenValue> {
         let of_key = self.by_key.lock().get(&op.key)?.clone();
         for abandoned in
             of_key.iter().filter(|abandoned| abandoned.table == table && abandoned.op == *op)
@@ -318,7 +353,8 @@ impl AbandonedTakes {
     }
 }
 
-/// Returns false for the delivery of entries, which stay pending in their stream.
+/// Returns true if the value of `op` can be put back. That is false for entries delivered from a
+/// stream, which stay pending in their consumer group.
 fn is_undoable(op: &AtomicOp) -> bool {
     matches!(op.edit, Edit::Pop(_) | Edit::Delete)
 }

@@ -1,5 +1,11 @@
-//! Work lists of the tables that need attention. A node can have thousands of idle tables, so
-//! frequent tasks must not scan all of them.
+//! Lists of the tables that need the attention of a background task.
+//!
+//! A node can have thousands of idle tables, so a task that runs often must not scan them all.
+//! Instead, a table adds itself to the task's [`WorkList`] when it has work, and the task takes the
+//! entire list. For example, the first write to `users` lists that table for garbage collection.
+//! Further writes find it listed already, which costs one atomic load.
+//!
+//! Invariant: a table is in a list at most once.
 
 use crate::blocking::LongSteps;
 use parking_lot::Mutex;
@@ -12,21 +18,22 @@ use tombolo_core::TableId;
 /// The work lists of a node.
 #[derive(Clone, Default)]
 pub(crate) struct WorkLists {
-    /// Tables that changed, for the next tick of the node machine.
+    /// Tables that have changed, which the core node must visit at its next tick.
     pub(crate) dirty: WorkList,
-    /// Tables that changed or have records left to expire or drop, for the next round of upkeep.
+    /// Tables that have changed, or still have tombstones or expiring records, for the next round
+    /// of garbage collection.
     pub(crate) gc_due: WorkList,
-    /// Tables that have collections, for the next round of their upkeep.
+    /// Tables with collections or client leases, which have their own garbage collection.
     pub(crate) collection_gc_due: WorkList,
-    /// Tables whose keys were used, for the next report to the peers.
+    /// Tables whose keys were used, for the next report of key usage to the peers.
     pub(crate) keys_used: WorkList,
-    /// Tables with writers that wait and may need a timer.
+    /// Tables with writers that wait for acknowledgements, and may not have set a timer yet.
     pub(crate) awaiting_acks: WorkList,
-    /// Tables that a large transaction holds.
+    /// Tracks the large transactions that currently lock a table.
     pub(crate) long_locks: LongSteps,
 }
 
-/// A list of tables.
+/// The tables that wait for one background task. Clones refer to the same list.
 #[derive(Clone, Default)]
 pub(crate) struct WorkList {
     entries: Arc<Mutex<Vec<Arc<WorkListEntry>>>>,
@@ -80,7 +87,8 @@ impl WorkListHandle {
     /// after most writes.
     #[inline]
     pub(crate) fn add(&self) {
-        // Most calls end at the load. A swap would take the cache line from the other writers.
+        // Most calls end at the load. A swap on every call would take the cache line from other
+        // cores.
         if !self.entry.is_listed.load(Relaxed) && !self.entry.is_listed.swap(true, Relaxed) {
             let mut entries = self.list.entries.lock();
             entries.push(Arc::clone(&self.entry));

@@ -7,8 +7,8 @@
 //! hand out the same job. Such writes must run on the table's *leader*, one after the other.
 //!
 //! But the leader cannot execute every write. A Rust closure, for example, cannot be sent over the
-//! network. Callers should not have to care, so they all describe their write as a
-//! [`WriteRequest`] and pass it to one entry point, [`RawTable::submit`].
+//! network. To hide these cases, callers describe their write as a [`WriteRequest`] and pass it to
+//! one entry point, [`RawTable::submit`].
 //!
 //! # An example
 //!
@@ -23,7 +23,7 @@
 //! # The mechanism
 //!
 //! `submit` tries these three steps in order. Each step either finishes the write, or returns an
-//! enum that says why the next step is needed. An error always means that the write has failed.
+//! enum that says why the next step is needed. An error never means "try the next step".
 //!
 //! ```text
 //! submit
@@ -31,20 +31,24 @@
 //!        │ ForwardReason                                ▲
 //!   2. forward ──► send_to_leader ┄┄► sequencer ─► serve (on the leader)
 //!        │ ProposalReason   ▲
-//!   3. propose: draft ──────┘  repeated while the leader finds that the reads have changed
+//!   3. propose ─────────────┘  repeated while the leader finds that the reads have changed
 //! ```
 //!
 //! A proposal is ordinary [optimistic concurrency control]. In a `strict` table, step 1 never
-//! succeeds, and the leader commits through the Raft log (`strict/log.rs`) instead of `serve`.
+//! succeeds, and the leader commits through the Raft log (`strict/leader.rs`) instead of `serve`.
+//! The protocols are rule "Local writes" and rule "Requests to the leader".
 //!
-//! The file follows the same order: the public methods, which only build a request; `submit`; the
-//! three steps; the leader's side; and the lock under which every commit happens.
+//! The *sequencer* (`leader/mod.rs`) is the leader's queue: it executes the requests of a table one
+//! at a time, in the order of their arrival.
+//!
+//! The file follows a write's path: the public methods, which only build a request; `submit`; the
+//! three steps; the leader's side; and the lock under which every commit happens. The two kinds of
+//! batch, [`TransactionBatch`] and [`RawBatch`], come last.
 //!
 //! # Invariants
 //!
-//! - Only [`WriteAccess::route`](crate::table::access::WriteAccess::route) decides whether a write may run
-//!   locally. It reads atomics that may be stale, so the commit checks the leader's lease again
-//!   under the table's lock.
+//! - Only `WriteAccess::route` (`access.rs`) decides whether a write may run locally. It reads
+//!   atomics that may be stale, so the commit checks the leader lease again under the table's lock.
 //! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
 //!   reply is lost, the caller gets [`WriteError::Uncertain`], and no further step is tried.
 //! - A local write on the leader never overtakes a request that waits in the leader's sequencer.
@@ -55,9 +59,11 @@
 //!
 //! A synchronous caller cannot wait for a leader, so it takes step 1 only: [`RawTable::try_submit`]
 //! returns the `ForwardReason` as an error. The Redis port takes step 1 for several commands under
-//! one hold of the lock, through a [`TransactionBatch`], and uses [`RawTable::call`] if it has to.
-//! Blind puts and deletes that need no leader take step 1 without building a transaction, which
-//! saves a copy of each value: see `put_strings`.
+//! one acquisition of the lock, through a [`TransactionBatch`], and falls back to
+//! [`RawTable::call`] when a command must be forwarded.
+//!
+//! A plain put or delete reads nothing. If it needs no leader, it takes step 1 without building a
+//! transaction, which saves a copy of the value: see `put_strings`.
 //!
 //! [optimistic concurrency control]: https://en.wikipedia.org/wiki/Optimistic_concurrency_control
 
@@ -90,28 +96,36 @@ use tombolo_wire::MAX_RECORD;
 /// Number of keys of a bulk write that are loaded into the CPU cache at once.
 const PREFETCHED_KEYS: usize = 64;
 
-/// Number of writes beyond which a transaction holds its table for milliseconds.
+/// Number of writes above which a commit is expected to lock its table for milliseconds.
 const LONG_LOCK_WRITES: usize = 4_096;
 
-/// Number of written bytes that take as long as one write.
+/// Number of bytes that take about as long to write as one small record. It converts the size of a
+/// commit to the unit of [`LONG_LOCK_WRITES`].
 const BYTES_PER_WRITE: usize = 4_096;
 
-// The public methods. They check their arguments and describe a write, but do not route it.
+// The public methods. Most of them only check their arguments and describe the write, and leave the
+// choice of the node to `submit`.
 
-/// A call of a procedure, for [`RawTable::call`].
+/// The arguments of [`RawTable::call`]. A *procedure* is a function that the application has
+/// registered under a name, so that other nodes can ask the leader to run it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Call<'a> {
-    /// The name that the procedure was [set](crate::Node::set_procedure) with.
+    /// The name under which the procedure was [registered](crate::Node::set_procedure).
     pub procedure: &'a str,
-    /// The argument of the procedure.
+    /// The bytes that are passed to the procedure.
     pub argument: &'a [u8],
-    /// True if the procedure may block or take long. It then runs on a thread of its own, within
-    /// the [budget of clients](crate::Account). If it does not use its transaction for five
-    /// times the silence timeout, the leader gives it up with [`Refused::Overdue`]. Unless the
-    /// table is strict, it also steps down until the procedure returns. A procedure that is not
-    /// long runs on a thread that serves links, and holds up the table's writers.
+    /// Set this if the procedure may block or take long, like a Lua script.
+    ///
+    /// A short procedure runs on a thread that also serves the links, and blocks the table's other
+    /// writers. A long procedure gets its own thread, and its memory counts towards the [memory
+    /// budget of clients](crate::Account).
+    ///
+    /// If a long procedure does not use its transaction for five times the node timeout, the leader
+    /// cancels the call with [`Refused::Overdue`]. Unless the table is strict, the leader also
+    /// steps down until the procedure returns.
     pub long: bool,
-    /// Keys of this table that must not have changed, or the call gets [`Refused::Changed`].
+    /// Watched keys of this table, as with `WATCH` in Redis. If any of them has changed since its
+    /// watch began, the call fails with [`Refused::Changed`].
     pub unless_changed: &'a [&'a KeyWatch],
 }
 
@@ -128,14 +142,16 @@ impl<'a> Call<'a> {
 }
 
 impl RawTable {
-    /// Writes a value. Readers on this node see it at once; pass the receipt to
-    /// [`RawTable::acknowledged`] to wait for other nodes. Without `expires` the table's TTL
-    /// applies, if it has any.
+    /// Writes a value, like `SET`. Without `expires`, the table's default TTL applies, if it has
+    /// one.
+    ///
+    /// Readers on this node see the value at once, and the peers get it in the background. To wait
+    /// for the peers, pass the receipt to [`RawTable::acknowledged`].
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`]
-    /// instead.
+    /// After any [`WriteError`], nothing has changed. A table whose writes need a leader returns
+    /// [`WriteError::Ordered`]; use [`RawTable::write`] there.
     pub fn insert(
         &self,
         key: &[u8],
@@ -147,8 +163,9 @@ impl RawTable {
         self.put_record(key, value, expires)
     }
 
-    /// Deletes a key, in a bag all its objects. Returns `None`, and sends nothing, if the key held
-    /// nothing.
+    /// Deletes a key. In a bag, it deletes all objects of the key. Returns `None`, and sends
+    /// nothing to the peers, if the key did not exist. The errors are those of
+    /// [`RawTable::insert`].
     pub fn remove(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         self.check(key.len())?;
         if self.kind() == Kind::Bag {
@@ -157,14 +174,16 @@ impl RawTable {
         self.put_strings(once((key, None)), None)
     }
 
-    /// Executes operations as one transaction, where the table's consistency says: on this node, or
-    /// on the leader as [`RawTable::write_atomic`] does. Returns their results once this node and
-    /// those that `ack` asks for have the writes.
+    /// Executes `ops` as one transaction, and returns one result for each operation.
+    ///
+    /// The table's consistency mode decides where the transaction runs: on this node in an
+    /// `eventual` table, and otherwise on the leader, as with [`RawTable::write_atomic`]. The call
+    /// returns once this node, and the nodes that `ack` requires, have the writes.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; each variant says whether the operations were executed. If one of them
-    /// fails, none is.
+    /// [`WriteError`]; each variant says whether the operations were executed. If one operation
+    /// fails, none takes effect.
     ///
     /// # Cancel safety
     ///
@@ -180,16 +199,18 @@ impl RawTable {
         self.operate(ops, Order::Table, ack, timeout).await?.acknowledged()
     }
 
-    /// Executes an atomic operation on the leader of this island, and waits until this node and
-    /// those that `ack` asks for have its write. On the leader it costs as much as a write; on
-    /// other nodes a round trip to the leader is added. `timeout` limits the waits for a leader and
-    /// for acknowledgements.
+    /// Executes an atomic operation, such as an increment, on the leader. Waits until this node,
+    /// and the nodes that `ack` requires, have the write. `timeout` limits the waits for a leader
+    /// and for acknowledgements. On the leader the call costs as much as a plain write; on other
+    /// nodes it adds a round trip to the leader.
     ///
-    /// An operation is executed at most once, however often the leader changes. No other request of
-    /// the island comes between its read and its write. During a split each island has a leader,
-    /// and the join merges what both wrote like any concurrent writes. If the leader is cut off
-    /// before it answers, no other one is asked. In an `eventual` table, plain writes do not ask
-    /// the leader.
+    /// No other request to the leader comes between the operation's read and its write. The
+    /// operation is executed at most once, however often the leader changes (rule "At most once").
+    /// So if the leader is cut off before it replies, the operation is not sent to another leader.
+    ///
+    /// There are two limits. During a network partition, each side has its own leader, and the
+    /// writes of the two sides are later merged like any concurrent writes. And in an `eventual`
+    /// table, plain writes bypass the leader, so they are not ordered with this operation.
     ///
     /// # Errors
     ///
@@ -211,16 +232,17 @@ impl RawTable {
         Ok((acked, results.pop().ok_or(WriteError::Lost)?))
     }
 
-    /// Calls a procedure on the leader of this island, and returns its answer once this node and
-    /// those that `ack` asks for have its writes. `timeout` limits the waits for a leader and for
+    /// Calls a procedure on the leader, and returns its output once this node, and the nodes that
+    /// `ack` requires, have its writes. `timeout` limits the waits for a leader and for
     /// acknowledgements.
     ///
-    /// The requests of a table are executed one after the other, each as a transaction. Within one
-    /// island a call is executed at most once, as [`RawTable::write_atomic`] explains. If the
-    /// leader lacks the procedure and this node has it, it runs on a thread of this node, under the
-    /// rules of [`RawTable::transaction`]. So it does in a
-    /// [guarded](crate::NodeDownEvent::guarded) table, which can call only the procedures of its
-    /// node.
+    /// The leader executes the requests of a table one after the other, each as a transaction. A
+    /// call is executed at most once, as [`RawTable::write_atomic`] explains.
+    ///
+    /// If the leader lacks the procedure but this node has it, the procedure runs on a thread of
+    /// this node, under the rules of [`RawTable::transaction`]. It may then run several times. A
+    /// [guarded](crate::NodeDownEvent::guarded) table always runs procedures in this way, so it can
+    /// call only those of its own node.
     ///
     /// # Errors
     ///
@@ -254,22 +276,23 @@ impl RawTable {
         self.submit(request, ack, timeout).await?.acknowledged()
     }
 
-    /// Runs a transaction that the leader of the island orders among all its other requests.
-    /// Returns the result of `run` once this node and those that `ack` asks for have its writes.
-    /// `timeout` limits the waits for a leader and for acknowledgements, and the time for further
-    /// runs.
+    /// Runs a closure as a transaction that the leader orders among all its other requests. Returns
+    /// the result of `run` once this node, and the nodes that `ack` requires, have its writes.
+    /// `timeout` limits the waits for a leader and for acknowledgements, and the time for retries.
     ///
-    /// `run` reads this node's copy, without a lock. The leader makes the writes as one batch if
-    /// every key that `run` read is unchanged on the leader. Otherwise `run` is called again, so it
-    /// must have no other effects. The run whose result or error is returned saw a consistent
-    /// state; earlier runs may not have. Each run costs a round trip to the leader.
+    /// The transaction is optimistic. `run` reads this node's replica, without a lock. The leader
+    /// then commits the writes atomically, provided that every key that `run` has read is unchanged
+    /// on the leader. Otherwise `run` is called again, so it must have no side effects. Each
+    /// attempt costs a round trip to the leader.
     ///
-    ///  `Database::transaction` has an example.
+    /// The attempt whose result or error is returned has seen a consistent state. Earlier attempts
+    /// may not have. `Database::transaction` in the crate `tombolo` has an example.
     ///
     /// # Errors
     ///
     /// The error of `run`, after which nothing is written. Or [`WriteError`]; each variant says
-    /// whether the writes were made. [`Refused::Contended`] if the keys changed at every run.
+    /// whether the writes were made. [`Refused::Contended`] means that other writers changed the
+    /// keys during every attempt.
     ///
     /// # Cancel safety
     ///
@@ -286,14 +309,16 @@ impl RawTable {
         Ok(self.submit(WriteRequest::optimistic(run), ack, timeout).await?.acknowledged()?)
     }
 
-    /// Reads and changes several keys on this node, at once: no other write comes between, and
-    /// readers on every node see all changes together or none, with the exceptions of
-    /// [`RawBatch`](crate::RawBatch). Returns the receipt of the last write, and the result of
-    /// `run`.
+    /// Runs a closure as a transaction on this node, without waiting for any other node. Returns
+    /// the receipt of the last write, if there was one, and the result of `run`.
     ///
-    /// `run` holds up every writer of the table, and must not use the table in any other way. It is
-    /// called again if the table has a resolver, and a key changes meanwhile. The keys of a bag
-    /// are sets.
+    /// No other write comes between the transaction's reads and writes. Readers on every node see
+    /// all of its changes or none, with the exceptions that [`RawBatch`](crate::RawBatch) lists. In
+    /// a bag, the transaction sees each key as a set of objects.
+    ///
+    /// `run` blocks every other writer of the table, and must use the table only through the
+    /// transaction. If the table has a conflict function, `run` is first tried without the lock,
+    /// and is called again if a key that it has read changes meanwhile.
     ///
     /// # Errors
     ///
@@ -327,7 +352,9 @@ impl RawTable {
         })
     }
 
-    /// Submits operations as one transaction. The output has one result for each operation.
+    /// Submits `ops` as one transaction. The output has one result for each operation. Unlike
+    /// [`RawTable::write`], this returns the output even if the wait for acknowledgements times
+    /// out.
     pub async fn operate(
         &self,
         ops: &[AtomicOp],
@@ -344,7 +371,7 @@ impl RawTable {
         self.submit(WriteRequest { order, run, may_run_locally: true, remote }, ack, timeout).await
     }
 
-    /// Submits encoded pieces of a backup as one transaction.
+    /// Writes encoded pieces of a backup to the table, as one transaction.
     pub(crate) async fn restore_pieces(
         &self,
         pieces: &[u8],
@@ -362,17 +389,17 @@ impl RawTable {
 }
 
 impl TransactionBatch<'_> {
-    /// Does the same as [`RawTable::try_transaction`], and keeps the table's lock for the next
-    /// transactions of the batch. If the write has to go to the leader, that is an outcome and not
-    /// an error.
+    /// Runs a transaction like [`RawTable::try_transaction`], but keeps the table's lock for the
+    /// next transactions of the batch. If the write must go to the leader, this returns
+    /// [`LocalOutcome::Forward`] instead of an error.
     ///
-    /// The transaction edits its keys in place if it can, and readers of those keys wait for it. So
-    /// `run` must be short, and must not read the table except through the transaction.
+    /// The transaction edits its keys in place if it can, and readers of those keys wait meanwhile.
+    /// So `run` must be short, and must read the table only through the transaction.
     ///
     /// # Errors
     ///
-    /// [`WriteError`], or the error of `run`. This transaction has changed nothing then. The
-    /// earlier ones of the batch stay committed.
+    /// [`WriteError`], or the error of `run`. After an error, this transaction has changed nothing,
+    /// but the earlier transactions of the batch stay committed.
     #[inline]
     pub fn write<R, E: From<WriteError>>(
         &mut self,
@@ -389,7 +416,8 @@ impl TransactionBatch<'_> {
 
 // The entry point.
 
-/// The description of a write, for [`RawTable::submit`].
+/// The description of a write, for [`RawTable::submit`]. It has up to two forms: a closure that
+/// this node can run, and a message that the leader can execute.
 ///
 /// Invariant: `run` and `remote` make the same writes and have the same output, so the caller
 /// cannot tell which of them was used.
@@ -405,7 +433,8 @@ pub struct WriteRequest<'a, F, R> {
 }
 
 impl<F, R> WriteRequest<'static, F, R> {
-    /// Describes a short closure of this crate, which may run under the table's lock.
+    /// Describes a short, trusted closure, which may run under the table's lock. A closure cannot
+    /// be sent, so it is proposed if it cannot run locally.
     #[inline]
     pub fn closure(order: Order, run: F) -> Self {
         WriteRequest { order, run, may_run_locally: true, remote: None }
@@ -419,7 +448,8 @@ impl<F, R> WriteRequest<'static, F, R> {
     }
 }
 
-/// A write as a message to the leader, with the way to read the leader's reply.
+/// A write in the form of a message to the leader, with the function that decodes the leader's
+/// reply.
 struct RemoteCall<'a, R> {
     body: CallBody<'a>,
     decode: fn(Arc<[u8]>) -> Result<R, WriteError>,
@@ -433,7 +463,8 @@ enum CallBody<'a> {
 }
 
 impl<'a> CallBody<'a> {
-    /// Returns the call for the leader. `buffer` takes its argument, if that has to be encoded.
+    /// Builds the call for the leader. If the argument has to be encoded, it is written to
+    /// `buffer`.
     fn call(&self, buffer: &'a mut Vec<u8>) -> Result<data::Call<'a>, Refused> {
         match *self {
             CallBody::Operations(ops) => Ok(data::Call::of_operations(ops, buffer)),
@@ -448,7 +479,7 @@ fn decode_results(reply: Arc<[u8]>) -> Result<Vec<AtomicResult>, WriteError> {
     Ok(data::Call::results(&reply).ok_or(WriteError::Lost)??)
 }
 
-/// A write that has taken effect.
+/// A write that has taken effect, with its output and the result of waiting for the peers.
 pub struct Committed<R> {
     pub(crate) output: R,
     /// The result of the wait for other nodes. A timeout does not undo the write, so a caller that
@@ -465,8 +496,13 @@ impl<R> Committed<R> {
 }
 
 impl RawTable {
-    /// Executes a write on the node that may execute it, and waits until this node and the nodes
-    /// that `ack` asks for have it. `timeout` limits the waits for a leader and for those nodes.
+    /// Executes a write on the node that may execute it, and waits until this node, and the nodes
+    /// that `ack` requires, have the write. `timeout` limits the waits for a leader and for
+    /// acknowledgements.
+    ///
+    /// It tries three steps in order: run the write locally, forward it to the leader, or propose
+    /// its result to the leader. A timeout of the acknowledgements is not an error here, because
+    /// the write has taken effect: see `Committed::acknowledged`.
     pub async fn submit<F, R, E>(
         &self,
         mut request: WriteRequest<'_, F, R>,
@@ -478,7 +514,8 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
-            // Only a write that cannot be sent to the leader may call a closure of the application.
+            // A write with a remote form runs only Tombolo's own operations or a short procedure,
+            // so it may edit keys in place. A bare closure may call back into the application.
             let locking =
                 if request.remote.is_some() { Locking::EditInPlace } else { Locking::UnderLock };
             let claim = (self.route(request.order) != Route::Leader).then(|| self.claim_flush(ack));
@@ -512,7 +549,7 @@ impl RawTable {
         }
     }
 
-    /// Returns where a write that asks for `order` would run now.
+    /// Returns where a write with this `order` would run now. The result may be stale at once.
     #[inline]
     pub fn route(&self, order: Order) -> Route {
         self.state.access.route(self.rules(), order)
@@ -549,21 +586,26 @@ impl RawTable {
 pub enum LocalOutcome<R> {
     /// The write has committed. There is no receipt if it changed nothing.
     Committed(Option<Receipt>, R),
-    /// Nothing was written, and the write has to go through the leader's sequencer.
+    /// Nothing was written. The write must go through the leader's sequencer.
     Forward(ForwardReason),
 }
 
 /// The reason why a write that needs the leader cannot run at once on this node.
 #[derive(Debug)]
 pub enum ForwardReason {
-    /// Another node is the leader, or this node leads and earlier requests still wait.
+    /// Another node is the leader, or this node is the leader but earlier requests are still
+    /// queued.
     NotLeader,
     /// The table is paused on this node. A forwarded request waits for the end of the pause.
     Paused,
 }
 
 impl TransactionBatch<'_> {
-    /// Runs a transaction on the calling thread and commits it, if the route allows that.
+    /// Runs a transaction on the calling thread and commits it, unless it must go to the leader.
+    ///
+    /// The route is checked twice: first without the lock, which is cheap, and then by `admit`
+    /// under the lock, which is reliable. `locking` is the caller's preference. A table with a
+    /// conflict function overrides it, because that function must not run under the lock.
     #[inline]
     fn run_locally<R, E: From<WriteError>>(
         &mut self,
@@ -574,7 +616,8 @@ impl TransactionBatch<'_> {
         let table = self.table();
         table.check_writable()?;
         let rules = self.rules();
-        // Ask without the lock first, because a large transaction may hold the lock for seconds.
+        // Check the route without the lock first, because a large transaction may hold the lock for
+        // seconds.
         let route = table.state.access.route(rules, order);
         if route == Route::Leader {
             return Ok(LocalOutcome::Forward(ForwardReason::NotLeader));
@@ -601,7 +644,8 @@ impl TransactionBatch<'_> {
         if locking == Locking::EditInPlace && !rules.has_function {
             let was_locked = self.is_locked();
             return self.with_writer(|writer| {
-                // If the batch had the lock, `route` is current, and `transact` checks the rest.
+                // If the batch already had the lock, `route` is still current, and `transact` makes
+                // the remaining checks.
                 if !was_locked && let Some(early_result) = admit(writer) {
                     return early_result;
                 }
@@ -618,7 +662,8 @@ impl TransactionBatch<'_> {
             if rules.has_function { Locking::AvoidForResolver } else { Locking::UnderLock };
         self.run_and_commit(locking, admit, guarded_run, |writer, rw_set, result| match result {
             Err(UnresolvedConflict) => Some(Err(WriteError::Unresolved.into())),
-            // An error counts only if the reads that led to it are still valid.
+            // Return the error only if the reads that led to it are still valid. Otherwise `None`
+            // runs the transaction again.
             Ok(Err(error)) => rw_set.is_valid(writer.records).then_some(Err(error)),
             Ok(Ok(output)) => match writer.commit(rw_set, order) {
                 Ok(seq) => Some(committed(output, seq)),
@@ -630,7 +675,8 @@ impl TransactionBatch<'_> {
 }
 
 impl RawTable {
-    /// Writes one record by the key that it has in the store.
+    /// Writes one record. `key` is the key in the store, which in a bag is a composite key. Unlike
+    /// [`RawTable::insert`], this checks neither the table's kind nor its encoding.
     #[inline]
     pub fn put_record(
         &self,
@@ -643,7 +689,7 @@ impl RawTable {
         Ok(receipt.expect("only a delete may find nothing to write"))
     }
 
-    /// Writes records by the keys that they have in the store, in their order, and takes the lock
+    /// Writes several records in their order, like [`RawTable::put_record`], but takes the lock
     /// only once. If one record cannot be written, none is.
     pub fn put_records(
         &self,
@@ -661,10 +707,10 @@ impl RawTable {
         self.put_strings(prefetched, expires.map(millis_at))
     }
 
-    /// Puts strings (`Some`) or deletes keys (`None`), without reading anything and so without a
-    /// transaction. Returns the receipt of the last write, if there was any.
+    /// The fast path of plain writes: puts strings (`Some`) or deletes keys (`None`). Nothing is
+    /// read, so no transaction is built. Returns the receipt of the last write, if there was one.
     ///
-    /// Fails with [`WriteError::Ordered`] if the writes of the table need the leader.
+    /// Fails with [`WriteError::Ordered`] if the table's writes need the leader.
     #[inline]
     pub(crate) fn put_strings<'c>(
         &self,
@@ -680,7 +726,8 @@ impl RawTable {
         })
     }
 
-    /// Does the same as [`RawTable::put_strings`] in a transaction, which a guard needs.
+    /// The slow variant of [`RawTable::put_strings`] for a guarded handle. Only a transaction can
+    /// apply the guard.
     #[cold]
     fn put_strings_guarded<'c>(
         &self,
@@ -700,8 +747,9 @@ impl RawTable {
 
     /// Applies this handle's guard to a transaction, if the handle has one.
     ///
-    /// The hook that cleans up after node C gets guarded handles. C may come back while the hook
-    /// runs, so the transaction must not change the records that C wrote after it went down.
+    /// Suppose that node C goes down, and the application's hook deletes C's records. C may come
+    /// back while the hook runs, and write new records. The hook therefore gets *guarded* handles,
+    /// whose transactions cannot change the records that C wrote after it went down.
     #[inline]
     fn apply_guard(&self, transaction: &mut Transaction<'_>) {
         if let Some(guard) = self.guard() {
@@ -709,6 +757,7 @@ impl RawTable {
         }
     }
 
+    /// Makes `transaction` leave a key alone if `guard` protects any of the key's versions.
     #[cold]
     fn protect_new_records(&self, guard: Arc<CleanupGuard>, transaction: &mut Transaction<'_>) {
         let records = self.state.records.clone();
@@ -726,6 +775,7 @@ impl RawTable {
 
 /// The result of step 2.
 enum ForwardOutcome<R> {
+    /// The leader has executed the write.
     Committed(Committed<R>),
     /// Nothing was written. This node has to run the write, and propose the result.
     Propose(ProposalReason),
@@ -740,12 +790,12 @@ enum ProposalReason {
     Guarded,
     /// The application has not registered the procedure on the leader.
     LeaderLacksProcedure,
-    /// The write reads a key with concurrent values, which the application's resolver must merge.
-    /// The leader never calls a resolver for a request: see [`RawTable::serve`].
+    /// The write reads a key with concurrent values, which the application's conflict function must
+    /// merge. The leader never calls that function for a request: see [`RawTable::serve`].
     UnresolvedConflict,
 }
 
-/// The definite reply of a leader.
+/// A reply from the leader that says for certain whether the write has taken effect.
 enum LeaderReply {
     /// The call was executed. The output is still encoded.
     Committed(Committed<Arc<[u8]>>),
@@ -754,8 +804,11 @@ enum LeaderReply {
 }
 
 impl RawTable {
-    /// Sends a write to the leader for execution, if it can be sent. Operations share a request
-    /// with concurrent calls if they can: see `engine/shared_requests.rs`.
+    /// Sends a write to the leader for execution, or returns the reason why it must be proposed.
+    ///
+    /// Concurrent calls of plain operations share one request if they can, which saves most of the
+    /// cost of forwarding: see `engine/forwarding.rs`. Only the engine offers that, so a strict
+    /// table sends each call by itself.
     async fn forward<R>(
         &self,
         remote: Option<&RemoteCall<'_, R>>,
@@ -780,7 +833,8 @@ impl RawTable {
             None => {
                 let mut buffer = Vec::new();
                 let call = remote.body.call(&mut buffer)?;
-                // Boxed, because most concurrent calls do not need this large future.
+                // Boxed, because this future is large, and calls that share a request do not need
+                // it.
                 Box::pin(self.send_to_leader(call, ack, timeout)).await?
             }
         };
@@ -799,7 +853,10 @@ impl RawTable {
     }
 
     /// Sends a call to the leader's sequencer, which may be on this node, and waits for the reply.
-    /// When a reply names a write, this node has that write too, so the caller can read it.
+    ///
+    /// This is the only place where the write path chooses between the sequencer's two back ends.
+    /// Both deliver a reply only once this node has the write, so the caller can read its own
+    /// write.
     async fn send_to_leader(
         &self,
         call: data::Call<'_>,
@@ -818,8 +875,9 @@ impl RawTable {
         self.finish_request(reply, ack, timeout).await
     }
 
-    /// Turns the reply to a request into a result, and waits for the acknowledgements that the
-    /// reply lacks. `leader` is the name of the node that may have executed an uncertain request.
+    /// Converts the reply to a request into a result, and waits for any acknowledgements that are
+    /// still missing. For [`Reply::Uncertain`], `leader` names the node that may have executed the
+    /// request.
     async fn finish_request(
         &self,
         (reply, leader): (Reply, Option<String>),
@@ -847,7 +905,7 @@ impl RawTable {
     }
 
     /// Returns the acknowledgements of a write that the leader has made. The leader collects them
-    /// before it replies, so this node rarely has to wait for more.
+    /// before it replies, so this node waits only in the two cases that the leader cannot finish.
     async fn acknowledged_after_reply(
         &self,
         ExecutedReply { dot, by, missing, .. }: ExecutedReply,
@@ -867,9 +925,9 @@ impl RawTable {
             });
         }
         let remaining = match ack {
-            // The leader has waited for all acknowledgements, but not for the write to be stable.
+            // The leader has waited for its linked peers, but not until the write is stable.
             Ack::Stable => timeout,
-            // The leader has too few peers, and has already waited for four fifths of the timeout.
+            // The leader has too few peers, and has already spent four fifths of the timeout.
             Ack::Count(needed) if 1 + by.len() < needed => timeout / 5,
             _ => return Ok(Acked { by, receipt: Some(receipt) }),
         };
@@ -880,8 +938,11 @@ impl RawTable {
 // Step 3: run the write on this node, and have the leader validate and commit it.
 
 impl RawTable {
-    /// Proposes a write until the leader commits it. Fails with [`Refused::Contended`] if other
-    /// writers change its keys at every attempt until the timeout.
+    /// Proposes a write until the leader commits it. Each attempt runs the write on this node
+    /// without committing, and sends its reads and writes to the leader.
+    ///
+    /// Fails with [`Refused::Contended`] if other writers change the keys that it reads during
+    /// every attempt, until the timeout.
     async fn propose<F, R, E>(
         &self,
         mut request: WriteRequest<'_, F, R>,
@@ -895,7 +956,7 @@ impl RawTable {
     {
         let started = Instant::now();
         loop {
-            // In a strict table, the draft must see all committed writes and the leader's time.
+            // In a strict table, the attempt must see all committed writes and the leader's time.
             self.barrier(timeout).await?;
             let (rw_set, result) = match request.remote {
                 Some(RemoteCall { body: CallBody::Procedure(call), decode }) => {
@@ -922,8 +983,8 @@ impl RawTable {
         }
     }
 
-    /// Runs a transaction on this node's copy, without the lock and without a commit. Returns the
-    /// draft, which is the set of its reads and writes, and the result of `run`.
+    /// Runs a transaction on this node's replica, without the lock and without a commit. Returns
+    /// what the transaction has read and written, and the result of `run`.
     fn run_uncommitted<R, E>(
         &self,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
@@ -938,8 +999,8 @@ impl RawTable {
         Ok((rw_set, result))
     }
 
-    /// Does the same as [`RawTable::run_uncommitted`] for a procedure of the application. The procedure may
-    /// block, so it runs on a thread of its own.
+    /// Does the same as [`RawTable::run_uncommitted`] for a procedure of the application. The
+    /// procedure may block, so it runs on a thread of its own.
     async fn run_procedure_uncommitted(
         &self,
         call: Call<'_>,
@@ -972,18 +1033,22 @@ impl RawTable {
 
 // The leader's side of steps 2 and 3. The sequencer calls it for one request at a time.
 
-/// A request whose turn has come in the leader's sequencer.
+/// A request that has reached the head of the leader's queue, with all that is needed to run it.
 pub(crate) struct Execution<'a> {
     pub(crate) call: &'a data::Call<'a>,
     /// The procedure that the call names.
     pub(crate) run: &'a Procedure<'a>,
-    /// Returns false once the request must have no effect, because nobody waits for it any more.
+    /// Returns false once the request must not take effect, because it was cancelled or its caller
+    /// on this node has gone away.
     pub(crate) is_wanted: &'a dyn Fn() -> bool,
 }
 
 impl RawTable {
-    /// Executes a forwarded write or a proposal, if this node still holds the leader's lease and
-    /// has not executed the request before.
+    /// Executes a forwarded write or a proposal on the leader. It does so only if this node still
+    /// holds its leader lease, and has not executed the request before.
+    ///
+    /// A short call runs under the table's lock. A long call runs optimistically, so that the
+    /// writes of peers can be applied meanwhile.
     pub(crate) fn serve(&self, request: &Request, execution: &Execution<'_>) -> ServeResult {
         let Execution { call, run, is_wanted } = *execution;
         // Checked under the lock, so that a cancelled request cannot take effect after a later
@@ -1004,11 +1069,13 @@ impl RawTable {
                 Ok(output) => {
                     let served = cancelled()
                         .or_else(|| writer.commit_request(request, call, rw_set, output));
-                    // `is_wanted` also records progress, so a long commit counts as no hang.
+                    // `is_wanted` also reports progress, so that a slow commit is not mistaken for
+                    // a hung call.
                     is_wanted();
                     served
                 }
-                // As for a short call, the requester runs the call itself, and proposes it.
+                // The requester will run the call itself and propose it, as it does for a short
+                // call.
                 Err(UnresolvedConflict) => {
                     Some(ServeResult::Reply(Reply::Refused(Refused::UnresolvedConflict)))
                 }
@@ -1016,8 +1083,9 @@ impl RawTable {
         )
     }
 
-    /// Cancels a long request that hangs, so that it writes nothing. Returns false if the request
-    /// has made progress, or may be committing.
+    /// Cancels a long request that has made no progress, so that it can never commit. Returns false
+    /// if the request has made progress, or if the table is locked, because the request may then be
+    /// committing.
     pub(crate) fn cancel_if_idle(&self, job: &JobProgress) -> bool {
         self.state.locked.try_lock_for(Duration::ZERO).is_some_and(|_locked| job.cancel_if_idle())
     }
@@ -1028,12 +1096,12 @@ impl RawTable {
 /// Exclusive access to a table, through which `tombolo-data` validates and commits transactions.
 pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
-/// The reading of the clock that all writes under one hold of the lock share.
+/// One reading of the clock, which all writes share until the table's lock is released.
 #[derive(Clone, Copy)]
 struct WriteTime {
-    /// The time of the table.
+    /// The table's time, by which the writes get their timestamps and keys expire.
     now: Millis,
-    /// True if the process has stood still, and does not know yet whether it still leads.
+    /// True if the process was suspended, and does not know yet whether it is still the leader.
     has_stalled: bool,
 }
 
@@ -1041,27 +1109,34 @@ struct WriteTime {
 /// other writers, and the links that bring the writes of peers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Locking {
-    /// Hold the lock, and edit the keys in place if the table allows that. Readers of those keys
-    /// wait meanwhile, so this is not for the code of an application.
+    /// The transaction runs under the lock, and edits its keys in place if the table allows that.
+    /// Readers of those keys wait meanwhile, so the transaction must be very short.
     EditInPlace,
-    /// The transaction is short, and runs under the lock.
+    /// The transaction runs under the lock, and buffers its writes until the commit. Readers do not
+    /// wait.
     UnderLock,
-    /// The transaction is short, but may call the application's resolver, which may be slow.
+    /// The transaction runs without the lock if it can. It is short, but may call the application's
+    /// conflict function, which may be slow.
     AvoidForResolver,
-    /// The transaction may take long, like a Lua script.
+    /// The transaction runs without the lock if it can, because it may take long, like a Lua
+    /// script.
     AvoidForLongRun,
 }
 
-/// A transaction has read concurrent values of a key that the table's resolver has not merged. The
-/// transaction must not commit, whatever its result.
+/// The transaction has read a key with concurrent values, and the table's conflict policy has not
+/// chosen among them. The transaction must not commit, whatever its result.
 struct UnresolvedConflict;
 
 impl TransactionBatch<'_> {
-    /// Runs a transaction until it commits or fails.
+    /// Runs a transaction until it commits or fails. The caller supplies three closures:
     ///
-    /// Before each run, `admit` may return a result that ends the attempt. After the run, `commit`
-    /// returns the result, or `None` if the reads are stale and `run` must be called again. Both
-    /// are called under the lock. The batch keeps the lock only with [`Locking::UnderLock`].
+    /// - `admit` is called under the lock before each attempt. It returns `Some` to stop with that
+    ///   result, for example because this node is no longer the leader.
+    /// - `run` is the transaction. `locking` decides whether it runs under the lock.
+    /// - `commit` is called under the lock after each attempt. It returns the final result, or
+    ///   `None` if the reads are stale and `run` must be called again.
+    ///
+    /// The batch keeps the lock afterwards only with [`Locking::UnderLock`].
     #[inline]
     fn run_and_commit<R, T>(
         &mut self,
@@ -1082,7 +1157,8 @@ impl TransactionBatch<'_> {
     }
 }
 
-/// Runs a transaction under the lock, and commits it. Its reads cannot be stale.
+/// Runs a transaction under the lock, and commits it. Its reads cannot be stale, so one attempt is
+/// enough.
 #[inline]
 fn run_locked<R, T>(
     writer: &mut Writer<'_, '_>,
@@ -1099,8 +1175,10 @@ fn run_locked<R, T>(
 }
 
 impl RawTable {
-    /// Does [`TransactionBatch::run_and_commit`] for a transaction that avoids the lock. Calls
-    /// `run` without the lock up to [`OPTIMISTIC_RUNS`] times, and then once under the lock.
+    /// The part of [`TransactionBatch::run_and_commit`] for a transaction that avoids the lock.
+    /// Calls `run` without the lock up to [`OPTIMISTIC_RUNS`] times. If other writers have
+    /// invalidated every attempt, calls `run` once more under the lock, where it cannot be
+    /// invalidated.
     #[inline(never)]
     fn run_optimistically<R, T>(
         &self,
@@ -1134,8 +1212,11 @@ impl RawTable {
         }
     }
 
-    /// Calls `step` under the table's lock. Background writers, such as eviction and the Raft log,
-    /// begin here, because they write only to this node's copy and need no route.
+    /// Locks the table, and calls `step` with its writer. Afterwards, evicts the keys of other
+    /// tables that were chosen to free memory for the writes.
+    ///
+    /// This does not check the route. Callers that need no route, such as eviction and the Raft
+    /// log, use it directly.
     #[inline]
     pub(crate) fn with_writer<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
         let mut locked = self.state.locked.lock();
@@ -1161,7 +1242,7 @@ impl RawTable {
         result
     }
 
-    /// Reads the clock for the writes under one hold of the lock.
+    /// Reads the clock for all writes until the table's lock is released.
     #[inline]
     fn write_time(&self, locked: &mut LockedState) -> WriteTime {
         let (now, monotonic_now) = self.read_clock(locked.table_mut());
@@ -1190,21 +1271,26 @@ impl RawTable {
         }
     }
 
-    /// Ends the writes under one hold of the lock, and has their ops flushed to the peers.
+    /// Completes the writes since the table was locked: queues their ops on the links, records them
+    /// in the `AckTracker`, and schedules a flush. Does nothing if there was no write.
     #[inline]
     fn finish_writes(&self, locked: &mut LockedState) {
         let (table, keyspace, peers) = locked.split_for_write();
         let Some(seq) = peers.take_last_seq() else { return };
         self.memory().count_evictions(keyspace.take_evicted());
-        // Without a peer to wait for, no acknowledgement will come, so the write counts as
-        // acknowledged. After the end of the node the peers are missing only because the links were
-        // closed.
+        // If there is no peer to wait for, no acknowledgement will come, so the write counts as
+        // acknowledged at once. That does not apply to a node that has stopped: it has no peers
+        // only because it has closed its links.
         let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation()));
         self.state.acks.wrote(seq, !is_awaited && !self.mesh().has_ended());
         self.mesh().schedule_flush_of_ops();
     }
 
-    /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.
+    /// Runs a `step` that locks the table for `writes` writes with `bytes` bytes in total. The
+    /// caller must hold no lock.
+    ///
+    /// A step that will take long runs in `block_in_place`, and marks the table as congested, so
+    /// that other tasks can wait for it without blocking their threads.
     pub(crate) fn track_long_lock<R>(
         &self,
         writes: usize,
@@ -1219,7 +1305,8 @@ impl RawTable {
         }
     }
 
-    /// Returns the shortage of memory that this node's writes to the table meet.
+    /// Returns the memory pressure that applies to this node's writes to the table. There is none
+    /// after [`RawTable::accept_writes_when_full`].
     #[inline]
     pub(crate) fn pressure(&self) -> MemoryPressure {
         let is_exempt = self.state.access.writes_when_full();
@@ -1227,39 +1314,38 @@ impl RawTable {
     }
 }
 
-// MERGED: Consecutive transactions of one caller that share the table's lock and a reading of the
-// clock.
-//
-// A short transaction costs less than the work around it: taking the lock, reading the clock,
-// loading the table's rules, waking watchers, and scheduling a flush of the links. A Redis client
-// that sends `INCR a`, `GET b` and `INCR c` in one packet should pay for that work once.
-//
-// A [`TransactionBatch`] takes the lock at its first write, here `INCR a`, and keeps it until
-// [`TransactionBatch::unlock`] or its drop. A batch that only reads never takes the lock. The ops
-// of all writes under one hold of the lock leave for the peers together.
-//
-// A batch is not a transaction. Each of its transactions commits or fails alone, and readers on
-// other threads may see the first before the second has run. [`TransactionBatch::write`] is in
-// `write.rs`, and [`TransactionBatch::read`] in `read.rs`. A single local write, and a single
-// [`RawTable::read_transaction`], is a batch of one.
-//
-// Invariant: no transaction sees a write that was made at a later time than its own. While the
-// batch holds the lock, nobody else writes. Without the lock, it reads the clock again whenever
-// the table has changed.
+// Batches of transactions that share one acquisition of the lock.
 
-/// Transactions on one table that share its lock; from [`RawTable::transactions`].
+/// Consecutive transactions of one caller that share the table's lock and one reading of the clock.
+/// Returned by [`RawTable::transactions`].
 ///
-/// While the batch [is locked](TransactionBatch::is_locked), it holds up every other writer of the
-/// table. The caller must bound that time, and must [unlock](TransactionBatch::unlock) the batch
-/// before it waits, or uses any table in another way.
+/// A short transaction costs less than the work around it: taking the lock, reading the clock,
+/// loading the table's rules, waking watchers, and scheduling a flush of the links. A Redis client
+/// that sends `INCR a`, `GET b` and `INCR c` in one packet should pay for that work once.
+///
+/// The batch takes the lock at its first write, here `INCR a`, and keeps it until
+/// [`TransactionBatch::unlock`] or its drop. The ops of all those writes leave for the peers
+/// together. Reads normally take no lock. A single local write or read is a batch of one.
+///
+/// A batch is not atomic. Each of its transactions commits or fails alone, and readers on other
+/// threads may see the first before the second has run.
+///
+/// While the batch [is locked](TransactionBatch::is_locked), it blocks every other writer of the
+/// table. The caller must bound that time, and must unlock the batch before it waits, or uses any
+/// table in another way.
+///
+/// Invariant: no transaction sees a write that was made at a later time than its own. While the
+/// batch holds the lock, nobody else writes. Without the lock, the batch reads the clock again
+/// whenever the table has changed.
 pub struct TransactionBatch<'t> {
     table: &'t RawTable,
     rules: TableRules,
     /// The table's lock, with the time at which it was taken.
     lock: Option<(NotifyingGuard<'t, LockedState>, WriteTime)>,
-    /// The time of the reads without the lock.
+    /// The table's time for reads that run without the lock.
     read_time: Millis,
-    /// The version of the records just before `read_time` was read from the clock.
+    /// The version of the records just before `read_time` was read from the clock. `read_time` may
+    /// be reused while the records still have this version. `None` if it must not be reused.
     read_version: Option<RecordsVersion>,
     /// The seed of the latest read's random numbers, or 0 before the first read.
     seed: u64,
@@ -1273,12 +1359,14 @@ impl fmt::Debug for TransactionBatch<'_> {
     }
 }
 
-/// Counts of the store's changes. Reads between two equal versions have seen one state.
+/// The store's change counters, which work like the sequence number of a seqlock. If they are equal
+/// and not `None` before and after some reads, those reads have seen one state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordsVersion {
-    /// The number of commits of several records. `None` during such a commit.
+    /// The number of commits that changed several records. `None` while such a commit is in
+    /// progress.
     pub(crate) batches: Option<u64>,
-    /// The number of changes of a record. `None` during such a change.
+    /// The number of changes of single records. `None` while such a change is in progress.
     pub(crate) changes: Option<u64>,
 }
 
@@ -1343,13 +1431,14 @@ impl<'t> TransactionBatch<'t> {
         self.table
     }
 
-    /// Returns the table's rules, as of the beginning of the batch or its latest lock.
+    /// Returns the table's rules, as loaded when the batch began or last took the lock.
     #[inline]
     pub(crate) fn rules(&self) -> TableRules {
         self.rules
     }
 
-    /// Does the same as [`RawTable::with_writer`], but usually keeps the lock.
+    /// Calls `step` with the table's writer, like [`RawTable::with_writer`], but keeps the lock
+    /// unless keys of other tables have to be evicted.
     #[inline]
     fn with_writer<R>(&mut self, step: impl FnOnce(&mut Writer<'_, 't>) -> R) -> R {
         if !self.is_locked() {
@@ -1357,7 +1446,8 @@ impl<'t> TransactionBatch<'t> {
         }
         let (locked, time) = self.lock.as_mut().expect("the lock was just taken");
         let result = step(&mut self.table.writer(locked, *time));
-        // The next write may need the memory of these keys, and their tables have other locks.
+        // The write may have chosen keys of other tables for eviction. Evict them now, because the
+        // next write may need their memory. That takes their tables' locks, so release this one.
         let displaced = locked.keyspace().take_displaced();
         if !displaced.is_empty() {
             self.release_lock();
@@ -1366,14 +1456,15 @@ impl<'t> TransactionBatch<'t> {
         result
     }
 
-    /// Returns the conditions of the next read, which finds the records at `version`.
+    /// Returns the rules, time and random seed for the next read. `version` is the current version
+    /// of the records.
     #[inline]
     pub(crate) fn next_read_context(&mut self, version: RecordsVersion) -> TransactionContext {
-        // Such a read may call the application's resolver, which must not run under the lock.
+        // The read may call the application's conflict function, which must not run under the lock.
         if self.rules.has_function {
             self.unlock();
         }
-        // Under the lock the clock is needed only for the first seed.
+        // Under the lock, the time is fixed, and the clock is read only to get the first seed.
         if self.seed == 0 || !self.is_locked() && self.read_version != Some(version) {
             self.read_clock(version);
         }
@@ -1385,10 +1476,11 @@ impl<'t> TransactionBatch<'t> {
     #[inline(never)]
     fn read_clock(&mut self, version: RecordsVersion) {
         let (now, nanos) = now_and_nanos();
-        // Picking a random member needs no better seed, and most reads need none.
+        // The seed serves commands such as `SRANDMEMBER`, for which the clock is random enough.
         self.seed = self.seed.max(nanos);
         if let Some(log_time) = self.table.state.clock.log_time() {
-            // The log changes the time and its offset also without a write, so neither is kept.
+            // In a strict table, the log can change the time and its offset without any write. So
+            // `read_version` stays `None`, and the next read loads both again.
             self.read_time = log_time;
             self.rules = self.table.rules();
         } else {
@@ -1406,22 +1498,22 @@ impl Drop for TransactionBatch<'_> {
     }
 }
 
-// MERGED: Batches: several writes of one table that readers see together or not at all.
+// Batches of writes that commit atomically.
 
-/// Writes of one [`RawTable`] that are made together, in their order; from [`RawTable::batch`].
-/// Nothing is written before [`RawBatch::write`].
+/// A list of writes to one [`RawTable`] that are committed atomically, in their order. Returned by
+/// [`RawTable::batch`]. Nothing is written before [`RawBatch::write`].
 ///
-/// A reader on any node that has seen one write of the batch sees all others from then on, or newer
-/// writes of their keys. No reader sees only a part. Reads take no lock for that. There are three
-/// exceptions:
+/// Once a reader on any node has seen one write of the batch, it sees all the others too, or newer
+/// writes of their keys. Reads need no lock for that. There are three exceptions:
 ///
-/// - A walk (an iteration, a scan, a range) is not a snapshot. It shows each key as it finds it.
-/// - A node that is [catching up](RawTable::is_catching_up) gets the batches that it missed in
-///   pieces: when it is filled for the first time, or after a long absence.
-/// - A batch stays a part if all nodes that have its rest end while another is catching up.
+/// - An iteration, a scan or a range is not a snapshot. It shows each key as it finds it.
+/// - A node that is [catching up](RawTable::is_catching_up) receives the batches that it has missed
+///   key by key. That happens in its initial sync, or after it was down for long.
+/// - If all nodes that have the entire batch stop while another node is catching up, that node
+///   keeps its part of the batch for good.
 ///
-/// A batch has no limit but memory. It holds the table's lock on every node for as long as its
-/// writes take.
+/// Only memory limits the size of a batch. Every node holds the table's lock while it applies the
+/// writes.
 #[must_use = "nothing is written until `write` is called"]
 #[derive(Clone)]
 pub struct RawBatch {
@@ -1431,6 +1523,7 @@ pub struct RawBatch {
 
 debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.writes.len());
 
+/// One write of a [`RawBatch`].
 #[derive(Clone)]
 enum BatchedWrite {
     Put { key: Vec<u8>, value: Vec<u8>, expires: Option<SystemTime> },
@@ -1479,20 +1572,22 @@ impl RawBatch {
     }
 
     /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
-    /// looked up when the batch is written.
+    /// looked up only when the batch is written.
     pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
         self.writes.push(BatchedWrite::DeleteObject { key: key.to_vec(), object: object.to_vec() });
         self
     }
 
-    /// Writes the batch, in one step on this node and in one step on every other. Returns the
-    /// receipt of its last write: a node that has that write has the whole batch. Returns `None` if
-    /// there was nothing to write, because all keys and objects to be deleted were absent.
+    /// Commits the batch on this node. Every other node also applies it in one step.
+    ///
+    /// Returns the receipt of the last write: a node that has that write has the entire batch.
+    /// Returns `None` if there was nothing to write, because the keys and objects to delete did not
+    /// exist.
     ///
     /// # Errors
     ///
-    /// [`WriteError`]; no part of the batch is written then. An `ordered` table takes
-    /// [`RawTable::write`] instead.
+    /// After any [`WriteError`], no part of the batch is written. A table whose writes need a
+    /// leader returns [`WriteError::Ordered`]; use [`RawTable::write`] there.
     pub fn write(self) -> Result<Option<Receipt>, WriteError> {
         for write in &self.writes {
             if let BatchedWrite::Put { key, value, .. } = write {
@@ -1508,8 +1603,8 @@ impl RawBatch {
         &self.table
     }
 
-    /// Writes the batch as [`RawBatch::write`] does, but keeps it, so that the caller can try again
-    /// after a pause of the table.
+    /// Commits the batch like [`RawBatch::write`], but does not consume it, so that the caller can
+    /// retry after [`WriteError::Paused`]. It does not check the encoding of keys and values.
     #[inline]
     pub fn try_write(&self) -> Result<Option<Receipt>, WriteError> {
         let RawBatch { table, writes } = self;
@@ -1520,7 +1615,8 @@ impl RawBatch {
         Ok(table.try_submit(Order::Table, |transaction| self.apply_to(transaction))?.0)
     }
 
-    /// Returns the writes of the batch as operations, for a table that is no bag.
+    /// Converts the batch to operations, which can be sent to a leader. Fails with
+    /// [`WriteError::Kind`] if the batch deletes an object of a bag.
     pub fn operations(&self) -> Result<Vec<AtomicOp>, WriteError> {
         let operation = |write: &BatchedWrite| match write {
             BatchedWrite::Put { key, value, expires } => {
@@ -1552,7 +1648,8 @@ impl RawBatch {
                 BatchedWrite::DeleteObject { key, object } => {
                     table.must_be_bag()?;
                     let (composite, value) = table.record_of_object(key, object);
-                    // With a second key the bag may hold another version, which must stay.
+                    // In a bag with a secondary key, the record may contain another version of the
+                    // object. That version must not be deleted.
                     if transaction
                         .string(&composite, |stored| stored.map(|it| it.bytes()) == Some(value))?
                     {

@@ -1,8 +1,17 @@
-//! Timestamps of the traffic on one link: the raw material of failure detection.
+//! The measurements on one link that failure detection is based on.
 //!
-//! The tasks that read a link record here when bytes arrive, and the senders of pings record when
-//! they asked. None of them takes a lock. Nothing here judges the peer: the engine turns the
-//! timestamps into a [`LinkSample`], and [`Liveness`](tombolo_core::Liveness) decides.
+//! Suppose that node B freezes while a writer on node A waits for B's acknowledgement. A must
+//! notice that soon, but must not mistake a backlog or its own pause for B's failure. So A's reader
+//! tasks record when bytes arrive, and the senders of pings record when they sent them.
+//!
+//! - [`LinkActivity`] measures for how long pings have been unanswered. A *heartbeat* is a regular
+//!   ping. A *probe* is an extra ping on the control connection, sent when B seems late.
+//! - [`DataProbes`] detects that only the data connection has failed.
+//! - [`GracePeriod`] is the time in which lateness is tolerated, because a node is busy.
+//! - [`SlowestReply`] feeds the status.
+//!
+//! Nothing here makes a decision. The engine copies the measurements into a [`LinkSample`], and
+//! [`Liveness`](tombolo_core::Liveness) decides whether the peer is unresponsive or down.
 
 use crate::clock::{millis, monotonic};
 use crate::timeouts::MAX_BUSY_TIME;
@@ -14,19 +23,20 @@ use tokio::time::Instant;
 use tombolo_core::{LinkSample, LivenessTimeouts, Millis, TICK};
 use tombolo_platform::timer::sleep_until;
 
-/// Milliseconds for which a slow answer is remembered.
+/// Time for which [`SlowestReply`] remembers a reply.
 const SLOW_REPLY_MEMORY_MILLIS: u64 = 60_000;
 
-/// The timestamps of one link, in milliseconds of the steady clock.
+/// The timestamps of one link, in milliseconds of the monotonic clock. They need no lock.
 ///
-/// Any byte from the peer answers all earlier pings. So a ping is outstanding exactly while its
-/// timestamp is later than `received`.
+/// Any byte from the peer counts as a reply to all earlier pings. So a ping is outstanding exactly
+/// while its timestamp is later than `received`.
 pub(crate) struct LinkActivity {
-    /// The time at which bytes last arrived on any lane.
+    /// The time at which bytes last arrived on any connection.
     received: AtomicU64,
-    /// The time at which bytes last arrived on the data lane.
+    /// The time at which bytes last arrived on the data connection.
     data_received: AtomicU64,
-    /// The time of the first heartbeat after `received`, or an earlier time if there is none.
+    /// The send time of the oldest outstanding heartbeat. If none is outstanding, the value is at
+    /// most `received`.
     heartbeat_sent: AtomicU64,
     /// The time of the latest probe.
     probe_sent: AtomicU64,
@@ -35,7 +45,8 @@ pub(crate) struct LinkActivity {
 }
 
 impl LinkActivity {
-    /// A new link counts as just heard from, or the silence timeout would close it at once.
+    /// Starts as if bytes had just arrived. Otherwise the node timeout would close the link at
+    /// once.
     pub(super) fn new(now: Millis) -> LinkActivity {
         LinkActivity {
             received: now.0.into(),
@@ -46,7 +57,7 @@ impl LinkActivity {
         }
     }
 
-    /// Returns the time at which bytes last arrived on any lane.
+    /// Returns the time at which bytes last arrived on any connection.
     pub(crate) fn received(&self) -> Millis {
         Millis(self.received.load(Relaxed))
     }
@@ -76,7 +87,8 @@ impl LinkActivity {
         self.shortest_round_trip.fetch_min(micros, Relaxed);
     }
 
-    /// Records a probe and returns true, unless the peer was just heard or has a probe to answer.
+    /// Records a probe and returns true, unless bytes have arrived within the last tick, or the
+    /// previous probe is still outstanding.
     pub(super) fn begin_probe(&self, now: Millis) -> bool {
         let is_due = now.since(self.received()) >= millis(TICK)
             && self.outstanding(&self.probe_sent).is_none();
@@ -91,15 +103,16 @@ impl LinkActivity {
         self.outstanding(&self.probe_sent).is_some()
     }
 
-    /// Takes `paused` milliseconds, in which this process read nothing, out of the peer's silence.
+    /// Subtracts a pause of this process from the peer's silence. The peer may have sent bytes
+    /// during the `paused` milliseconds, which this process could not read.
     pub(crate) fn discount_pause(&self, paused: u64, now: Millis) {
-        // `received` must not pass the present, or it would hide a silence that begins now.
+        // `received` must not move into the future, or it would hide a silence that begins now.
         self.received.fetch_add(paused.min(now.since(self.received())), Relaxed);
         self.heartbeat_sent.store(0, Relaxed);
         self.note_data_received(now);
     }
 
-    /// Returns the milliseconds since bytes last arrived on the data lane.
+    /// Returns the milliseconds since bytes last arrived on the data connection.
     pub(crate) fn data_silent_for(&self, now: Millis) -> u64 {
         now.since(Millis(self.data_received.load(Relaxed)))
     }
@@ -109,7 +122,8 @@ impl LinkActivity {
         self.outstanding(&self.heartbeat_sent).map_or(0, |sent| now.since(sent))
     }
 
-    /// Fills in the fields of `sample` that describe the outstanding probe, as of `read_until`.
+    /// Fills in the fields of `sample` that describe the outstanding probe. Its age counts only up
+    /// to `read_until`, the time up to which this node has read its sockets.
     pub(crate) fn sample_probe(&self, sample: &mut LinkSample, read_until: Millis) {
         let round_trip = Some(self.shortest_round_trip.load(Relaxed)).filter(|it| *it < u64::MAX);
         sample.round_trip_allowance = 2 * round_trip.unwrap_or(0) / 1_000;
@@ -122,33 +136,31 @@ impl LinkActivity {
     }
 }
 
-// MERGED: Measures whether the data connection of a link still works while the control connection
-// does.
-//
-// Suppose that a firewall drops the state of the data connection between nodes A and B, or that
-// the path loses large packets. B still answers A's probes on the control connection, but gets no
-// ops. A's writers would wait for B until a timeout of 5 to 13 s closes the link.
-//
-// So A sends a *data probe* while a writer waits, or while a ping on the data connection is late.
-// The probe is one ping on each of the two connections. A then expects a sign for each direction:
-//
-// - **From B to A:** any byte on the data connection.
-// - **From A to B:** a *receipt*. The pong on the data connection is one, but it may wait behind
-//   B's ops for seconds. So B also adds a `Taken` frame to a pong on the control connection, if it
-//   has read any byte of the data connection since the previous pong.
-//
-// The measured *stall* is the time for which a sign has been missing. It grows from one probe to
-// the next, unless B has been silent on all connections for the probe timeout. Such a silence
-// makes B unresponsive anyway. Every shorter silence must count: if the control connection has
-// failed too, a published message every half second answers each of A's ordinary probes in time.
-//
-// Invariant: a pause of B adds about one probe timeout to the stall at most, and a pause of A two
-// probe intervals. So neither alone makes the data probes overdue, and nor does a slow connection.
-
-/// The data probes of one link.
+/// Measures whether the data connection of a link has failed while the control connection works.
+///
+/// Suppose that a firewall drops the state of the data connection between nodes A and B, or that
+/// the path loses large packets. B still replies to A's probes on the control connection, but gets
+/// no ops. A's writers would wait for B until a timeout of 5 to 13 s closes the link.
+///
+/// So A sends a *data probe* while a writer waits, or while a ping on the data connection is late.
+/// The probe is one ping on each of the two connections. A then expects proof for each direction:
+///
+/// - **From B to A:** any byte on the data connection.
+/// - **From A to B:** a *receipt*. The pong on the data connection is a receipt, but it may wait
+///   behind B's ops for seconds. So B also adds a `SyncProcessed` frame to a pong on the control
+///   connection, if it has read any byte of the data connection since the previous pong.
+///
+/// The measured *stall* is the time for which a proof has been missing. It grows from one probe to
+/// the next, unless B has sent nothing on any connection for the probe timeout. Such a silence
+/// makes B unresponsive anyway. Every shorter silence must count: if the control connection has
+/// failed too, one Pub/Sub message every half second satisfies all of A's ordinary probes.
+///
+/// Invariant: a pause of B adds at most about one probe timeout to the stall, and a pause of A at
+/// most two probe intervals. So neither pause alone makes the data probes overdue, and nor does a
+/// slow connection.
 #[derive(Default)]
 pub(super) struct DataProbes {
-    /// The time at which the latest receipt arrived, in milliseconds of the steady clock.
+    /// The time at which the latest receipt arrived, in milliseconds of the monotonic clock.
     receipt: AtomicU64,
     history: Mutex<ProbeHistory>,
 }
@@ -159,7 +171,8 @@ struct ProbeHistory {
     sent: Millis,
     /// Milliseconds before `sent` for which probes have had no receipt.
     outbound_stall: u64,
-    /// Milliseconds before `sent` for which no byte has followed the probes.
+    /// Milliseconds before `sent` for which no byte has arrived on the data connection after a
+    /// probe.
     inbound_stall: u64,
 }
 
@@ -171,12 +184,13 @@ pub(super) struct LastReceived {
 }
 
 impl DataProbes {
-    /// Notes that the peer has read bytes of the data connection.
+    /// Records that the peer has read bytes of the data connection.
     pub(super) fn note_receipt(&self, now: Millis) {
         self.receipt.store(now.0, Relaxed);
     }
 
-    /// Records a probe and returns true, unless the latest one is too recent.
+    /// Records a probe and returns true, unless the previous probe is less than an interval old. If
+    /// the previous probe has failed, the time since then is added to the stall.
     pub(super) fn begin(
         &self,
         now: Millis,
@@ -190,7 +204,8 @@ impl DataProbes {
             return false;
         }
         let is_silent = now.since(received.on_any_connection) >= millis(timeouts.probe_timeout());
-        // After a longer gap this process was paused, and may not have read the answers yet.
+        // Count at most two intervals. A longer gap means that this process was paused, and may not
+        // have read the replies yet.
         let failed_for = if is_silent { 0 } else { elapsed.min(2 * interval) };
         let [outbound, inbound] = self.stalls(&history, received);
         *history = ProbeHistory {
@@ -221,9 +236,7 @@ impl DataProbes {
     }
 }
 
-// MERGED: Record of a peer's slowest answer.
-
-/// The slowest recent answer of a peer.
+/// The slowest recent reply of a peer, from which the status reports a slow network path.
 #[derive(Default)]
 pub(crate) struct SlowestReply(Mutex<TimedReply>);
 
@@ -234,7 +247,7 @@ struct TimedReply {
 }
 
 impl SlowestReply {
-    /// Notes an answer that took `took` milliseconds.
+    /// Records a reply that took `took` milliseconds.
     pub(crate) fn note(&self, took: u64) {
         let arrived = monotonic().0;
         let mut slowest = self.0.lock();
@@ -245,8 +258,7 @@ impl SlowestReply {
         }
     }
 
-    /// Returns the time that the slowest answer took, in milliseconds, or 0 if there was none
-    /// recently.
+    /// Returns the milliseconds that the slowest reply took, or 0 if that reply is too long ago.
     pub(crate) fn millis(&self) -> u64 {
         let slowest = *self.0.lock();
         if monotonic().0.saturating_sub(slowest.arrived) < SLOW_REPLY_MEMORY_MILLIS {
@@ -257,14 +269,13 @@ impl SlowestReply {
     }
 }
 
-// MERGED: Time in which late answers are expected, because a node is busy.
-
-/// The end of the time in which lateness is excused, by the steady clock.
+/// A period in which late replies are tolerated, because a node has said that it is busy (see
+/// [`heartbeat`](super::heartbeat)). The value is its end, in milliseconds of the monotonic clock.
 #[derive(Default)]
 pub(crate) struct GracePeriod(AtomicU64);
 
 impl GracePeriod {
-    /// Makes the excuse hold for at least `span` from now.
+    /// Makes the period last for at least `span` from now.
     pub(crate) fn extend(&self, span: Duration) {
         self.0.fetch_max(monotonic().plus(millis(span)).0, Relaxed);
     }
@@ -277,7 +288,7 @@ impl GracePeriod {
         Duration::from_millis(self.0.load(Relaxed).saturating_sub(monotonic().0))
     }
 
-    /// Waits until `deadline`, and then while the excuse holds, for at most [`MAX_BUSY_TIME`].
+    /// Waits until `deadline`, and then while the period lasts, for at most [`MAX_BUSY_TIME`] more.
     pub(crate) async fn wait_past(&self, deadline: Instant) {
         sleep_until(deadline).await;
         while self.is_active() && deadline.elapsed() < MAX_BUSY_TIME {

@@ -1,8 +1,8 @@
-//! Lets the threads of the program flush their writes and wake each other, so that a node on its
-//! own thread is woken once for a batch of writes, and not for each write.
+//! Lets the application's threads flush their writes and wake each other. A node on its own thread
+//! is then woken once for a batch of writes, and not for each write.
 //!
 //! Waking a thread takes a system call and a context switch, which together cost as much as several
-//! writes. Suppose that 64 tasks of the program wait for one acknowledgement:
+//! writes. Suppose that 64 tasks of the application wait for one acknowledgement:
 //!
 //! - If the node's thread woke them one by one, the first would start at once, write again, and go
 //!   to sleep before the second is woken.
@@ -10,23 +10,23 @@
 //!   would be woken for one op too.
 //!
 //! So the node delegates both jobs. It [wakes](Delegation::wake) only the first of many waiters,
-//! which [wakes the others](Delegation::wake_others) from within the program's runtime, without a
-//! system call. And the first writer that is going to wait [claims](Delegation::claim_flush) the
+//! which [wakes the others](Delegation::wake_others) from within the application's runtime, without
+//! a system call. And the first writer that is going to wait [claims](Delegation::claim_flush) the
 //! next flush. It lets the other ready tasks write, and then flushes for all of them.
 //!
-//! A claim also marks the end of a batch. Tasks that gather their calls leave a
-//! [job](Delegation::before_flush), which sends those calls just before the flush.
+//! A claim also marks the end of a batch. Tasks that collect their requests for the leader register
+//! a [job](Delegation::before_flush), which sends those requests just before the flush.
 //!
-//! A program may block a thread, or stop polling a future, and that must not hold up its other
+//! An application may block a thread, or stop polling a future, and that must not delay its other
 //! tasks. So a watchdog on the node's thread takes over.
 //!
 //! Invariant: whenever a job is delegated, [`Delegation::watch`] does that job itself after
-//! [`WATCHDOG_INTERVAL`], unless the program has done it by then.
+//! [`WATCHDOG_INTERVAL`], unless the application has done it by then.
 //!
 //! Exception: a claim is not watched until its writer yields, or another writer relies on it. So a
 //! lone writer never starts the watchdog, whose timer would make each write 5 % slower.
 //!
-//! A node on the program's runtime delegates nothing, because its wake-ups are cheap.
+//! A node on the application's runtime delegates nothing, because its wake-ups are cheap.
 
 use crate::timeouts::WATCHDOG_INTERVAL;
 use parking_lot::Mutex;
@@ -42,8 +42,8 @@ const MIN_DELEGATED_WAITERS: usize = 4;
 /// Maximum number of times that the writer with the claim yields to other tasks.
 const MAX_YIELDS: usize = 8;
 
-/// States of the watchdog: it sleeps until it is notified, its timer runs, or a job was delegated
-/// since its timer was started.
+/// States of the watchdog. `IDLE`: it sleeps until it is notified. `TIMING`: its timer runs.
+/// `NEEDED`: a job was delegated since the timer was started, so the timer must run once more.
 const IDLE: u8 = 0;
 const TIMING: u8 = 1;
 const NEEDED: u8 = 2;
@@ -61,7 +61,7 @@ fn thread_number() -> usize {
 /// Work that has to be done before the next flush. It must not block for long.
 pub(crate) type FlushJob = Box<dyn FnOnce() + Send>;
 
-/// The jobs that a node has left to the threads of the program.
+/// The jobs that a node has left to the threads of the application.
 #[derive(Default)]
 pub(crate) struct Delegation {
     /// True if the node has a thread of its own, and has not ended. It is cleared under the lock of
@@ -72,9 +72,9 @@ pub(crate) struct Delegation {
     claim: AtomicUsize,
     /// Invariant: `flush_jobs` is empty unless the flush is claimed.
     flush_jobs: Mutex<Vec<FlushJob>>,
-    /// A number that changes with each writer that relies on the claim of another.
+    /// A counter that each writer increments if it finds the flush already claimed.
     writers: AtomicUsize,
-    /// The waiters whose wait is over, and that the first of them has yet to wake.
+    /// The waiters that are ready, but that the first waiter has yet to wake.
     unwoken: Mutex<Vec<Waker>>,
     /// True if `unwoken` is not empty. It changes under the lock of `unwoken`.
     has_unwoken: AtomicBool,
@@ -94,7 +94,7 @@ impl Delegation {
         self.is_enabled.load(Relaxed)
     }
 
-    /// Takes all jobs back, because the watchdog ends with the node.
+    /// Stops delegating, and does all pending jobs, because the watchdog ends with the node.
     pub(super) fn end(&self) {
         let unwoken = self.unwoken.lock();
         self.is_enabled.store(false, Relaxed);
@@ -128,7 +128,7 @@ impl Delegation {
         let mut unwoken = self.unwoken.lock();
         self.has_unwoken.store(false, Relaxed);
         let waiters = std::mem::take(&mut *unwoken);
-        // A waker may run any code.
+        // Unlock first, because a waker may run any code.
         drop(unwoken);
         waiters.into_iter().for_each(Waker::wake);
     }
@@ -150,7 +150,8 @@ impl Delegation {
         true
     }
 
-    /// Returns true if a claimed flush follows that takes the ops which the caller has queued.
+    /// Returns true if a writer has claimed the next flush, which will send the ops that the caller
+    /// has queued. Starts the watchdog if that writer is on another thread.
     #[inline]
     pub(super) fn rely_on_claim(&self) -> bool {
         let claim = self.claim.load(SeqCst);
@@ -163,7 +164,8 @@ impl Delegation {
     /// Tells the writer with the claim that other tasks are still writing.
     #[inline]
     fn note_writer(&self) {
-        // Two threads may count as one, which changes the number too.
+        // This increment is not atomic. A lost update is harmless, because the value only has to
+        // change.
         self.writers.store(self.writers.load(Relaxed).wrapping_add(1), Relaxed);
     }
 
@@ -194,7 +196,7 @@ impl Delegation {
         }
     }
 
-    /// Has `job` done before the flush that is claimed. Without a claim, does the job at once.
+    /// Runs `job` just before the claimed flush. If no flush is claimed, runs the job at once.
     pub(crate) fn before_flush(&self, job: FlushJob) {
         let mut jobs = self.flush_jobs.lock();
         if self.is_flush_claimed() && self.is_enabled() {
@@ -215,7 +217,8 @@ impl Delegation {
     /// Does the jobs that wait for the flush, and makes later writers arrange a flush of their own.
     /// The caller must flush afterwards.
     pub(super) fn end_claim(&self) {
-        // The first jobs run under the claim, so that their writes do not wake the node's thread.
+        // Two passes. The first runs the jobs while the claim still stands, so that their writes do
+        // not wake the node's thread. The second runs the jobs that were added meanwhile.
         for is_last in [false, true] {
             let mut waiting = self.flush_jobs.lock();
             if is_last {

@@ -1,15 +1,24 @@
-//! Flow control for the pieces of syncs that are on their way to a peer.
+//! Keeps syncs from delaying other traffic on the data connection.
 //!
-//! All bytes that wait between two nodes, mostly in their sockets, delay the ops behind them. A
-//! writer waits until the peer has taken in every piece that was sent before its op. So the peer
-//! reports how much it has taken in, and the window allows only as much as it takes in within a few
-//! milliseconds. The window is thus small on a short path, and reaches the path's capacity on a
-//! long one. There, the delay that is allowed and the growth follow the round trip.
+//! A sync response is sent in *pieces*: its `Chunk` messages, and the final `End`. Suppose that
+//! node A sends a table of 1 GB to node B as fast as TCP allows. Megabytes then wait in the
+//! sockets. A client's write on A is queued behind them, and is not acknowledged until B has
+//! processed all those pieces.
 //!
-//! A *thin* path cannot carry even the initial window in time. At 400 KB/s, 128 KiB delay every
-//! other message by 0.3 s in each direction. The election of a leader takes about six round trips,
-//! and would stop writers for seconds. There the window is therefore the measured rate, multiplied
-//! by the round trip plus [`THIN_PATH_DELAY`]. The pieces shrink with the window.
+//! So B reports how many bytes of pieces it has processed, and A limits the unprocessed bytes with
+//! a [`PieceWindow`]. As in TCP Vegas, the window follows the delay. The fastest recent piece is
+//! the *baseline*. A full window grows while pieces are processed about as fast as the baseline,
+//! and shrinks when they take longer. The window thus stays small in a LAN, and reaches the
+//! bandwidth-delay product between distant sites.
+//!
+//! A *thin path* has too little bandwidth even for the initial window. At 400 KB/s, 128 KiB delay
+//! every other message by 0.3 s in each direction. The election of a leader takes about six round
+//! trips, and would stop writers for seconds. On such a path, the window is the measured rate
+//! multiplied by the baseline plus [`THIN_PATH_DELAY`]. The pieces shrink with the window.
+//!
+//! Invariant: the window stays between [`MIN_WINDOW`] and [`MAX_WINDOW`], so a sync never stops.
+//!
+//! Independently of the window, a [`Throttle`] enforces the operator's bandwidth limit for syncs.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -23,47 +32,51 @@ const INITIAL_WINDOW: u64 = 128 * 1024;
 /// Smallest size of the window on a thin path, in bytes.
 const MIN_WINDOW: u64 = 16 * 1024;
 
-/// Extra delay that the pieces may cause on a thin path. On a long path it is half a round trip.
+/// Queueing delay that pieces may cause on a thin path. Half a round trip applies if that is more.
 const THIN_PATH_DELAY: Duration = Duration::from_millis(50);
 
 /// Number of pieces that fill a small window. With fewer, the path would often be idle.
 const PIECES_PER_WINDOW: u64 = 4;
 
-/// Bytes by which small responses may exceed the window together.
+/// Bytes by which small sync responses together may exceed the window, so that they need not wait
+/// for a large sync.
 const SMALL_RESPONSE_RESERVE: u64 = INITIAL_WINDOW;
 
 /// Largest size of the window, in bytes.
 const MAX_WINDOW: u64 = 8 * 1024 * 1024;
 
-/// Extra delay, relative to the fastest piece, above which a piece counts as having been queued. On
-/// a long path, whose delay varies more, it is a quarter of the round trip.
+/// A piece that takes this much longer than the baseline has waited in a queue. A quarter of the
+/// round trip applies if that is more, because the delay of a long path varies more.
 const MIN_ALLOWED_DELAY: Duration = Duration::from_millis(2);
 
-/// Time for which the fastest piece serves as the baseline. The path may become slower, so the
-/// baseline is then measured again, once the window is at its smallest. With a larger one, the new
-/// baseline would contain the window's own queue, and allow a longer one.
+/// Age after which the baseline is measured again, because the path may have become slower. That
+/// happens only while the window is at most [`INITIAL_WINDOW`]. With a larger window, the new
+/// baseline would include the window's own queue, and so allow a longer queue.
 const BASELINE_EXPIRY: Duration = Duration::from_secs(10);
 
-/// The window grows by half of each piece that was not delayed. If the piece was as fast as any on
-/// the link, that is repeated for each [`ROUND_TRIP_PER_STEP`] of the round trip, up to [`MAX_GROWTH_STEPS`] times.
+/// In one growth step, the window grows by half the size of a piece that was not delayed. A long
+/// path must grow faster. So if the piece was about as fast as the fastest ever, the window takes
+/// one step for each `ROUND_TRIP_PER_STEP` of the round trip, up to [`MAX_GROWTH_STEPS`].
 const ROUND_TRIP_PER_STEP: Duration = Duration::from_millis(10);
 const MAX_GROWTH_STEPS: u32 = 6;
 
-/// Returns the bytes for which a piece of this `length` counts in the window, on both nodes.
+/// Returns the bytes that a piece of this `length` occupies in the window. The sender and the
+/// receiver must count alike.
 ///
 /// A piece with one large value counts for less than its length. It is sent in fragments, so it
-/// delays no other table, and it must leave room in the window for the syncs of those tables.
+/// does not delay other tables, and it must not keep their syncs out of the window.
 pub(crate) fn weight_of_piece(length: usize) -> u64 {
     (length as u64).min(INITIAL_WINDOW / 2)
 }
 
-/// Window of the pieces on their way to one peer.
+/// The congestion window for the sync pieces on one link. The syncs of all tables share it.
 pub(crate) struct PieceWindow {
     state: Mutex<WindowState>,
 }
 
 struct WindowState {
-    /// Bytes that were sent, and that the peer has taken in, since the link came up.
+    /// `sent` and `processed` are the total weights of the pieces that this node has sent, and that
+    /// the peer has processed, since the link came up.
     sent: u64,
     processed: u64,
     window: u64,
@@ -72,19 +85,19 @@ struct WindowState {
     /// The value of `sent` when the window was last full.
     full_at: u64,
     shrunk: Instant,
-    /// Time that the fastest piece of all took.
+    /// The time that the fastest piece ever took from its sending until the peer's report.
     round_trip: Duration,
-    /// Time that the fastest piece of a period took, and the start of that period.
+    /// The time that the fastest piece of the current period took, and the start of that period.
     baseline: (Duration, Instant),
-    /// Pieces that the peer has not taken in yet, oldest first.
+    /// The pieces that the peer has not processed yet, oldest first.
     pieces: VecDeque<SentPiece>,
 }
 
-/// A piece that is on its way.
+/// A piece that the peer has not processed yet.
 struct SentPiece {
     /// The value of [`WindowState::sent`] after the piece.
     end: u64,
-    /// Bytes that were on their way when the piece was sent, including the piece.
+    /// The unprocessed bytes at the time when the piece was sent, including the piece.
     in_flight: u64,
     sent_at: Instant,
 }
@@ -108,7 +121,8 @@ impl Default for PieceWindow {
 }
 
 impl PieceWindow {
-    /// Returns which pieces may be sent, or `None` if not even a small response may send one.
+    /// Returns whether the window is full, and the size for the next piece. Returns `None` if even
+    /// [`SMALL_RESPONSE_RESERVE`] is used up, so that no piece may be sent.
     pub(crate) fn window(&self) -> Option<SyncWindow> {
         let state = self.state.lock();
         let chunk_bytes = (state.window / PIECES_PER_WINDOW) as usize;
@@ -116,14 +130,14 @@ impl PieceWindow {
         has_reserve.then_some(SyncWindow { is_full: state.is_full(), chunk_bytes })
     }
 
-    /// Sets the number of syncs that have a long backlog in the send queue, usually one large value
-    /// each. Those values leave the window to the other syncs, which take turns with them.
-    /// Otherwise two values of 10 MB would stop the syncs of all other tables until they arrived.
+    /// Sets the number of syncs with a long backlog in the send queue, usually one large value
+    /// each. One piece of each is exempt from the window. Otherwise two values of 10 MB would fill
+    /// the window, and stop the syncs of all other tables until both had arrived.
     pub(crate) fn set_backlogged_syncs(&self, count: usize) {
         self.state.lock().exempt = count as u64 * weight_of_piece(usize::MAX);
     }
 
-    /// Notes that a piece of `bytes` bytes was sent.
+    /// Records that a piece with a weight of `bytes` was sent.
     pub(crate) fn note_sent(&self, bytes: u64) {
         let mut state = self.state.lock();
         state.sent += bytes;
@@ -135,8 +149,8 @@ impl PieceWindow {
         }
     }
 
-    /// Notes that the peer has taken in `bytes` bytes since the link came up. Returns true if that
-    /// makes room in a full window.
+    /// Records the peer's report that it has processed `bytes` in total. Returns true if the window
+    /// was full, and is now open again.
     pub(crate) fn note_processed(&self, bytes: u64) -> bool {
         let mut state = self.state.lock();
         let was_full = state.is_full();
@@ -158,7 +172,7 @@ impl WindowState {
         self.sent.saturating_sub(self.processed)
     }
 
-    /// One piece never fills the window, so that it leaves room for the sync of another table.
+    /// A single piece never fills the window, so that the sync of another table can always start.
     fn is_full(&self) -> bool {
         self.pieces.len() > 1 && self.in_flight() >= self.window + self.exempt
     }
@@ -168,7 +182,7 @@ impl WindowState {
         MIN_ALLOWED_DELAY.max(self.round_trip / 4)
     }
 
-    /// Notes that a piece `took` a time. Returns the baseline.
+    /// Records that a piece `took` this long to be processed. Returns the baseline.
     fn measure(&mut self, took: Duration) -> Duration {
         self.round_trip = took.min(self.round_trip);
         if self.baseline.1.elapsed() > BASELINE_EXPIRY && self.window <= INITIAL_WINDOW {
@@ -182,11 +196,13 @@ impl WindowState {
         self.baseline.0
     }
 
-    /// Adapts the window to a report that covers `bytes` further bytes, up to the piece `newest`.
+    /// Grows or shrinks the window after a report that covers `bytes` further bytes. `newest` is
+    /// the last piece that the report covers.
     fn adapt(&mut self, bytes: u64, newest: &SentPiece) {
         let took = newest.sent_at.elapsed();
         let baseline = self.measure(took);
-        // The piece may be the one that has set the baseline, and then cannot show a queue.
+        // A piece from before the current period may have set the baseline itself. Comparing it
+        // with the baseline would never show a queue.
         if newest.sent_at < self.baseline.1 {
             return;
         }
@@ -195,7 +211,8 @@ impl WindowState {
         }
         let allowed = self.allowed_delay();
         let has_waited = took > baseline + allowed;
-        // The pieces of the next round trip still show the old window.
+        // Shrink at most once in a round trip, because the pieces in flight still show the delay of
+        // the old window.
         if has_waited && self.window > INITIAL_WINDOW && self.shrunk.elapsed() >= baseline {
             // An oversized window delays writers, while a small one only slows the sync.
             self.window = (self.window / 8 * 7).max(INITIAL_WINDOW);
@@ -210,23 +227,23 @@ impl WindowState {
         }
     }
 
-    /// Sizes a window of at most [`INITIAL_WINDOW`] bytes, given that `in_flight` bytes `took` a time.
+    /// Sizes the window for a thin path, from the observation that `in_flight` bytes `took` this
+    /// long. The result is at most [`INITIAL_WINDOW`].
     fn follow_rate(&mut self, in_flight: u64, took: Duration, baseline: Duration) {
         let target = baseline + THIN_PATH_DELAY.max(self.round_trip / 2);
         let fitting = in_flight as f64 * target.div_duration_f64(took);
         let fitting = (fitting as u64).clamp(MIN_WINDOW, INITIAL_WINDOW);
-        // A few bytes that were in time do not show that more bytes would be late.
+        // Only a late piece shrinks the window. If few bytes were in flight and arrived in time,
+        // the estimate is small, but nothing shows that more bytes would be late.
         self.window =
             if took > target { fitting.min(self.window) } else { fitting.max(self.window) };
     }
 }
 
-// MERGED: Limit on the bandwidth of syncs.
-
-/// Time for which unused bandwidth adds up. Short pauses are made up for, long ones are not.
+/// Time for which a [`Throttle`] saves up unused bandwidth.
 const MAX_BURST_TIME: Duration = Duration::from_millis(100);
 
-/// Token bucket for `rate` bytes a second.
+/// A token bucket that limits the syncs to all peers together to `rate` bytes a second.
 pub(crate) struct Throttle {
     rate: u64,
     tokens: Mutex<Tokens>,
@@ -254,7 +271,7 @@ impl Throttle {
         (tokens.bytes < 0.0).then(|| Duration::from_secs_f64(-tokens.bytes / rate))
     }
 
-    /// Notes that `bytes` bytes were sent.
+    /// Records that `bytes` bytes were sent.
     pub(crate) fn spend(&self, bytes: usize) {
         self.tokens.lock().bytes -= bytes as f64;
     }
@@ -356,7 +373,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_queue_before_a_thin_path_does_not_grow_in_a_long_sync() {
-        // Milliseconds of the round trip and of a piece's transmission, and the largest window.
+        // Each case has the round trip and a piece's transmission time in milliseconds, and the
+        // largest allowed window as a multiple of the initial one.
         for (round_trip, each, max_windows) in [(1, 3, 4), (100, 26, 8), (100, 260, 4)] {
             let pieces = PieceWindow::default();
             let mut arrivals = VecDeque::new();

@@ -1,12 +1,26 @@
-//! Signs of life of a busy node, from a thread that takes no lock of the node or of a table.
+//! A thread that tells the peers when this node is busy, and notices when the process was paused.
 //!
-//! A large transaction holds its table's lock, and often the only thread of the runtime, for
-//! seconds. The node then reads nothing and answers no ping. This thread notices that, and tells
-//! the peers. It stops with the process, so a frozen node is silent.
+//! # Busy nodes
 //!
-//! By its own late beat the thread also notices that the process has stood still. The node then
-//! executes nothing as a leader until it knows whether the others have replaced it. A shorter
-//! pause cannot cost the lead, but leaves the node behind: see [`crate::transport::pauses`].
+//! Suppose that node A applies a transaction of a million writes. That locks the table for seconds,
+//! and often blocks the runtime's only thread. A then reads nothing and replies to no ping, so node
+//! B would declare A down.
+//!
+//! A's tasks therefore call [`HeartbeatThread::note_tick`] regularly. When the ticks stop, this
+//! thread sends `Busy` to all peers, which then extend their timeouts (rule "Slow peers"). A frozen
+//! process sends nothing, because the thread is frozen too. After [`MAX_BUSY_TIME`] the thread
+//! stops sending, because the node may hang.
+//!
+//! Invariant: the thread never takes the lock of the node or of a table.
+//!
+//! # Stalls
+//!
+//! If the thread itself wakes up much too late, the entire process has *stalled*, for example in a
+//! suspended VM. The peers may have elected another leader meanwhile. So [`Mesh::has_stalled`]
+//! returns true until they have replied to a ping, and the node does not act as a leader.
+//!
+//! A shorter pause cannot cost the leadership, but the node may have missed writes: see
+//! [`crate::transport::pauses`].
 
 use super::Mesh;
 use super::link::Link;
@@ -23,9 +37,9 @@ use tokio::sync::oneshot;
 use tombolo_core::{LivenessTimeouts, Millis};
 use tombolo_platform::task;
 
-/// Handle of the thread, which ends when the handle is dropped.
+/// The handle of the heartbeat thread. Dropping the handle ends the thread.
 pub(crate) struct HeartbeatThread {
-    /// Time of the last [`HeartbeatThread::note_tick`], by the steady clock.
+    /// Time of the last [`HeartbeatThread::note_tick`], by the monotonic clock.
     last_tick: Arc<AtomicU64>,
     mesh: Arc<Mesh>,
     timeouts: LivenessTimeouts,
@@ -52,11 +66,13 @@ impl HeartbeatThread {
             while task::block_for(timeouts.busy_interval(), &mut ended).is_none() {
                 let stalled = time_since(&last_tick);
                 beat(&mesh, &timeouts, stalled);
-                // A node that was busy for too long has told its peers nothing, like a frozen one.
+                // After so long, the node no longer says that it is busy, and its peers treat it as
+                // frozen. Leave `awake_until` behind, so that the node counts as stalled too.
                 if stalled >= MAX_BUSY_TIME {
                     continue;
                 }
-                // The links are read before the clock, because a stall breaks them.
+                // Read the links before the clock. A stall breaks links, so in the other order a
+                // stall between the two reads could go unnoticed while its peers vanish.
                 let mut linked = std::mem::take(&mut *mesh.newly_linked.lock());
                 linked.extend(mesh.links().iter().map(|link| link.peer().name.clone()));
                 let now = monotonic();
@@ -72,7 +88,7 @@ impl HeartbeatThread {
         Ok(handle)
     }
 
-    /// Notes that the node's tasks run, and get the node's lock.
+    /// Records that the node's tasks are running, and can take the node's lock.
     pub(crate) fn note_tick(&self) {
         let now = monotonic();
         self.last_tick.store(now.0, Relaxed);
@@ -84,10 +100,11 @@ fn time_since(last_tick: &AtomicU64) -> Duration {
     Duration::from_millis(monotonic().since(Millis(last_tick.load(Relaxed))))
 }
 
-/// Ends a stall once each of `peers` has answered a ping, or after the silence timeout.
+/// Ends a stall once each of `peers` has replied to a ping, or after the node timeout.
 ///
-/// An answer on an old link shows that the peer has not given this node up. One on a new link comes
-/// after the peer's declarations, so the tables then wait for its lease.
+/// A pong on an old link shows that the peer has not declared this node down. A pong on a new link
+/// arrives after the peer's table configurations. The tables then know of the peer, and wait for
+/// its leader lease.
 fn wait_for_peers(
     mesh: &Mesh,
     timeouts: &LivenessTimeouts,
@@ -114,10 +131,11 @@ fn wait_for_peers(
     mesh.awake_until.store(ends.plus(millis(timeouts.longest_stall())).0, Relaxed);
 }
 
-/// Tells the peers if the node is busy. `stalled` is the time since its last round.
+/// Sends `Busy` to all peers if the node is busy. `stalled` is the time since its last tick.
 fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     let links = mesh.links();
-    // On a runtime with several threads the rounds go on while a link waits for a table.
+    // On a runtime with several threads, the ticks continue while a link's reader waits for a
+    // table. So a reader that has been applying data for long also makes the node busy.
     let applying = links.iter().filter(|link| link.is_applying());
     let applying_for = applying.map(|link| link.activity().data_silent_for(monotonic()));
     let longest = applying_for.map(Duration::from_millis).fold(stalled, Duration::max);
@@ -154,7 +172,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_is_busy_during_a_long_step_but_not_for_ever() {
-        // With this interval the nodes' own threads do not beat during the test.
+        // With this interval, the nodes' own heartbeat threads do nothing during the test.
         let rarely = Duration::from_secs(100);
         let node = |name| {
             let node = Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());

@@ -1,4 +1,29 @@
-//! Link to one peer: its three lanes.
+//! The link to one peer: three TCP connections, and what this node has measured on them.
+//!
+//! TCP delivers in order. On a single connection, a heartbeat from node A would wait behind a large
+//! sync, and node B would declare A down. So a link has three connections:
+//!
+//! - The *data connection* carries the bulk of replication: ops, acknowledgements, requests to the
+//!   leader, and syncs.
+//! - The *control connection* carries small messages that must not be delayed: probes, membership
+//!   gossip, version vector reports and urgent Raft messages.
+//! - The *topics connection* carries Pub/Sub messages, so that they never delay replication.
+//!
+//! The `send…` methods only queue a frame. Unless a method says that it flushes, the caller must
+//! arrange a flush through the [`Mesh`](super::Mesh).
+//!
+//! # Pings
+//!
+//! A ping carries its send time, and the pong echoes that time. A pong on the control connection
+//! only shows that the peer is alive. A pong on the data connection proves more, because the peer
+//! queues it behind its ops. For example, A pings at 10:00:00 and gets B's pong two seconds later.
+//! A has then received every op that B sent before 10:00:00. See [`Link::fresh_until`].
+//!
+//! # Closing
+//!
+//! Any thread may call [`Link::close`], which only signals the link's tasks. Those tasks then
+//! remove the link from the mesh, and shut its sockets. A link is never reopened; the nodes dial a
+//! new one.
 
 use super::activity::{DataProbes, GracePeriod, LinkActivity, SlowestReply};
 use super::flow_control::{PieceWindow, weight_of_piece};
@@ -24,70 +49,83 @@ use tombolo_core::{
 use tombolo_platform::net::Stream;
 use tombolo_wire::{DumpPart, DumpRequest};
 
-/// Queue size in bytes above which a flush is due at once: about 700 small ops.
+/// Bytes in the data queue above which a flush is due at once. That is about 700 small ops.
 const FLUSH_THRESHOLD: u64 = 128 * 1024;
 
-/// Queue size in bytes above which published messages are flushed at once.
+/// Bytes in the topics queue above which [`Link::publish`] flushes at once.
 const TOPICS_FLUSH_THRESHOLD: u64 = 64 * 1024;
 
-/// Backlog in bytes below which the data lane counts as idle, so that a new message is not delayed.
+/// Bytes in the data queue below which a new message would not be delayed noticeably.
 const IDLE_BACKLOG: u64 = 1024;
 
-/// Milliseconds without an answer after which the data lane may be stuck.
+/// Age of an unanswered ping from which the data connection may be stuck.
 const LATE_PONG_MILLIS: u64 = 500;
 
-/// Initial capacity for an atomic request or its reply. Most of them fit into it.
+/// Initial buffer size in bytes for a request to the leader, or its reply. Most of them fit.
 const MESSAGE_CAPACITY: usize = 256;
 
-/// The one flow of the topics connection, whose packets are dropped like the ops of a table.
+/// The pseudo table id under which Pub/Sub packets are queued. They can then be dropped in an
+/// overflow, like the ops of a table.
 const TOPICS_FLOW: TableId = TableId(0);
 
-/// A link that is up. If one of its lanes fails, all are closed.
+/// The three connections to one peer process. See the [module overview](self).
+///
+/// Invariants:
+///
+/// - `incarnation == peer.incarnation()`, and neither changes. A restarted peer gets a new link.
+/// - The connections fail together: an error on one cancels `closed`, which is never reset.
+/// - [`Link::fresh_until`] never decreases, and the peer cannot move it into the future.
+/// - Only the reader of the data connection calls [`Link::set_applying`], with alternating values.
 pub(crate) struct Link {
     peer: NodeId,
     incarnation: Incarnation,
-    /// A number that is higher for each later link of the process.
+    /// A serial number that grows with each link of this process. The Raft group uses it to tell a
+    /// new link to a peer from the previous one.
     #[cfg(feature = "strict")]
     number: u64,
-    /// The process that dialled the link. It decides which of two links between the same processes
-    /// stays (`Engine::link_up`).
+    /// The process that dialled the link. If two processes dial each other at once, both ends use
+    /// this field to keep the same link (`Engine::link_up`).
     dialled_by: Incarnation,
+    /// Whether the handshake had to fall back to an old secret or cluster name.
     outdated: OutdatedSettings,
     encrypted: bool,
-    /// Lane for bulk traffic: ops, acknowledgements, syncs.
+    /// Sends ops, acknowledgements, requests and syncs.
     data: ConnectionWriter,
-    /// Lane for messages that must not wait behind bulk traffic.
+    /// Sends the messages that must not wait behind bulk traffic.
     control: ConnectionWriter,
-    /// Lane for the messages that programs publish.
+    /// Sends Pub/Sub messages, and reports about the usage of keys.
     topics: ConnectionWriter,
+    /// Cancelled by [`Link::close`]. The tasks of the link wait for it.
     closed: CancellationToken,
-    /// Holds while one of the two nodes is busy.
+    /// Active while this node or the peer is busy, so that late replies do not close the link.
     grace: GracePeriod,
-    /// True while the system's timeout of the connections is lifted.
+    /// True while the TCP timeout of the three sockets is switched off.
     is_tcp_timeout_lifted: AtomicBool,
     counters: LinkCounters,
     activity: LinkActivity,
     data_probes: DataProbes,
-    /// False only while the failure detector is known not to have the peer as `Unresponsive`. The
-    /// reader of the data lane then answers a ping without taking the node's lock.
+    /// A conservative copy of the failure detector's decision. If this is false, the peer is
+    /// certainly not `Unresponsive`, so a ping can be answered without taking the node's lock.
     may_be_unresponsive: Mutex<bool>,
     /// The reason why the failure detector has closed the link, if it has.
     failure: OnceLock<LinkFailure>,
-    /// The slowest recent answer of the peer.
+    /// The slowest recent pong on the data connection, for the status.
     slowest_reply: SlowestReply,
-    /// Window of the pieces of syncs that are on their way.
+    /// Limits the sync pieces that were sent to the peer, but are not processed yet.
     piece_window: PieceWindow,
-    /// Requests of the two nodes to read each other's tables.
+    /// Pending requests of either node to read the other node's copy of a table.
     dumps: LinkDumps,
-    /// The conflict functions that the two nodes have.
+    /// The tables for which each of the two nodes has a conflict function.
     functions: LinkFunctions,
-    /// Callers that wait for the answer to a ping, by the time of sending.
+    /// The callers of [`Link::ping_control`] that wait for a pong, each with the time of its ping.
     pong_waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
-    /// Notified when an answer to a ping arrives on the data lane.
+    /// Notified when a pong arrives on the data connection.
     data_pong_arrived: Notify,
 }
 
 impl Link {
+    /// Creates a link from three connections whose handshakes have succeeded. Also returns the
+    /// reading ends, which the caller must pass to the reader tasks.
     pub(crate) fn new(
         peer: NodeId,
         dialled_by: Incarnation,
@@ -198,7 +236,8 @@ impl Link {
 
     // Sending
 
-    /// Queues a message on its lane. Returns the length of its frame.
+    /// Queues a message of the node's state machine on the connection that suits it. Returns the
+    /// length of its frame in bytes.
     pub(crate) fn send(&self, message: &Message) -> usize {
         let table = message.table().map(|id| id.0);
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
@@ -210,15 +249,16 @@ impl Link {
             Message::Sync { table, body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => {
                 self.data.push_in_flow(FlowId::Sync(*table), encode)
             }
-            // Membership messages and reports must arrive in time, even while a large sync fills
-            // the data lane.
+            // Gossip and version vector reports must arrive in time, even while a large sync fills
+            // the data connection.
             Message::Membership(_)
             | Message::Report { .. }
             | Message::Sync { body: SyncBody::Offer, .. } => self.control.push_message(encode),
             Message::ClockReply { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::ClockReply { .. } => self.control.push_message(encode),
-            // Send pings with each clock request, to measure the age of the data and the round
-            // trip.
+            // Each clock request takes pings along, which measure the freshness of the data and the
+            // round trip. On an idle data connection one ping measures both. Otherwise the round
+            // trip needs its own ping on the control connection.
             Message::ClockRequest { .. } if self.is_data_idle() => {
                 self.counters.timed_ping.store(self.ping_data(), Relaxed);
                 self.data.push_message(encode)
@@ -240,8 +280,8 @@ impl Link {
         }
     }
 
-    /// Queues a message about the strict tables. An `urgent` one takes the control lane, and is
-    /// flushed at once.
+    /// Queues a message about strict tables, which is the concatenation of `parts`. An `urgent`
+    /// message takes the control connection, and is flushed at once.
     pub(crate) fn send_strict(&self, urgent: bool, parts: &[&[u8]]) {
         let connection = if urgent { &self.control } else { &self.data };
         connection.push_message(|out| tombolo_wire::encode_strict(out, parts));
@@ -250,14 +290,15 @@ impl Link {
         }
     }
 
-    /// Queues a frame about the strict tables that may be large, in a flow of the data connection.
+    /// Queues a possibly large message about strict tables on the data connection. Its `flow` takes
+    /// turns with the other flows, so the message does not delay them.
     #[cfg(feature = "strict")]
     pub(crate) fn send_strict_in_flow(&self, flow: FlowId, parts: &[&[u8]]) {
         self.data.push_in_flow(flow, |out| tombolo_wire::encode_strict(out, parts));
     }
 
-    /// Queues a frame that keeps its place among the ops of a table, and is dropped with them.
-    /// Returns its length.
+    /// Queues a request or reply in the same flow as the ops of `table`. So it arrives after the
+    /// earlier ops, and an overflow drops it with them. Returns the length of its frame.
     fn push_behind_ops(&self, table: TableId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut bytes = Vec::with_capacity(MESSAGE_CAPACITY);
         let length = tombolo_wire::packet(&mut bytes, encode);
@@ -267,15 +308,15 @@ impl Link {
         length
     }
 
-    /// Queues a piece of a sync. Returns its length.
+    /// Queues a piece of a sync, and counts it against the window. Returns its length in bytes.
     pub(crate) fn send_piece(&self, piece: &Message) -> usize {
         let bytes = self.send(piece);
         self.piece_window.note_sent(weight_of_piece(bytes));
         bytes
     }
 
-    /// Queues a packet on the topics lane. If the peer is too slow, the packet is dropped
-    /// with all others that wait.
+    /// Queues a packet on the topics connection. If the queue overflows, all waiting packets are
+    /// dropped, and the Pub/Sub streams retransmit them.
     pub(crate) fn publish(&self, packet: Vec<u8>) {
         debug_assert!(packet.len() > tombolo_wire::PACKET_HEAD, "a packet contains a frame");
         self.topics.push_ops(TOPICS_FLOW, &Packet::from(Cow::Owned(packet)), 1);
@@ -284,13 +325,15 @@ impl Link {
         }
     }
 
-    /// Queues this node's use of memory on a lane that is about to be written anyway.
+    /// Queues this node's memory usage and limit, in bytes. The frame takes the control connection
+    /// if that has bytes waiting, and else the data connection, so it needs no flush of its own.
     pub(crate) fn send_memory_usage(&self, used: u64, limit: Option<u64>) {
         let connection = if self.control.waiting() > 0 { &self.control } else { &self.data };
         connection.push_message(|out| tombolo_wire::encode_memory(out, used, limit));
     }
 
-    /// Tells the peer the `tables` whose conflict function this node has, if they have changed.
+    /// Sends the list of `tables` for which this node has the conflict function, unless the peer
+    /// has that list already. Flushes.
     pub(crate) fn announce_functions(&self, tables: &[TableId]) {
         if self.functions.update_own(tables) {
             self.control.push_message(|out| tombolo_wire::encode_functions(out, tables));
@@ -298,32 +341,35 @@ impl Link {
         }
     }
 
-    /// Returns true if a flush is due at once: many bytes wait, or half of the usual waiting
-    /// writers have queued something.
+    /// Returns true if the data queue should be flushed at once: it exceeds [`FLUSH_THRESHOLD`], or
+    /// has at least `half` entries (see [`WaiterPeak`](super::WaiterPeak)).
     pub(crate) fn is_due(&self, half: Option<usize>) -> bool {
         self.data.waiting() > FLUSH_THRESHOLD
             || half.is_some_and(|half| self.data.waiting_entries() >= half)
     }
 
-    /// Returns true if the data lane would deliver a small message without delay. An idle link then
-    /// uses only that lane, so that its messages share packets.
+    /// Returns true if the data connection would deliver a small message without delay. Clock
+    /// messages then use it, so that on an idle link they share a TCP segment with the ping.
     fn is_data_idle(&self) -> bool {
-        // An unanswered ping may mean that a lost large packet blocks the lane.
+        // A late pong may mean that a lost large packet blocks the connection.
         self.data.waiting() < IDLE_BACKLOG && self.data_ping_age() < LATE_PONG_MILLIS
     }
 
+    /// Writes the control queue without blocking. Closes the link if the write fails.
     pub(crate) fn flush_control(&self) {
         if self.control.flush() == FlushResult::Failed {
             self.close();
         }
     }
 
+    /// Writes the topics queue without blocking. Closes the link if the write fails.
     pub(crate) fn flush_topics(&self) {
         if self.topics.flush() == FlushResult::Failed {
             self.close();
         }
         if self.topics.has_resumed() {
-            // The streams of messages notice their gaps by themselves.
+            // The peer need not be told of the overflow. The items of a Pub/Sub stream are
+            // numbered, so the receiver notices the loss.
             self.topics.announce_gaps(|_| {
                 let peer = &self.peer.name;
                 tracing::warn!(
@@ -337,22 +383,27 @@ impl Link {
 
     // Receiving
 
+    /// Counts bytes that were read from any of the three connections.
     #[inline]
     pub(crate) fn note_bytes_in(&self, bytes: u64) {
         self.counters.bytes_in.fetch_add(bytes, Relaxed);
     }
 
+    /// Counts the records of received ops.
     #[inline]
     pub(crate) fn note_ops_in(&self, records: u64) {
         self.counters.ops_in.fetch_add(records, Relaxed);
     }
 
-    /// Notes that bytes have arrived on the data lane.
+    /// Records that bytes have arrived on the data connection. The next control pong reports that
+    /// to the peer.
     pub(crate) fn note_data_received(&self, now: Millis) {
         self.activity.note_data_received(now);
         self.counters.owes_receipt.store(true, Relaxed);
     }
 
+    /// Marks the start or the end of applying the received data. If that takes long, the heartbeat
+    /// thread tells the peers that this node is busy.
     #[inline]
     pub(crate) fn set_applying(&self, is_applying: bool) {
         debug_assert_ne!(self.is_applying(), is_applying, "a link has one data reader");
@@ -363,7 +414,8 @@ impl Link {
         self.counters.applying.load(Relaxed)
     }
 
-    /// Tells the peer that a piece of `length` bytes was taken in, so that it may send more.
+    /// Tells the peer that this node has processed a sync piece of `length` bytes, so that the peer
+    /// may send more. Flushes.
     pub(crate) fn note_piece_processed(&self, length: usize) {
         debug_assert!(length > 0, "a piece is a frame, which has a length prefix");
         let bytes = weight_of_piece(length);
@@ -372,21 +424,24 @@ impl Link {
         self.flush_control();
     }
 
-    /// Handles the peer's report that it reads the data lane, and has taken in `bytes` of pieces.
-    /// Returns true if that makes room in a full window.
+    /// Handles a `SyncProcessed` frame: the peer has processed `bytes` of sync pieces in total. The
+    /// frame also proves that the peer reads the data connection.
+    ///
+    /// Returns true if the window was full, and is now open again.
     pub(crate) fn on_sync_processed(&self, bytes: u64) -> bool {
         self.data_probes.note_receipt(monotonic());
         self.piece_window.note_processed(bytes)
     }
 
+    /// Stores the memory usage and limit that the peer has reported, in bytes.
     pub(crate) fn set_peer_memory(&self, used: u64, limit: Option<u64>) {
         *self.counters.memory.lock() = Some((used, limit));
     }
 
     // Pings and pongs
 
-    /// Pings the peer on the data lane, and returns the time. The answer comes behind the ops that
-    /// wait there for this node.
+    /// Queues a ping on the data connection, and returns its send time in microseconds. The peer
+    /// queues the pong behind all ops that it has for this node.
     pub(crate) fn ping_data(&self) -> u64 {
         self.activity.note_heartbeat(monotonic());
         let sent = monotonic_micros();
@@ -396,8 +451,8 @@ impl Link {
         sent
     }
 
-    /// Records the answer to the data lane ping sent at `sent`. All that the peer wrote before then
-    /// has arrived.
+    /// Handles a pong on the data connection, for the ping that was sent at `sent` microseconds.
+    /// All ops that the peer queued before that ping have arrived.
     pub(crate) fn on_data_pong(&self, sent: u64) {
         // The peer only echoes `sent`, and must not be able to claim a time in the future.
         let now = monotonic_micros();
@@ -415,15 +470,22 @@ impl Link {
         self.data_pong_arrived.notify_waiters();
     }
 
+    /// Returns the monotonic time in milliseconds up to which this node has received the peer's
+    /// ops, or 0 before the first pong.
+    ///
+    /// If the peer has dropped ops after an overflow, those are missing until a sync brings them.
     pub(crate) fn fresh_until(&self) -> u64 {
         self.counters.fresh_until.load(Relaxed)
     }
 
+    /// Resolves at the next pong on the data connection. Call this before you check
+    /// [`Link::fresh_until`], so that no pong is missed.
     pub(crate) fn next_data_pong(&self) -> Notified<'_> {
         self.data_pong_arrived.notified()
     }
 
-    /// Returns the number of milliseconds for which a ping on the data lane has had no answer.
+    /// Returns the age in milliseconds of the oldest unanswered ping on the data connection, or 0
+    /// if there is none.
     pub(crate) fn data_ping_age(&self) -> u64 {
         match self.counters.oldest_data_ping.load(Relaxed) {
             0 => 0,
@@ -431,7 +493,7 @@ impl Link {
         }
     }
 
-    /// Pings the peer. The receiver resolves when the answer arrives.
+    /// Pings the peer on the control connection, and flushes. The receiver resolves at the pong.
     pub(crate) fn ping_control(&self) -> oneshot::Receiver<()> {
         let (waiter, pong) = oneshot::channel();
         let sent = monotonic_micros();
@@ -446,8 +508,8 @@ impl Link {
         self.control.push_message(|out| tombolo_wire::encode_ping(out, sent));
     }
 
-    /// Queues the answer to a ping on the control lane, with a receipt for the data lane if one is
-    /// due (see [`crate::transport::activity`]).
+    /// Queues a pong on the control connection. If data has arrived since the previous pong, a
+    /// receipt precedes the pong (see [`DataProbes`]).
     pub(crate) fn pong(&self, sent: u64) {
         if self.counters.owes_receipt.swap(false, Relaxed) {
             let processed = self.counters.pieces_in.load(Relaxed);
@@ -456,15 +518,15 @@ impl Link {
         self.control.push_message(|out| tombolo_wire::encode_pong(out, sent));
     }
 
-    /// Handles the answer to the control lane ping sent at `sent`.
+    /// Handles a pong on the control connection, for the ping that was sent at `sent` microseconds.
     pub(crate) fn on_pong(&self, sent: u64) {
         self.counters.last_control_pong.fetch_max(sent, Relaxed);
         self.counters.round_trip_micros.store(monotonic_micros().saturating_sub(sent), Relaxed);
         let mut pong_waiters = self.pong_waiters.lock();
-        // Callers that gave up are removed here, so that the list cannot grow without a bound.
+        // Remove the callers that have timed out, so that the list cannot grow without bound.
         pong_waiters.retain(|(_, waiter)| !waiter.is_closed());
         while let Some(at) = pong_waiters.iter().position(|(waits, _)| *waits == sent) {
-            // The caller may have given up just now.
+            // The caller may have timed out just now.
             let _ = pong_waiters.swap_remove(at).1.send(());
         }
     }
@@ -476,7 +538,8 @@ impl Link {
         monotonic().since(self.activity.received())
     }
 
-    /// Pings a quiet peer to find out if it is unresponsive. No backlog delays the control lane.
+    /// Pings a quiet peer on the control connection, to find out if it is unresponsive. Does
+    /// nothing if bytes have just arrived, or if the previous probe is still unanswered.
     pub(crate) fn probe(&self) {
         if self.activity.begin_probe(monotonic()) {
             self.push_ping(monotonic_micros());
@@ -484,8 +547,10 @@ impl Link {
         }
     }
 
-    /// Sends a data probe, at most once in its interval, if an answer `is_urgent` or a ping on the
-    /// data lane is late. Returns true if the caller must flush the data lane.
+    /// Sends a [data probe](DataProbes) if one `is_urgent`, or if a pong on the data connection is
+    /// late. Probes are at least one interval apart, and none is sent while either node is busy.
+    ///
+    /// Returns true if a probe was queued. The caller must then flush the data connection.
     pub(crate) fn probe_data(&self, is_urgent: bool, timeouts: &LivenessTimeouts) -> bool {
         if self.grace.is_active() {
             self.data_probes.reset();
@@ -506,7 +571,8 @@ impl Link {
         self.data_probes.stalled_for(self.activity.last_received())
     }
 
-    /// Measures the progress of the lanes. The fields about the probe keep their defaults.
+    /// Returns the measurements of this link for the failure detector. The fields about probes keep
+    /// their defaults, because the caller fills them in later, under the node's lock.
     pub(crate) fn sample_progress(&self, now: Millis) -> LinkSample {
         LinkSample {
             silent_for: now.since(self.activity.received()),
@@ -519,26 +585,32 @@ impl Link {
         }
     }
 
+    /// Returns false only if the failure detector certainly does not count the peer as
+    /// unresponsive.
     pub(crate) fn may_be_unresponsive(&self) -> bool {
         *self.may_be_unresponsive.lock()
     }
 
+    /// Sets that flag, and returns its old value. Set it to true before the failure detector gets a
+    /// sample of this link, and to the detector's decision afterwards.
     pub(crate) fn set_may_be_unresponsive(&self, value: bool) -> bool {
         std::mem::replace(&mut *self.may_be_unresponsive.lock(), value)
     }
 
-    /// Tells the peer that this node is alive, but answers late.
+    /// Tells the peer that this node is alive, but will reply late. Flushes.
     pub(crate) fn send_busy(&self) {
         self.control.push_message(tombolo_wire::encode_busy);
         self.flush_control();
     }
 
+    /// Tolerates late replies on this link for at least `span` from now.
     pub(super) fn extend_grace(&self, span: Duration) {
         self.grace.extend(span);
     }
 
-    /// Lifts the system's `timeout` of the connections while the link is excused, and restores it
-    /// afterwards. The system also gives up a connection whose receiver is alive but does not read.
+    /// Switches the TCP timeout of the sockets off during a grace period, and back to `timeout`
+    /// afterwards. Otherwise the operating system would close a connection whose receiver is alive,
+    /// but too busy to read.
     pub(crate) fn adjust_tcp_timeout(&self, timeout: Duration) {
         let is_in_grace = self.grace.is_active();
         if self.is_tcp_timeout_lifted.swap(is_in_grace, Relaxed) != is_in_grace {
@@ -554,7 +626,7 @@ impl Link {
         self.counters.bytes_in.load(Relaxed)
     }
 
-    /// Returns the number of bytes that were sent on all lanes.
+    /// Returns the number of bytes that were written to the three sockets.
     pub(crate) fn bytes_out(&self) -> u64 {
         [&self.data, &self.control, &self.topics]
             .iter()
@@ -566,63 +638,73 @@ impl Link {
         self.counters.ops_in.load(Relaxed)
     }
 
+    /// Returns the total [weight](weight_of_piece) of the sync pieces that this node has processed.
     #[inline]
     pub(crate) fn pieces_in(&self) -> u64 {
         self.counters.pieces_in.load(Relaxed)
     }
 
+    /// Returns the memory usage and limit that the peer has last reported, in bytes.
     pub(crate) fn peer_memory(&self) -> Option<(u64, Option<u64>)> {
         *self.counters.memory.lock()
     }
 
+    /// Returns the latest round-trip time that was measured without a backlog.
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_micros(self.counters.round_trip_micros.load(Relaxed))
     }
 
+    /// Returns the time that the slowest recent pong on the data connection took.
     pub(crate) fn slowest_reply_millis(&self) -> u64 {
         self.slowest_reply.millis()
     }
 
     // Closing
 
+    /// Tells the tasks of the link to end it. Returns at once, and may be called repeatedly.
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
 
-    /// Makes the tasks of the link end it, and keeps the reason for [`Link::explain`].
+    /// Closes the link for the failure detector, and keeps the first reason for [`Link::explain`].
     pub(crate) fn fail(&self, failure: LinkFailure) {
         self.failure.get_or_init(|| failure);
         self.close();
     }
 
+    /// Returns true once [`Link::close`] was called. The link may still be listed in the mesh.
     #[inline]
     pub(crate) fn is_closing(&self) -> bool {
         self.closed.is_cancelled()
     }
 
+    /// Resolves once [`Link::close`] was called.
     pub(crate) fn closing(&self) -> WaitForCancellationFuture<'_> {
         self.closed.cancelled()
     }
 
+    /// Returns a guard that closes the link when it is dropped, for example by a panic.
     pub(crate) fn close_on_drop(&self) -> DropGuard {
         self.closed.clone().drop_guard()
     }
 
+    /// Runs `work`, and cancels it when the link is closed.
     pub(crate) async fn run_until_closing(&self, work: impl Future<Output = ()>) {
         self.closed.run_until_cancelled(work).await;
     }
 
-    /// Closes all connections. Bytes that the sockets have taken are still sent.
+    /// Shuts down the three sockets. Bytes that a socket has already accepted are still sent.
     pub(crate) fn shut(&self) {
         self.data.shut();
         self.control.shut();
         self.topics.shut();
     }
 
-    /// Explains why the link ended, with a remedy if there is one.
+    /// Returns the reason why the link ended, for the log and the status. In order of preference,
+    /// that is a diagnosed MTU problem, the failure detector's reason, or the caller's `why`.
     pub(crate) fn explain(&self, why: &str, node_timeout: Duration) -> String {
-        // The system's timeout alone proves nothing: after a cut it may come before the silence
-        // timeout.
+        // A TCP timeout alone does not prove an MTU problem. In a network partition, it may also
+        // fire before the node timeout does.
         let is_alive = Duration::from_millis(self.millis_since_received()) < node_timeout;
         if !self.data.has_timed_out() || !is_alive || !self.counters.is_only_data_stuck() {
             return self.failure.get().map_or_else(|| why.to_owned(), LinkFailure::to_string);
@@ -635,53 +717,53 @@ impl Link {
     }
 }
 
-/// The ends of a link's lanes that its tasks read from.
+/// The reading ends of a link's connections. Each goes to its own reader task.
 pub(crate) struct ReadingEnds {
     pub(crate) data: ReadingEnd,
     pub(crate) control: ReadingEnd,
     pub(crate) topics: ReadingEnd,
 }
 
-/// The connections of a link, one for each lane.
+/// The three connections from which a link is made.
 pub(crate) struct Connections {
     pub(crate) data: Connection,
     pub(crate) control: Connection,
     pub(crate) topics: Connection,
 }
 
-/// The end of a connection that is read from, with its decryption if the link has one.
+/// The socket of a connection, with its decryption state if the link is encrypted.
 pub(crate) type ReadingEnd = (Stream, Option<Opener>);
 
-/// Counters and times of a link.
+/// The counters and timestamps of a link. All times are those of the monotonic clock.
 #[derive(Default)]
 struct LinkCounters {
-    /// True while the bytes that last arrived on the data lane are being applied.
+    /// True while the reader applies the bytes that last arrived on the data connection.
     applying: AtomicBool,
-    /// True if bytes have arrived on the data lane since the last pong on the control lane.
+    /// True if bytes have arrived on the data connection since the last pong on the control
+    /// connection.
     owes_receipt: AtomicBool,
-    /// Time at which the last answered ping was sent on the data lane. The answer follows the
-    /// peer's ops. So this node has all that the peer had written until then, unless ops are
-    /// missing in between. 0 before the first answer.
+    /// The send time in milliseconds of the latest answered ping on the data connection. See
+    /// [`Link::fresh_until`].
     fresh_until: AtomicU64,
-    /// The time of the oldest ping on the data lane without an answer, in microseconds, or 0.
+    /// The send time in microseconds of the oldest unanswered ping on the data connection, or 0.
     oldest_data_ping: AtomicU64,
-    /// Send time, in microseconds, of the latest ping that was answered on the control lane.
+    /// Send time, in microseconds, of the latest ping that was answered on the control connection.
     last_control_pong: AtomicU64,
-    /// Send time, in microseconds, of the last ping that was sent on an idle data lane. Its answer
-    /// measures the round trip.
+    /// The send time in microseconds of the latest ping on an idle data connection. Only the pong
+    /// for this ping updates `round_trip_micros`, because other pongs may have waited behind ops.
     timed_ping: AtomicU64,
     round_trip_micros: AtomicU64,
     /// The peer's use of memory and its limit, as it has last reported them.
     memory: Mutex<Option<(u64, Option<u64>)>>,
     bytes_in: AtomicU64,
-    /// The pieces of syncs that have arrived, each counted by [`weight_of_piece`].
+    /// The total [weight](weight_of_piece) of the sync pieces that this node has processed.
     pieces_in: AtomicU64,
     ops_in: AtomicU64,
 }
 
 impl LinkCounters {
-    /// Returns true if pings kept passing on the control lane while one was stuck on the data lane.
-    /// A cut stops both lanes at once.
+    /// Returns true if pings were still answered on the control connection, long after a ping got
+    /// stuck on the data connection. A network partition would have stopped both at once.
     fn is_only_data_stuck(&self) -> bool {
         let stuck_since = self.oldest_data_ping.load(Relaxed);
         let passed_for = self.last_control_pong.load(Relaxed).saturating_sub(stuck_since) / 1_000;
@@ -694,56 +776,56 @@ fn split_connection((stream, cipher): Connection) -> (ReadingEnd, ConnectionWrit
     ((stream.clone(), opener), ConnectionWriter::new(stream, sealer))
 }
 
-// MERGED: Requests for parts of the peer's tables. Each link has at most one at a time in each
-// direction.
-
-/// Pending dump requests of a link, in both directions.
+/// The pending dump requests of a link.
+///
+/// With a dump, an operator on node A reads node B's copy of a table, one part for each request. A
+/// link has at most one pending request in each direction, which bounds the memory for dumps.
 #[derive(Default)]
 pub(crate) struct LinkDumps {
-    /// Lock held by the caller whose request is in flight.
+    /// Locked by the caller whose request is pending. Further callers wait for the lock.
     turn: tokio::sync::Mutex<()>,
     calls: AtomicU64,
-    /// This node's request that waits for its response.
+    /// This node's pending request: its number, and the channel for the reply.
     outgoing: Mutex<Option<(u64, oneshot::Sender<DumpPart>)>>,
-    /// The peer's request that waits for this node's response. A newer one takes its place, so that
-    /// a peer cannot make this node keep more than one.
+    /// The peer's pending request. A newer request replaces it, so that a peer cannot make this
+    /// node store more than one.
     incoming: Mutex<Option<DumpRequest>>,
     request_arrived: Notify,
 }
 
 impl LinkDumps {
-    /// Takes in a request of the peer.
+    /// Stores a request of the peer, and wakes the task that serves dumps.
     pub(crate) fn on_request(&self, request: DumpRequest) {
         *self.incoming.lock() = Some(request);
         self.request_arrived.notify_one();
     }
 
-    /// Resolves when a request of the peer has come.
+    /// Resolves when a request of the peer has arrived.
     pub(crate) async fn request_arrived(&self) {
         self.request_arrived.notified().await;
     }
 
-    /// Returns the newest request of the peer, if it has no response yet.
+    /// Removes and returns the pending request of the peer.
     pub(crate) fn take_request(&self) -> Option<DumpRequest> {
         self.incoming.lock().take()
     }
 
-    /// Handles a response of the peer, or drops it if no caller waits for it any more.
+    /// Passes the peer's reply to the waiting caller. A reply to an abandoned request is dropped.
     pub(crate) fn on_part(&self, part: DumpPart) {
         let mut outgoing = self.outgoing.lock();
         if outgoing.as_ref().is_some_and(|(call, _)| *call == part.call)
             && let Some((_, sender)) = outgoing.take()
         {
-            // The caller may have given up.
+            // The caller may have timed out.
             let _ = sender.send(part);
         }
     }
 
-    /// Sends a request with `send`, which is given its number, and waits for the response. `None`
-    /// if the link ended before.
+    /// Calls `send` with the number of a new request, and waits for the reply. The future does not
+    /// resolve when the link closes, so the caller must wait for [`Link::closing`] too.
     pub(crate) async fn request(&self, send: impl FnOnce(u64)) -> Option<DumpPart> {
         let _turn = self.turn.lock().await;
-        // Number the request, because the response to an earlier, abandoned one may still arrive.
+        // Number the request, because the reply to an earlier, abandoned request may still arrive.
         let call = self.calls.fetch_add(1, Relaxed);
         let (sender, reply) = oneshot::channel();
         *self.outgoing.lock() = Some((call, sender));
@@ -752,10 +834,9 @@ impl LinkDumps {
     }
 }
 
-// MERGED: What the two nodes of a link have told each other about their conflict functions.
-
-/// The tables whose conflict function each end of a link has. Both lists begin empty, so a cluster
-/// without conflict functions sends nothing. They end with the link.
+/// The tables for which each end of a link has the conflict function.
+///
+/// Both lists start empty on each new link, so a cluster without conflict functions sends nothing.
 #[derive(Default)]
 pub(crate) struct LinkFunctions {
     /// The list that this node has last sent.
@@ -765,7 +846,7 @@ pub(crate) struct LinkFunctions {
 }
 
 impl LinkFunctions {
-    /// Notes the present list of this node. Returns true if the list must be sent to the peer.
+    /// Stores this node's current list. Returns true if it has changed, and must be sent.
     fn update_own(&self, tables: &[TableId]) -> bool {
         let mut sent = self.sent.lock();
         let has_changed = *sent != tables;

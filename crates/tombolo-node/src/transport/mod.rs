@@ -1,4 +1,32 @@
-//! Links to the other nodes, and the schedule of their flushes.
+//! The TCP connections to the other nodes, and the decision when to write to them.
+//!
+//! The nodes form a full mesh. Each pair of nodes shares one [`Link`], which consists of three TCP
+//! connections. The [`Mesh`] lists the links of this node. This module only sends; the tasks that
+//! read the connections are in `engine::reader`.
+//!
+//! # The path of a write
+//!
+//! Suppose that a client sets `x` on node A, which is linked with B and C:
+//!
+//! 1. The table encodes the op once, and [`send_ops`] queues it on the links to B and C.
+//! 2. The writer calls [`Mesh::schedule_flush_of_ops`]. Nothing is sent yet, because one system
+//!    call for each write would limit the throughput.
+//! 3. The flusher task lets all other ready tasks queue their ops too. Then it calls
+//!    [`Mesh::flush`], which writes each queue to its socket without blocking.
+//! 4. If B's socket is full, [`Mesh::resume_flushes`] writes the rest later. C is not delayed.
+//!
+//! Invariant: queueing and flushing never wait for the network, so a slow peer cannot block the
+//! thread of a writer. If the queue for a peer overflows, ops are dropped, and a sync repairs the
+//! loss (rule "Slow peers").
+//!
+//! # Modules
+//!
+//! - [`handshake`], [`security`] and [`noise`] authenticate and encrypt a new connection.
+//! - [`link`] chooses the connection for each message, and keeps track of pings.
+//! - [`writer`] and [`send_queue`] buffer the outgoing bytes of one connection.
+//! - [`flow_control`] keeps syncs from delaying writes.
+//! - [`activity`], [`heartbeat`] and [`pauses`] take the measurements for failure detection.
+//! - [`delegation`] saves thread switches if the node runs on its own thread.
 
 pub(crate) mod activity;
 pub(crate) mod delegation;
@@ -31,37 +59,42 @@ use tombolo_platform::timer;
 use tombolo_wire::OpsEncoder;
 use writer::FlushResult;
 
-/// Number of queued writes below which a flush is left to the writer that has claimed it.
+/// While a writer has a [`FlushClaim`], [`WaiterPeak`] causes no early flush for fewer queued
+/// writes than this.
 const MIN_CLAIMED_FLUSH: usize = 64;
 
-/// Smallest number of waiting writers that is split into halves. Below it, an early flush costs
-/// more than it gains.
+/// Smallest number of waiting writers that [`WaiterPeak`] splits into halves. With fewer writers,
+/// the system call of an early flush costs more than it gains.
 const MIN_SPLIT_WAITERS: usize = 16;
 
-/// Every link that is up.
+/// The links of this node that are up, and the state that schedules their flushes.
+///
+/// Invariant: `links` has at most one link for each peer incarnation. `Links::add` asserts this.
 #[derive(Default)]
 pub(crate) struct Mesh {
     links: ArcSwap<Vec<Arc<Link>>>,
-    /// True if a flush is scheduled.
+    /// True from the call that wakes the flusher task until that task begins its flush.
     scheduled: AtomicBool,
     wake: Notify,
-    /// The writers and requests that wait for the peers.
+    /// Counts the writers that wait for peers, to decide when an early flush pays off.
     batching: WaiterPeak,
     delegation: Delegation,
-    /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
+    /// Wakes the task that sends sync responses, because a link may accept more pieces, or a table
+    /// may have resumed its ops after an overflow.
     sync_capacity: Notify,
-    /// Wakes writers that were too fast for every peer.
+    /// Wakes the writers that wait in [`Mesh::pace`], because a queue is no longer congested.
     drained: Notify,
-    /// Holds while this node or a linked peer is busy.
+    /// Active while this node or any linked peer is busy. It extends the timeouts of writers.
     grace: GracePeriod,
-    /// Time by the steady clock after which the process counts as stalled; 0 before the first beat
-    /// of the pulse, which moves it on.
+    /// The monotonic time in milliseconds after which the process counts as stalled. The
+    /// [`heartbeat`] thread keeps advancing it. It is 0 until that thread starts.
     awake_until: AtomicU64,
-    /// Names of the peers that were linked since the pulse has looked.
+    /// Names of the peers that were linked since the heartbeat thread last took this set. After a
+    /// stall, the thread waits for these peers too, even if their links have ended again.
     newly_linked: parking_lot::Mutex<BTreeSet<String>>,
     pauses: Pauses,
-    /// True once the node has ended. Links that close after that say nothing about what the peers
-    /// have.
+    /// True once the node has stopped. Stopping closes all links, so a link that closes afterwards
+    /// says nothing about which writes the peer has received.
     ended: AtomicBool,
 }
 
@@ -75,22 +108,23 @@ impl Mesh {
         &self.delegation
     }
 
-    /// Returns the count of the waiting writers and requests, which decides when to flush.
+    /// Returns the count of the waiting writers and requests, which decides when to flush early.
     #[inline]
     pub(crate) fn batching(&self) -> &WaiterPeak {
         &self.batching
     }
 
-    /// Wakes the task that drives syncs, because a link may take more.
+    /// Wakes the task that sends sync responses, because a link may accept more pieces.
     pub(crate) fn note_sync_capacity(&self) {
         self.sync_capacity.notify_one();
     }
 
-    /// Waits until a link may take more. Only one task may wait.
+    /// Waits for [`Mesh::note_sync_capacity`]. Only one task may wait.
     pub(crate) async fn sync_capacity_noted(&self) {
         self.sync_capacity.notified().await;
     }
 
+    /// Records that the node has stopped, and wakes everybody who waits for its background work.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
         self.pauses.end();
@@ -101,8 +135,8 @@ impl Mesh {
         self.ended.load(Ordering::Acquire)
     }
 
-    /// Returns true if the process has stood still for so long that its peers may have given it up,
-    /// and has not heard from them since.
+    /// Returns true if the process was paused for so long that its peers may have declared it down,
+    /// and they have not replied since. The node must not act as a leader meanwhile.
     #[inline]
     pub(crate) fn has_stalled(&self, now: Millis) -> bool {
         (1..now.0).contains(&self.awake_until.load(Ordering::Relaxed))
@@ -113,32 +147,35 @@ impl Mesh {
         &self.pauses
     }
 
-    /// Notes that one end of `link` is busy. For `span`, its late answers break no link and end no
-    /// wait.
+    /// Records that the node at one end of `link` is busy. For the next `span`, late replies
+    /// neither close the link nor make a writer time out.
     pub(crate) fn extend_grace(&self, link: &Link, span: Duration) {
         link.extend_grace(span);
         self.grace.extend(span);
     }
 
-    /// Resolves when a wait for peers has timed out: at `deadline`, or later if this node or a
-    /// linked peer is busy then.
+    /// Resolves when a wait for peers has timed out. That is at `deadline`, or later if this node
+    /// or a linked peer is busy at that time.
     pub(crate) async fn overdue(&self, deadline: tokio::time::Instant) {
         self.grace.wait_past(deadline).await;
     }
 
+    /// Returns a snapshot of the links that are up.
     pub(crate) fn links(&self) -> Arc<Vec<Arc<Link>>> {
         self.links.load_full()
     }
 
+    /// Returns the link to the process `to`. The cost is linear in the number of links.
     pub(crate) fn link(&self, to: Incarnation) -> Option<Arc<Link>> {
         self.links.load().iter().find(|link| link.incarnation() == to).map(Arc::clone)
     }
 
-    /// Returns true if this link is up. Another link to the same peer does not count.
+    /// Returns true if this very link is up. A newer link to the same peer does not count.
     pub(crate) fn has(&self, link: &Arc<Link>) -> bool {
         self.links.load().iter().any(|known| Arc::ptr_eq(known, link))
     }
 
+    /// Returns the link to the node with this name.
     pub(crate) fn named(&self, name: &str) -> Option<Arc<Link>> {
         self.links.load().iter().find(|link| link.peer().name == name).map(Arc::clone)
     }
@@ -153,8 +190,8 @@ impl Mesh {
     }
 
     pub(crate) fn add(&self, link: Arc<Link>) {
-        // No change is lost between load and store: links are added and removed under
-        // `LinkGate::linking`.
+        // Loading and then storing the list cannot lose a concurrent change, because the caller has
+        // locked `LinkGate::linking`.
         let mut links = self.links().as_ref().clone();
         self.newly_linked.lock().insert(link.peer().name.clone());
         links.push(link);
@@ -168,20 +205,25 @@ impl Mesh {
         self.links.store(Arc::new(links));
     }
 
-    /// Schedules a flush of all queues at the end of the scheduler's tick, so that everything
-    /// written in this tick shares a system call. If enough waits for a system call of its own, it
-    /// flushes at once, so that the peers work at the same time as the writers.
+    /// Schedules a flush of all queues for when the other ready tasks have run, so that their
+    /// writes share a system call.
+    ///
+    /// If a link [has enough queued](Link::is_due) to be worth a system call, this flushes at once.
+    /// The peers then work while the local writers continue.
     pub(crate) fn schedule_flush(&self) {
         self.schedule_flush_unless(false);
     }
 
-    /// Does [`Mesh::schedule_flush`] for the ops of a write, which may share a writer's flush.
+    /// Like [`Mesh::schedule_flush`], for the ops of a write. If a writer has a [`FlushClaim`],
+    /// that writer sends these ops too, and the flusher task is not woken.
     pub(crate) fn schedule_flush_of_ops(&self) {
         self.schedule_flush_unless(self.delegation.rely_on_claim());
     }
 
-    /// Lets a writer that will wait for acknowledgements flush its own ops, and those of concurrent
-    /// writers. `None` if another writer or the node does that. Call this before the write.
+    /// Makes the caller responsible for the next flush, which saves waking the node's thread (see
+    /// [`delegation`]). Call this before a write that will wait for acknowledgements.
+    ///
+    /// Returns `None` if another writer has the claim, or if the node does not delegate flushes.
     #[inline]
     pub(crate) fn claim_flush(&self) -> Option<FlushClaim<'_>> {
         let has_peers = || !self.links.load().is_empty();
@@ -190,11 +232,12 @@ impl Mesh {
 
     fn schedule_flush_unless(&self, is_claimed: bool) {
         let links = self.links.load();
-        // A single node would otherwise wake the flusher after each write.
+        // A node without peers would otherwise wake the flusher task after each write.
         if links.is_empty() {
             return;
         }
-        // The writer with the claim flushes when its runtime is idle, so small halves gain nothing.
+        // The writer with the claim flushes as soon as the other tasks stop writing. An early flush
+        // of only a few writes would gain nothing.
         let min_entries = if is_claimed { MIN_CLAIMED_FLUSH } else { 0 };
         let half = self.batching.half().map(|half| half.max(min_entries));
         if links.iter().any(|link| link.is_due(half)) {
@@ -212,21 +255,24 @@ impl Mesh {
         }
     }
 
-    /// Holds up a writer with `Ack::Local` for a moment while its `table` crowds the queues to all
-    /// peers. Otherwise they would overflow again and again, and syncs would have to make up for
-    /// that. As long as one peer keeps up, writers are not slowed down for the others.
+    /// Applies backpressure to a writer with `Ack::Local`, which does not wait for any peer.
+    ///
+    /// If `table` congests the queues to all peers, this waits until one queue drains, for at most
+    /// [`MAX_BACKPRESSURE_DELAY`]. Otherwise the queues would overflow again and again, and each
+    /// overflow would cost a sync. As long as one peer keeps up, the writer is not delayed.
     pub(crate) async fn pace(&self, table: TableId) {
         let links = self.links();
         let is_congested = || links.iter().all(|link| link.data().is_congested_by(table));
         if !links.is_empty() && is_congested() {
             // Boxed, so that the timer does not enlarge the future of every write.
             let wait = Box::pin(async {
-                // Register for the notification before the flush, so that room freed by the flush
-                // is not missed.
+                // Register for the notification before the flush, so that a queue that drains right
+                // after the flush is not missed.
                 let drained = self.drained.notified();
                 self.flush();
                 if is_congested() {
-                    // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
+                    // After the timeout the writer continues anyway. If ops are then dropped, a
+                    // sync repairs the loss.
                     let _ = timer::timeout(MAX_BACKPRESSURE_DELAY, drained).await;
                 }
             });
@@ -234,7 +280,8 @@ impl Mesh {
         }
     }
 
-    /// Writes the queues of all links, as far as the sockets take them. Never blocks.
+    /// Writes the data and topics queues of all links, as far as the sockets accept the bytes.
+    /// Never blocks.
     pub(crate) fn flush(&self) {
         for link in self.links.load().iter() {
             self.flush_data(link);
@@ -244,14 +291,15 @@ impl Mesh {
         }
     }
 
-    /// Writes the queues of the control lanes, as far as the sockets take them.
+    /// Writes the control queues of all links, as far as the sockets accept the bytes.
     pub(crate) fn flush_control(&self) {
         for link in self.links.load().iter().filter(|link| link.control().waiting() > 0) {
             link.flush_control();
         }
     }
 
-    /// Writes the queue of a link's data lane, as far as the socket takes it.
+    /// Writes the data queue of one link, as far as the socket accepts the bytes. Closes the link
+    /// if the write fails.
     pub(crate) fn flush_data(&self, link: &Link) {
         if link.data().flush() == FlushResult::Failed {
             link.close();
@@ -261,8 +309,8 @@ impl Mesh {
         }
     }
 
-    /// Continues the flushes of a link that its sockets have cut short. Returns when one of the
-    /// connections is broken.
+    /// Continues each flush that stopped at a full socket, once the socket is writable again. One
+    /// task runs this for each link. Returns when one of the link's connections is broken.
     pub(crate) async fn resume_flushes(&self, link: &Link) {
         let data = async {
             while link.data().unblocked().await {
@@ -270,7 +318,8 @@ impl Mesh {
                 if !link.data().is_congested() {
                     self.drained.notify_waiters();
                 }
-                // One table may have room for a sync, however long the backlog of another is.
+                // Wake the sync task even if the queue is congested. The backlog may belong to one
+                // table, while the sync of another table can continue.
                 self.sync_capacity.notify_one();
             }
         };
@@ -291,12 +340,13 @@ impl Mesh {
         }
     }
 
-    /// Does the jobs that the program's threads have left undone, for as long as the node runs.
+    /// Runs the [`delegation`] watchdog, which flushes if an application thread fails to. Never
+    /// returns.
     pub(crate) async fn run_watchdog<F: Future>(&self, sleep: impl Fn(Duration) -> F) {
         self.delegation.watch(sleep, || self.flush()).await;
     }
 
-    /// Carries out scheduled flushes for as long as the node runs.
+    /// Runs the flusher task, which carries out [`Mesh::schedule_flush`]. Never returns.
     pub(crate) async fn run_flusher(&self) {
         loop {
             self.wake.notified().await;
@@ -310,11 +360,13 @@ impl Mesh {
     }
 }
 
-/// A writer's promise to flush all links, on which other writers rely. Dropping the claim flushes.
+/// A writer's promise to flush all links. Other writers rely on the promise, and do not wake the
+/// node's thread for their own ops. Dropping the claim flushes.
 pub struct FlushClaim<'a>(&'a Mesh);
 
 impl FlushClaim<'_> {
-    /// Lets the other tasks of the caller's runtime write for as long as they do, and then flushes.
+    /// Yields while other tasks on the caller's runtime keep writing, and then flushes for all of
+    /// them by dropping the claim.
     pub(crate) async fn flush_with_others(self) {
         self.0.delegation.wait_for_writers().await;
     }
@@ -327,19 +379,24 @@ impl Drop for FlushClaim<'_> {
     }
 }
 
-/// Sets the socket options of a link. Small packets are sent at once. The system gives up a
-/// connection after `silence` without an acknowledgement, also an idle one. An option that the
-/// system refuses only costs speed.
+/// Sets the socket options of a connection: `TCP_NODELAY`, keepalive probes and the TCP timeout.
+///
+/// The operating system then closes the connection after `silence` without a TCP acknowledgement,
+/// even if the connection is idle. Errors are ignored, because the link also works without these
+/// options.
 pub(crate) fn tune(stream: &Stream, silence: Duration) {
-    // The probes begin before `silence` is over. Otherwise one lost probe would end the connection.
+    // Start the keepalive probes two intervals before the timeout. Otherwise a single lost probe
+    // would end the connection.
     let every = (silence / 5).max(Duration::from_secs(1));
     let after = silence.saturating_sub(2 * every).max(every);
-    // The number of probes is the default of Linux. It counts only while the timeout is lifted.
+    // Nine probes is the default of Linux. The number matters only while the TCP timeout is lifted
+    // (see `Link::adjust_tcp_timeout`).
     let _ = stream.tune(Keepalive { after, every, probes: 9 });
     let _ = stream.set_timeout(Some(silence));
 }
 
-/// Finishes the frame of `ops`, unless it is empty, and queues it on each of `links`.
+/// Finishes the frame in `ops`, unless it is empty, and queues it on each of `links`. The caller
+/// must schedule a flush.
 pub(crate) fn send_ops<'l>(ops: &mut OpsEncoder, links: impl IntoIterator<Item = &'l Arc<Link>>) {
     let table = ops.table();
     let records = ops.records();
@@ -349,24 +406,23 @@ pub(crate) fn send_ops<'l>(ops: &mut OpsEncoder, links: impl IntoIterator<Item =
     }
 }
 
-// MERGED: Size of the largest group of writers and requests that wait for the peers at once.
-
-/// Number of writers and requests that wait for the same acknowledgement.
+/// The recent peak of the number of writers and requests that wait for the same acknowledgement.
 ///
-/// One acknowledgement releases all waiting writers, and they write again together. So either the
-/// writers or the peers would be idle at any time. To keep both busy, the writers are split into
-/// two halves: one writes while the other waits. A flush is therefore due as soon as half of the
-/// writers have queued something.
+/// Suppose that 64 tasks on node A each write, and then wait for node B. One acknowledgement
+/// releases all 64, and they write again together. So B idles while A writes, and A idles while B
+/// applies the writes.
+///
+/// To keep both nodes busy, A flushes as soon as half of the peak, here 32 writes, is queued. One
+/// half of the tasks then writes while the other half waits.
 #[derive(Default)]
 pub(crate) struct WaiterPeak {
-    /// Peak number of waiters in the current tick period (`now`) and in the previous one
-    /// (`before`).
+    /// The peak in the current period (`now`) and in the previous period (`before`).
     now: AtomicUsize,
     before: AtomicUsize,
 }
 
 impl WaiterPeak {
-    /// Notes that `waiting` writers or requests wait for the same acknowledgement.
+    /// Records that `waiting` writers or requests wait for the same acknowledgement.
     pub(crate) fn note(&self, waiting: usize) {
         // The peak rarely changes, and a load is cheaper than a read-modify-write.
         if waiting > self.now.load(Relaxed) {
@@ -374,7 +430,7 @@ impl WaiterPeak {
         }
     }
 
-    /// Begins a new period, and forgets the one before the last.
+    /// Starts a new period. A peak is forgotten after two calls.
     pub(crate) fn tick(&self) {
         self.before.store(self.now.swap(0, Relaxed), Relaxed);
     }

@@ -1,11 +1,13 @@
-//! Encryption of a connection, by the Noise protocol framework (crate `snow`).
+//! Encrypts a connection with the [Noise protocol framework](https://noiseprotocol.org/noise.html).
 //!
-//! The hello and the welcome of the handshake carry the two messages of a Noise exchange without
-//! static keys. The exchange protects against eavesdroppers. A man in the middle is detected by the
-//! proofs of the handshake, which cover the keys of both sides.
+//! The `Hello` and the `Welcome` of the handshake carry the two messages of the pattern `NN`, a
+//! Diffie-Hellman exchange without static keys. That protects against eavesdroppers. A man in the
+//! middle is detected by the handshake's proofs of the secret, which cover the keys of both sides.
 //!
-//! Bytes travel in records, `u16 length | ciphertext`. Both sides count the records, and use the
-//! count as the nonce. So a record that was changed, left out, repeated or moved cannot be opened.
+//! Bytes are sent in records, `u16 length | ciphertext`. As usual for AEAD ciphers, to *seal* is to
+//! encrypt and authenticate, and to *open* is to verify and decrypt. Both sides count the records,
+//! and use the count as the nonce. So a record that was changed, dropped, repeated or reordered
+//! cannot be opened.
 
 use snow::params::{CipherChoice, DHChoice, HashChoice};
 #[cfg(feature = "tls")]
@@ -29,7 +31,7 @@ const TAG_BYTES: usize = 16;
 /// Maximum size of a record that Noise allows, without the length prefix.
 const MAX_RECORD: usize = u16::MAX as usize;
 
-/// Largest content of a record.
+/// Largest plaintext of one record, in bytes.
 pub(crate) const MAX_CLEAR: usize = MAX_RECORD - TAG_BYTES;
 
 /// Error for an encrypted record or a key that was altered in transit.
@@ -67,7 +69,7 @@ pub(crate) struct Opener {
 pub(crate) struct KeyExchange(HandshakeState);
 
 impl KeyExchange {
-    /// Begins an exchange as the dialer. Returns the key for the hello.
+    /// Starts an exchange as the dialer. Also returns the public key for the `Hello`.
     pub(crate) fn begin() -> (KeyExchange, DialerKey) {
         let mut state = builder().build_initiator().expect("the pattern needs no keys");
         let mut key = DialerKey::default();
@@ -75,14 +77,15 @@ impl KeyExchange {
         (KeyExchange(state), key)
     }
 
-    /// Ends the exchange with the key of the welcome.
+    /// Completes the exchange with the public key from the `Welcome`.
     pub(crate) fn end(mut self, theirs: &AcceptorKey) -> Result<Cipher, Forged> {
         self.0.read_message(theirs, &mut []).map_err(|_| Forged)?;
         Ok(Cipher::of(self.0))
     }
 }
 
-/// Answers the key of a hello. Returns the key for the welcome.
+/// Runs the acceptor's side of the exchange with the public key from a `Hello`. Returns the cipher,
+/// and the public key for the `Welcome`.
 pub(crate) fn respond(theirs: &DialerKey) -> Result<(Cipher, AcceptorKey), Forged> {
     let mut state = builder().build_responder().expect("the pattern needs no keys");
     state.read_message(theirs, &mut []).map_err(|_| Forged)?;
@@ -100,7 +103,8 @@ fn builder() -> Builder<'static> {
     Builder::with_resolver(PATTERN.parse().expect("the pattern is valid"), Box::new(resolver))
 }
 
-/// Gives Noise the randomness of the platform, and nothing else.
+/// Makes `snow` take its random numbers from `tombolo-platform`, so that a simulation is
+/// reproducible. It provides no other primitive.
 struct PlatformRandom;
 
 impl Random for PlatformRandom {
@@ -172,7 +176,7 @@ impl Opener {
         };
         let length = usize::from(u16::from_le_bytes(*length));
         let Some(record) = rest.get(..length) else { return Ok(None) };
-        // Decryption works in place, so it needs room for the tag, too.
+        // Decryption works in place, so the buffer needs space for the tag too.
         if clear.len() < *end + length {
             clear.resize(*end + length, 0);
         }

@@ -1,7 +1,14 @@
-//! Pauses of this process, after which the node is *behind* (rule 13).
+//! Detects that this process was paused, and may have missed writes (rule "Slow peers").
 //!
-//! A running node gives signs of life: its tasks make their rounds, or it says that it is busy.
-//! After a long gap between two signs, the writers of its peers may have stopped waiting for it.
+//! Suppose that node C is suspended for two seconds. Node A's writers stop waiting for C, and
+//! acknowledge a write of `x`. When C resumes, it must not serve the old `x`.
+//!
+//! A running node gives regular *signs of life*: its tasks tick, or the heartbeat thread tells the
+//! peers that it is busy. If a sign is overdue, the node is *behind*. A task of the engine waits in
+//! [`Pauses::woken`], fetches the missed writes, and then calls [`Pauses::note_caught_up`].
+//!
+//! Invariant: [`Pauses::is_behind`] is true from the first instant after a pause. It compares the
+//! clock with a deadline, so it does not depend on any task having noticed the pause.
 
 use crate::clock::millis;
 use parking_lot::Mutex;
@@ -12,15 +19,16 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_core::{Incarnation, Millis};
 
-/// Milliseconds that a server needs after a pause to look at all its connections.
+/// Time that a server needs to read all its client connections after the node has caught up. A
+/// request that is read within this time may have been sent during the pause.
 const INPUT_DRAIN_MILLIS: u64 = 250;
 
-/// The pauses of this process. All times are those of the steady clock.
+/// The pauses of this process. All times are those of the monotonic clock.
 pub(crate) struct Pauses {
-    /// Time after which the node is behind. Each sign of life moves it on. It is 0 from the first
-    /// sign after a pause until the node has caught up.
+    /// The deadline after which the node is behind. Each sign of life advances it. It is 0 from the
+    /// first sign after a pause until the node has caught up.
     current_until: AtomicU64,
-    /// Time before which input may date from a pause that is over.
+    /// A request that was read before this time may have waited through an earlier pause.
     old_before: AtomicU64,
     /// The longest pause in milliseconds that does not make the node fall behind.
     longest_unnoticed: AtomicU64,
@@ -35,7 +43,7 @@ struct PauseState {
     due: Option<Millis>,
     /// End of the latest pause, until the node has caught up.
     woken: Option<Millis>,
-    /// Peers whose links have ended since the node was last known to be current.
+    /// The peers whose links have ended since the last sign of life before the pause.
     lost: BTreeSet<Incarnation>,
     has_ended: bool,
 }
@@ -60,7 +68,8 @@ impl Pauses {
         now.0 > self.current_until.load(Acquire)
     }
 
-    /// Returns true if input that was found at `found` may have waited through a pause.
+    /// Returns true if a request that was read at `found` may have waited through a pause. Its
+    /// client may have timed out meanwhile.
     #[inline]
     pub(crate) fn may_have_delayed(&self, found: Millis, now: Millis) -> bool {
         self.is_behind(now) || found.0 < self.old_before.load(Acquire)
@@ -72,7 +81,7 @@ impl Pauses {
         self.longest_unnoticed.load(Acquire)
     }
 
-    /// Notes a sign of life. The next one is due within `longest`.
+    /// Records a sign of life. The next sign is due within `longest`.
     pub(super) fn note_alive(&self, now: Millis, longest: Duration) {
         let mut state = self.state.lock();
         if state.has_ended {
@@ -87,6 +96,7 @@ impl Pauses {
         self.publish(&mut state);
     }
 
+    /// Updates `current_until` from `state`.
     fn publish(&self, state: &mut PauseState) {
         let until = state.due.filter(|_| state.woken.is_none());
         self.current_until.store(until.map_or(0, |until| until.0), Release);
@@ -95,7 +105,7 @@ impl Pauses {
         }
     }
 
-    /// Notes that the link to `peer` has ended. A pause may be the cause.
+    /// Records that the link to `peer` has ended. A pause may be the cause.
     pub(super) fn note_lost(&self, peer: Incarnation) {
         self.state.lock().lost.insert(peer);
     }
@@ -116,28 +126,31 @@ impl Pauses {
         }
     }
 
-    /// Notes that the node has caught up with the pause that ended at `woken`. After a later pause
-    /// it stays behind.
+    /// Records that the node has caught up with the pause that ended at `woken`. If there was a
+    /// further pause meanwhile, the node stays behind.
     pub(crate) fn note_caught_up(&self, woken: Millis, now: Millis) {
         let mut state = self.state.lock();
-        // A missed sign of life is a further pause, which the next sign will report.
+        // An overdue sign of life means a further pause, which `note_alive` has yet to record.
         if state.woken != Some(woken) || state.due.is_none_or(|due| now > due) {
             return;
         }
         state.woken = None;
-        // In this order, so that no reader finds old input to be new.
+        // Store `old_before` before `current_until`. Otherwise `may_have_delayed` could see neither
+        // condition, and take an old request for a new one.
         self.old_before.store(now.plus(INPUT_DRAIN_MILLIS).0, Release);
         self.publish(&mut state);
         drop(state);
         self.caught_up.notify_waiters();
     }
 
-    /// Returns a future that resolves when the node has caught up, from this call on.
+    /// Returns a future that resolves the next time that the node catches up. It registers at this
+    /// call, so a notification before its first poll is not missed.
     pub(crate) fn caught_up(&self) -> impl Future<Output = ()> {
         self.caught_up.notified()
     }
 
-    /// Ends all waits. A node that has stopped gives no signs of life, and never catches up.
+    /// Wakes all waiters, and makes the node never count as behind again. A stopped node gives no
+    /// signs of life, so it could never catch up.
     pub(super) fn end(&self) {
         *self.state.lock() = PauseState { has_ended: true, ..PauseState::default() };
         self.current_until.store(u64::MAX, Release);

@@ -1,12 +1,12 @@
-//! Security of a link: by the shared secret, or by certificates. All that differs between the two
-//! is here.
+//! Chooses how a connection is authenticated and encrypted: by a shared secret, or by certificates.
 //!
-//! A node with certificates does the [handshake](crate::transport::handshake) inside of TLS, as if
-//! the nodes had no secret. Without certificates, the handshake proves the secret and exchanges the
-//! keys of a [Noise](crate::transport::noise) cipher.
+//! With a secret, the [handshake](crate::transport::handshake) proves that both nodes know it, and
+//! exchanges the keys of a [Noise](crate::transport::noise) cipher. With certificates, the same
+//! handshake runs inside mutual TLS, as if the nodes had no secret.
 //!
-//! A node that has both accepts either and dials with the secret. So a running cluster gets its
-//! certificates node by node, and then gives up the secret in the same way.
+//! A node that has both accepts either, and dials with the secret. So an operator can switch a
+//! running cluster to certificates: first add them to one node after the other, and then remove the
+//! secret in the same way.
 
 use super::handshake::{self, AuthenticatedPeer, HandshakeConfig, HandshakeError};
 use super::noise::{self, Cipher, Forged};
@@ -76,7 +76,8 @@ impl Opener {
     }
 }
 
-/// Makes a lane of a connection that this node opened; see [`crate::transport::handshake::dial`].
+/// Runs the handshake on a connection that this node has opened, inside TLS if the node has only
+/// certificates. See [`crate::transport::handshake::dial`] for the parameters.
 pub(crate) async fn dial(
     mut stream: Stream,
     local: &HandshakeConfig,
@@ -104,8 +105,8 @@ pub(crate) async fn dial(
     Ok(by_secret(stream, peer))
 }
 
-/// Makes a lane of a connection that another node opened; see
-/// [`crate::transport::handshake::accept`].
+/// Runs the handshake on a connection that another node has opened, inside TLS if that node starts
+/// with TLS. See [`crate::transport::handshake::accept`] for the parameters.
 pub(crate) async fn accept(
     mut stream: Stream,
     local: &HandshakeConfig,
@@ -124,12 +125,13 @@ pub(crate) async fn accept(
         return Ok(by_certificate(stream, peer));
     }
     let accepted = handshake::accept(HANDSHAKE_TIMEOUT, &mut stream, local, admit).await;
-    // If the other side uses TLS and this node does not, the refusal has already told it so.
+    // If the other side uses TLS and this node does not, report that cause instead of a garbled
+    // hello.
     let peer = accepted.map_err(|error| if is_tls { no_certificate() } else { error })?;
     Ok(by_secret(stream, peer))
 }
 
-/// Describes the certificate that this node shows to other nodes, and their authority.
+/// Describes this node's certificate for links, and its CA, for the status.
 #[cfg(feature = "tls")]
 pub(crate) fn certificates(local: &HandshakeConfig) -> Vec<CertificateStatus> {
     let ends = local.certificate.iter().flat_map(|it| it.ends());
@@ -141,7 +143,8 @@ pub(crate) fn certificates(_: &HandshakeConfig) -> Vec<CertificateStatus> {
     Vec::new()
 }
 
-/// Settings for a handshake inside of TLS: certificates have proved already what a secret would.
+/// Returns the settings for a handshake inside TLS. It needs neither a secret nor Noise encryption
+/// afterwards, because TLS has authenticated the peer and encrypts the connection.
 #[cfg(feature = "tls")]
 fn within_tls(local: &HandshakeConfig) -> HandshakeConfig {
     HandshakeConfig {

@@ -1,16 +1,17 @@
 //! The packets that wait for one connection, and the order in which they leave.
 //!
-//! All tables and the Raft group share the data connection of a link. Suppose that a job writes
-//! 50 MB into the table `cache`, and that the link carries 20 Mbit/s. In a single queue, the
-//! renewal of a lease in the table `rooms` would wait behind the cache for seconds.
+//! All tables and the Raft group share the data connection of a link. Suppose that a job writes 50
+//! MB into the table `cache`, and that the link carries 20 Mbit/s. In a single queue, the renewal
+//! of a lease in the table `rooms` would wait behind the cache for seconds.
 //!
 //! So the queue is split into *flows* ([`FlowId`]), each of them first-in first-out. The flows take
 //! turns, with about the same number of bytes in each turn. A packet that exceeds a turn is cut
 //! into [`Fragment`]s, so a large value delays only its own flow. As in FQ-CoDel (RFC 8290), a flow
-//! that was idle need not wait for a complete round, and an overflow hits the longest flow.
+//! that was idle need not wait for all others, and an overflow hits the longest flow.
 //!
-//! *Messages* belong to no flow. They are the small frames that steer replication: table
-//! configurations, drops, attachments, acknowledgements, routes, pings and the start of a sync.
+//! In this module, a *message* is a packet that belongs to no flow, and leaves before all flows.
+//! Messages are the small frames that steer replication, such as table configurations,
+//! acknowledgements, pings and the start of a sync. A *piece* is a `Chunk` or the `End` of a sync.
 //!
 //! # Invariants
 //!
@@ -19,15 +20,15 @@
 //! 1. Messages keep their order. For example, `Join` follows the `Declare` of every table.
 //! 2. Nothing overtakes a message. So ops follow the `Declare` and the `Attach` of their table, and
 //!    the chunks of a sync follow its `Begin`.
-//! 3. A flow keeps its order. The ops, requests and replies of a table are one flow, so a request
-//!    follows the earlier writes of its sender, and a reply follows the write that it names.
-//! 4. A piece of a sync follows the earlier ops of its table. The piece may contain their results,
-//!    but only an op says what its write replaced, which the peer's conflict log needs.
+//! 3. A flow keeps its order. The ops, requests and replies of a table are one flow. So a request
+//!    follows the earlier writes of its sender, and a reply follows the write that it reports.
+//! 4. A piece follows the earlier ops of its table. The piece may contain their results, but only
+//!    an op says which version its write replaced, and the peer's conflict log needs that.
 //! 5. A pong follows the earlier ops of all tables. If ops were dropped instead, no pong is sent
 //!    until their table has told the peer about the gap.
 //!
-//! Ops and messages may overtake the pieces of a sync of their own table. For the peer that is the
-//! same as a sync from a third node, which runs beside this node's ops all the time.
+//! Ops and messages may overtake the pieces of their own table. That is safe: the peer must cope
+//! with that order anyway, because a sync from a third node can run beside this node's ops.
 
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -36,12 +37,13 @@ use std::mem;
 use tombolo_core::TableId;
 use tombolo_wire::{Fragment, LARGE_PACKET, packet_size};
 
-/// Bytes of ops that may wait for a peer in all tables together, besides
-/// [`SendQueue::allowance`]. Beyond it, the ops of the table with the longest backlog are dropped,
-/// and a sync makes up for them (the rule "slow peers").
+/// Bytes of ops that may wait for a peer in all tables together, plus [`SendQueue::allowance`].
+/// Beyond this limit, the ops of the table with the longest backlog are dropped. A sync repairs the
+/// loss (rule "Slow peers").
 pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
 
-/// Bytes that may wait for a peer and cannot be dropped. A healthy peer stays far below this limit.
+/// Limit on the waiting bytes that cannot be dropped. Exceeding it fails the connection. A healthy
+/// peer stays far below this limit.
 pub(super) const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
 
 /// Bytes that a flow may always send in one turn. A packet up to this size is never fragmented.
@@ -50,23 +52,25 @@ pub(crate) const MIN_TURN: usize = 16 * 1024;
 /// Largest fragment in bytes. It fits into the receiver's usual input buffer.
 const MAX_FRAGMENT: usize = 32 * 1024;
 
-/// Number of pongs that may wait for ops. A further pong replaces the newest, which it implies.
+/// Number of pongs that may wait behind ops. A further pong replaces the newest waiting pong,
+/// because the later pong proves more.
 const MAX_WAITING_PONGS: usize = 16;
 
-/// Number of empty buffers that are kept for new flows, and how many of them may be large.
+/// Number of empty buffers that are kept for reuse by new flows.
 const MAX_SPARE_BUFFERS: usize = 32;
+/// Number of the spare buffers that may keep a large capacity.
 const MAX_LARGE_SPARE_BUFFERS: usize = 2;
 
-/// Capacity beyond which a buffer is freed once it is empty.
+/// Capacity in bytes above which a buffer is freed as soon as it is empty.
 const MAX_KEPT_CAPACITY: usize = 1024 * 1024;
 
-/// Capacity that a buffer keeps however little of it is used.
+/// Capacity in bytes that a buffer may keep however little of it is used.
 const SMALL_CAPACITY: usize = 16 * 1024;
 
-/// Number of times in a row that a larger buffer may be filled to less than an eighth.
+/// A larger buffer is freed after it was filled to less than an eighth this many times in a row.
 const MAX_UNDERUSED: u8 = 64;
 
-/// Number of bytes from which a system call of their own costs less than copying them.
+/// Size from which bytes are shared instead of copied. Sharing costs a separate system call.
 const MIN_SHARED_BYTES: usize = 64 * 1024;
 
 /// A sequence of packets that keep their order, and share a connection fairly with other flows.
@@ -101,21 +105,23 @@ pub(crate) struct OpsStats {
 /// The waiting packets of one flow.
 #[derive(Default)]
 struct Flow {
-    /// The rest of the packet that is being fragmented. It is never dropped, because the peer has
-    /// the beginning.
+    /// The unsent rest of the packet that is being fragmented. An overflow never drops it, because
+    /// the peer already has the beginning.
     rest: Bytes,
-    /// The number by which the peer knows the packet of `rest`.
+    /// The id in the fragments of `rest`, by which the peer reassembles the packet.
     rest_number: u64,
     /// The complete packets behind `rest`.
     packets: PacketBuffer,
-    /// The position after the last byte. Each queued byte advances it by one.
+    /// The offset after the last queued byte. Each queued byte advances it by one. A pong or a sync
+    /// piece remembers this offset, and waits until the flow has sent everything before it.
     ///
-    /// Invariant: a new flow begins at or after the `end` of every earlier flow. So a position
-    /// that was passed stays passed, although an empty flow is removed and created anew.
+    /// Invariant: a new flow starts at or after the `end` of every earlier flow. So an offset that
+    /// was passed stays passed, although an empty flow is removed and later created again.
     end: u64,
-    /// For the flow of a sync: the position that the ops of its table must have passed.
+    /// Only for the flow of a sync: the offset up to which the ops of its table must be sent first.
     after_ops: u64,
-    /// True from an overflow until the flow has had its last turn. New packets are dropped.
+    /// True from an overflow until the flow is removed, after its last turn. Meanwhile new packets
+    /// of the flow are dropped.
     has_overflowed: bool,
 }
 
@@ -145,15 +151,15 @@ impl Flow {
     }
 }
 
-/// The reply to a ping, which waits for the ops that were queued before it.
+/// A pong that waits for the ops that were queued before it.
 struct WaitingPong {
     sent: u64,
-    /// The tables whose ops have yet to pass these positions.
+    /// For each table, the offset up to which its ops must be sent before the pong.
     after_ops: Vec<(TableId, u64)>,
 }
 
-/// The order in which flows are served. Flows that have not had a turn yet alternate with the
-/// others, so that neither group can starve the other.
+/// The round-robin order of the flows. `new` has the flows that have not had a turn yet, and
+/// `backlogged` the others. The two lists alternate, so that neither can starve the other.
 #[derive(Default)]
 struct FlowSchedule {
     new: VecDeque<FlowId>,
@@ -178,17 +184,19 @@ pub(super) struct SendQueue {
     /// Buffers of removed flows, so that a new flow needs no allocation.
     spare_buffers: Vec<PacketBuffer>,
     pongs: VecDeque<WaitingPong>,
-    /// Bytes that were ever queued in flows.
+    /// Total number of bytes that were ever queued in flows. A new flow starts at this offset.
     pushed: u64,
     /// Bytes that wait in all flows.
     flow_bytes: usize,
-    /// The part of `flow_bytes` that an overflow can drop.
+    /// The bytes that an overflow can drop: the complete packets in the flows of ops.
+    ///
+    /// Invariant: `droppable_bytes <= flow_bytes`.
     droppable_bytes: usize,
-    /// Size of the largest packet of a flow since the queue had nothing to send.
+    /// Size of the largest packet in any flow since the queue was last idle.
     largest_packet: usize,
-    /// Number of packets that were ever fragmented.
+    /// Number of packets that were ever fragmented. It provides the ids for fragments.
     fragmented: u64,
-    /// The tables that take ops again after an overflow, until [`SendQueue::take_resumed`].
+    /// The tables that accept ops again after an overflow, until [`SendQueue::take_resumed`].
     resumed: Vec<TableId>,
     /// Number of overflows for which [`SendQueue::note_announced`] has not been called.
     unannounced_gaps: usize,
@@ -198,7 +206,7 @@ pub(super) struct SendQueue {
 /// Queueing.
 impl SendQueue {
     /// Queues a packet that cannot be dropped, in a `flow` or else as a message. Returns the length
-    /// of its frame, or `None` if too many bytes wait already.
+    /// of its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
     pub(super) fn push(
         &mut self,
         flow: Option<FlowId>,
@@ -228,7 +236,7 @@ impl SendQueue {
     pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
         self.ops_stats.queued += count;
         let flow = self.open_flow(FlowId::Ops(table));
-        // The peer has to sync after the overflow, which also brings these ops.
+        // The overflow forces the peer to sync, and that sync brings these ops too.
         if flow.has_overflowed {
             return;
         }
@@ -244,7 +252,7 @@ impl SendQueue {
         }
     }
 
-    /// Queues the reply to the ping that was `sent` at that time, behind all ops that wait.
+    /// Queues a pong behind all waiting ops. `sent` is the time that the ping carried.
     pub(super) fn push_pong(&mut self, sent: u64) {
         if self.unannounced_gaps > 0 {
             return;
@@ -255,7 +263,7 @@ impl SendQueue {
         });
         let after_ops: Vec<(TableId, u64)> = ends.collect();
         if after_ops.is_empty() {
-            // If too many messages wait, the next message ends the link.
+            // If the limit is exceeded, the pong is lost, and the next message fails the link.
             let _ = self.push(None, |out| tombolo_wire::encode_pong(out, sent));
             return;
         }
@@ -271,13 +279,14 @@ impl SendQueue {
         })
     }
 
-    /// Returns the bytes by which the limits are raised. A large packet needs room for itself, and
-    /// for the ops that pile up while the peer receives and applies it.
+    /// Returns the bytes by which the limits are raised. A large packet must fit itself, and so
+    /// must the ops that pile up while the peer receives and applies it.
     fn allowance(&self) -> usize {
         2 * self.largest_packet
     }
 
-    /// Drops all waiting ops of one table. If one op is missing, a sync is needed anyway.
+    /// Drops all waiting ops of the table with the longest backlog. Dropping only some would gain
+    /// nothing, because a single missing op already forces a sync.
     #[cold]
     fn drop_longest_ops(&mut self) {
         let of_ops = self.flows.iter_mut().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
@@ -303,7 +312,7 @@ impl SendQueue {
         while left > 0
             && let Some(id) = self.turns.next()
         {
-            // On a fast link everything fits, and no packet is looked at.
+            // If all flows fit into the budget, as on a fast link, no packet has to be split.
             let share = if self.flow_bytes <= left { left } else { budget / self.flows.len() };
             left = left.saturating_sub(self.serve(id, share.min(left).max(MIN_TURN), out));
         }
@@ -356,10 +365,11 @@ impl SendQueue {
         }
     }
 
-    /// Returns true if the ops of `table` before `position` have left the queue, or were dropped.
+    /// Returns true if the ops of `table` before the offset `position` were sent or dropped.
     fn have_ops_passed(&self, table: TableId, position: u64) -> bool {
         let ops = self.flows.get(&FlowId::Ops(table));
-        // After an overflow, the dropped bytes lie behind an unfinished packet, not before it.
+        // An overflow drops the bytes behind a half-sent packet. The subtraction below would count
+        // the rest of that packet as the newest bytes, and so report it as sent.
         let is_unfinished = |ops: &Flow| ops.has_overflowed && !ops.rest.is_empty();
         ops.is_none_or(|ops| !is_unfinished(ops) && ops.end - ops.len() as u64 >= position)
     }
@@ -383,13 +393,13 @@ impl SendQueue {
         !self.resumed.is_empty()
     }
 
-    /// Returns the tables that take ops again after an overflow. The caller must tell the peer of
+    /// Returns the tables that accept ops again after an overflow. The caller must tell the peer of
     /// each gap, and then call [`SendQueue::note_announced`].
     pub(super) fn take_resumed(&mut self) -> Vec<TableId> {
         mem::take(&mut self.resumed)
     }
 
-    /// Notes that messages are queued which tell the peer of this number of `gaps`.
+    /// Records that this number of `gaps` was announced. Pongs resume once all gaps are.
     pub(super) fn note_announced(&mut self, gaps: usize) {
         self.unannounced_gaps -= gaps;
     }
@@ -404,7 +414,7 @@ impl SendQueue {
     }
 }
 
-/// Measures.
+/// Sizes and statistics.
 impl SendQueue {
     /// Returns the number of bytes that wait.
     pub(super) fn len(&self) -> usize {
@@ -416,8 +426,8 @@ impl SendQueue {
         self.messages.is_empty() && self.flows.is_empty()
     }
 
-    /// Returns true if more than `limit` bytes wait that are not ops. The unfinished packets of ops
-    /// cannot be dropped either, but each table has at most one.
+    /// Returns true if more than `limit` bytes wait that are not ops. Half-sent packets of ops
+    /// cannot be dropped either, but do not count, because each table has at most one.
     pub(super) fn exceeds_undroppable(&self, limit: usize) -> bool {
         let bytes = self.len() - self.droppable_bytes;
         let of_ops = || self.flows.iter().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
@@ -444,14 +454,12 @@ impl SendQueue {
     }
 }
 
-// MERGED: Packets that wait for a socket. Small ones are copied into one buffer, large ones are
-// shared.
-
-/// A packet that can be queued for several peers.
+/// A packet that can be queued for several peers. Small packets are copied, so that many of them
+/// leave in one system call. Large packets are shared, so that they need their memory only once.
 pub(crate) enum Packet<'a> {
     /// Each queue makes a copy.
     Copied(Cow<'a, [u8]>),
-    /// All queues hold the same bytes.
+    /// All queues refer to the same bytes.
     Shared(Bytes),
 }
 
@@ -473,7 +481,7 @@ impl Packet<'_> {
     }
 }
 
-/// A queue of bytes: those of `parts`, followed by those of `tail`.
+/// A byte queue that mixes shared and copied packets. Its content is `parts`, followed by `tail`.
 #[derive(Default)]
 pub(super) struct PacketBuffer {
     parts: VecDeque<Bytes>,
@@ -482,7 +490,7 @@ pub(super) struct PacketBuffer {
     tail: Vec<u8>,
     /// Number of bytes at the start of `tail` that were consumed.
     consumed: usize,
-    /// Number of times in a row that `tail` was far too large.
+    /// Number of times in a row that `tail` was filled to less than an eighth of its capacity.
     underused: u8,
 }
 
@@ -517,7 +525,8 @@ impl PacketBuffer {
     /// The queue must not be empty, and [`PacketBuffer::consume`] must not have been called on it.
     fn split_front(&mut self, limit: usize) -> Bytes {
         if self.parts.is_empty() {
-            // The tail becomes a part. Otherwise it would grow for as long as it is never empty.
+            // Turn the tail into a part, so that its front can be split off. Otherwise the tail
+            // would keep growing for as long as the queue is never empty.
             self.push_part(Bytes::new());
         }
         let part = self.parts.front_mut().expect("the queue is not empty");
@@ -540,16 +549,16 @@ impl PacketBuffer {
         tombolo_wire::packet(&mut self.tail, encode)
     }
 
-    /// Moves all bytes of `other`, none of which were consumed, to the end.
+    /// Moves all bytes of `other` to the end. None of them may have been consumed.
     fn append(&mut self, other: &mut PacketBuffer) {
         if self.is_empty() && !other.is_empty() {
-            // Writers wait for the lock of a lane's queue, so the buffers are swapped, not copied.
+            // Swap the buffers instead of copying, because writers wait for the queue's lock.
             return std::mem::swap(self, other);
         }
         other.parts.drain(..).for_each(|part| self.push_part(part));
         other.in_parts = 0;
         self.tail.extend_from_slice(&other.tail);
-        // Also if it was empty, or a queue that is no longer used would keep its room.
+        // Call this even for an empty tail. Otherwise an unused buffer would never be freed.
         other.clear_tail();
     }
 
@@ -563,7 +572,7 @@ impl PacketBuffer {
         }
     }
 
-    /// Returns some of the first bytes; none only if the queue is empty.
+    /// Returns the first contiguous bytes. The slice is empty only if the queue is.
     pub(super) fn front(&self) -> &[u8] {
         self.parts.front().map_or(&self.tail[self.consumed..], |part| part)
     }
@@ -612,7 +621,7 @@ mod tests {
     const CACHE: TableId = TableId(1);
     const ROOMS: TableId = TableId(2);
 
-    /// The kind of a pong. The packets of the tests have letters in its place.
+    /// The frame type of a pong. The packets of the tests have letters as their frame types.
     const PONG: u8 = 10;
 
     /// Returns a function that writes a frame of the kind `label`, for a packet of `size` bytes.
@@ -630,7 +639,7 @@ mod tests {
         Packet::from(std::borrow::Cow::Owned(bytes))
     }
 
-    /// A queue, and a peer that reads it over a thin link.
+    /// A queue, and a peer that reads it over a slow link.
     #[derive(Default)]
     struct Wire {
         queue: SendQueue,

@@ -1,10 +1,19 @@
-//! Writing side of one TCP connection of a link: a bounded queue, emptied by writes that never
-//! block.
+//! The sending side of one TCP connection: a bounded queue, and non-blocking writes to the socket.
 //!
-//! The [`SendQueue`] decides which table's bytes leave next. Once bytes have left that queue,
-//! nothing can overtake them. Linux lets a socket take 4 MB, which is 1.6 s on a link of 20 Mbit/s.
-//! So the data connection keeps both stages behind the queue short: the socket takes only
-//! [`MAX_UNSENT`] bytes beyond those on their way, and a flush takes only one [`BatchSize`].
+//! Outgoing bytes pass through three stages:
+//!
+//! 1. The [`SendQueue`], which decides whose bytes leave next.
+//! 2. The [`OutBuffer`], which contains the current batch, and encrypts it.
+//! 3. The socket's send buffer in the operating system.
+//!
+//! Once bytes have left the first stage, nothing can overtake them. Linux lets a socket buffer 4
+//! MB, which takes 1.6 s on a link of 20 Mbit/s. A small write to the table `rooms` would wait that
+//! long behind a burst in the table `cache`. So the data connection keeps the later stages short:
+//! the socket accepts only [`MAX_UNSENT`] bytes beyond those in flight, and a batch has only
+//! [`BatchSize`] bytes.
+//!
+//! Any thread may call [`ConnectionWriter::flush`]. If the socket is full, the flush returns, and
+//! the link's task continues it after [`ConnectionWriter::unblocked`].
 
 use super::noise::MAX_CLEAR;
 use super::security::Sealer;
@@ -21,44 +30,50 @@ use tokio::time::Instant;
 use tombolo_core::TableId;
 use tombolo_platform::net::Stream;
 
-/// Bytes that may wait in the socket of the data connection, besides those on their way.
+/// Unsent bytes that the socket of the data connection may buffer (`TCP_NOTSENT_LOWAT`).
 const MAX_UNSENT: u32 = 64 * 1024;
 
 /// Largest [`BatchSize`] in bytes.
 const MAX_BATCH: usize = 256 * 1024;
 
-/// Backlog in bytes at which a table gets no more pieces of a sync, and a dump no more parts.
+/// Backlog in bytes at which no further piece of a table's sync, or part of a dump, is queued.
 const MAX_BULK_BACKLOG: usize = 256 * 1024;
 
-/// A lane that writes fewer bytes between two calls of [`ConnectionWriter::shrink_if_quiet`] is quiet.
+/// A connection is quiet if it writes fewer bytes than this between two calls of
+/// [`ConnectionWriter::shrink_if_quiet`].
 const QUIET_BYTES: u64 = 16 * 1024;
 
-/// Largest number of bytes that are encrypted before the socket takes them.
+/// Largest number of bytes that are encrypted ahead of the socket.
 const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 
-/// Writing side of one connection to a peer.
+/// The sending side of one connection to a peer.
 ///
-/// Writers append to the queue under a short lock and never touch the socket. A flush moves a
-/// batch from the queue to the outgoing buffer, and writes as much as the socket takes.
+/// A writer appends to `queue` under a short lock, and never touches the socket. A flush moves a
+/// batch from `queue` to `out`, and writes as much as the socket accepts.
+///
+/// Lock order: `out`, then `queue`.
 pub(crate) struct ConnectionWriter {
     stream: Stream,
     queue: Mutex<WriterQueue>,
     out: Mutex<OutBuffer>,
-    /// Wakes the lane's own task when the socket took only a part of the buffer.
+    /// Wakes the link's task when a flush has stopped at a full socket, or the connection has
+    /// failed.
     blocked: Notify,
-    /// Counters that are read without a lock: bytes in the queue, number of pushes in the queue,
-    /// and bytes that a flush has taken but not written yet. Each is changed under the lock of the
-    /// buffer that it describes.
+    /// This field and the next two can be read without a lock. They are the bytes in the queue, the
+    /// number of pushes in the queue, and the bytes in the outgoing buffer. Each changes only under
+    /// the lock of the buffer that it describes.
     queued: AtomicU64,
     queued_entries: AtomicUsize,
     in_out_buffer: AtomicU64,
+    /// Total number of bytes that the socket has accepted.
     written: AtomicU64,
-    /// True if [`ConnectionWriter::announce_gaps`] has something to do. It changes under the lock of the queue.
+    /// True if a table's overflow is waiting for [`ConnectionWriter::announce_gaps`]. It changes
+    /// only under the lock of `queue`.
     has_resumed: AtomicBool,
     failed: AtomicBool,
     /// True once the peer has closed the connection.
     closed: AtomicBool,
-    /// True once the system has given up the connection, because nothing was acknowledged.
+    /// True once the operating system has closed the connection because of the TCP timeout.
     timed_out: AtomicBool,
     /// Value of `written` at the last check for progress, and the time when it last changed.
     progress: Mutex<(u64, Instant)>,
@@ -67,16 +82,17 @@ pub(crate) struct ConnectionWriter {
 /// Result of a flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FlushResult {
-    /// The whole queue was written to the socket.
+    /// The entire queue was written to the socket.
     Empty,
-    /// The socket takes no more for now, or another thread is flushing.
+    /// The socket is full, or another thread is flushing. The remaining bytes will be written
+    /// without a further call.
     Busy,
     /// The connection is broken.
     Failed,
 }
 
 impl ConnectionWriter {
-    /// Creates the lane of a connection, which encrypts if there is a `sealer`.
+    /// Creates the writer of a connection. It encrypts if there is a `sealer`.
     pub(crate) fn new(stream: Stream, sealer: Option<Sealer>) -> ConnectionWriter {
         let sealing = sealer.map(|sealer| Ciphertext { sealer, bytes: Vec::new(), written: 0 });
         ConnectionWriter {
@@ -96,7 +112,8 @@ impl ConnectionWriter {
         }
     }
 
-    /// Makes the flows take turns on this connection. The peer must reassemble fragments.
+    /// Makes the flows take turns on this connection, and splits large packets into fragments. The
+    /// reader at the other end must reassemble the fragments.
     pub(crate) fn with_fair_queueing(mut self) -> ConnectionWriter {
         // Without the limit the link works too, but urgent packets wait in the socket.
         let _ = self.stream.limit_unsent(MAX_UNSENT);
@@ -105,20 +122,22 @@ impl ConnectionWriter {
         self
     }
 
-    /// Queues a message, encoded by `encode`, as a packet. Returns the length of its frame. If the
-    /// peer does not read, and too many messages wait for it, the connection fails.
+    /// Queues the frames that `encode` writes, ahead of all flows. Returns their length in bytes.
+    ///
+    /// If [`UNDROPPABLE_LIMIT`] is exceeded because the peer does not read, this fails the
+    /// connection and returns 0.
     pub(crate) fn push_message(&self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         self.push(None, encode)
     }
 
-    /// Does the same for a packet that waits for the turns of its `flow`.
+    /// Like [`ConnectionWriter::push_message`], but the packet waits for the turns of its `flow`.
     pub(crate) fn push_in_flow(&self, flow: FlowId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         self.push(Some(flow), encode)
     }
 
     fn push(&self, flow: Option<FlowId>, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut queue = self.queue.lock();
-        // These packets cannot be dropped like ops, because no sync makes up for them.
+        // Unlike ops, these packets cannot be dropped, because no sync would repair the loss.
         let Some(length) = queue.packets.push(flow, encode) else {
             self.fail();
             return 0;
@@ -128,8 +147,8 @@ impl ConnectionWriter {
         length
     }
 
-    /// Queues a packet of ops with `count` records of a table. If there is no room, the table with
-    /// the longest backlog loses all ops that wait.
+    /// Queues a packet with `count` records of `table`. If the queue overflows, the table with the
+    /// longest backlog loses all its waiting ops.
     pub(crate) fn push_ops(&self, table: TableId, packet: &Packet<'_>, count: u64) {
         let mut queue = self.queue.lock();
         queue.packets.push_ops(table, packet, count);
@@ -137,8 +156,8 @@ impl ConnectionWriter {
         self.update_counters(&queue);
     }
 
-    /// Queues the reply to a ping behind the waiting ops of all tables. After an overflow no reply
-    /// is sent, because it would falsely imply that all earlier ops arrived.
+    /// Queues a pong behind the waiting ops of all tables. After an overflow, pongs are discarded
+    /// until the gap is announced, because a pong would imply that all earlier ops have arrived.
     pub(crate) fn push_pong(&self, sent: u64) {
         let mut queue = self.queue.lock();
         queue.packets.push_pong(sent);
@@ -146,12 +165,14 @@ impl ConnectionWriter {
         self.update_counters(&queue);
     }
 
-    /// Returns true if a table takes ops again after an overflow, and the peer is yet to be told.
+    /// Returns true if a table accepts ops again after an overflow, and the peer has not been told
+    /// of the gap yet.
     pub(crate) fn has_resumed(&self) -> bool {
         self.has_resumed.load(Relaxed)
     }
 
-    /// Calls `announce` with each such table. It must queue the message that shows the gap.
+    /// Calls `announce` with each table that has resumed after an overflow. The callback must queue
+    /// the message from which the peer learns of the gap.
     pub(crate) fn announce_gaps(&self, mut announce: impl FnMut(TableId)) {
         let tables = {
             let mut queue = self.queue.lock();
@@ -187,21 +208,24 @@ impl ConnectionWriter {
         self.queued_entries.load(Relaxed)
     }
 
-    /// Returns true if every flow has room for more.
+    /// Returns true if the total backlog is so short that any flow may queue a sync piece.
     pub(crate) fn has_capacity(&self) -> bool {
         (self.waiting() as usize) < MAX_BULK_BACKLOG
     }
 
-    /// Returns true if a piece of a sync of `table` may be added. The table's ops count too,
-    /// because the piece would wait for them, and meanwhile occupy the window of all syncs.
+    /// Returns true if a further sync piece of `table` may be queued.
+    ///
+    /// The table's ops count as backlog too. The piece would have to wait for them, and would
+    /// meanwhile occupy the window that the syncs of all tables share.
     pub(crate) fn can_queue_piece(&self, table: TableId) -> bool {
         let packets = &self.queue.lock().packets;
-        packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table)) < MAX_BULK_BACKLOG
-            // The huge values of several tables must not add up to the limit that ends the link.
+        packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table))
+            < MAX_BULK_BACKLOG
+            // Huge values in several tables must not add up to the limit that fails the link.
             && !packets.exceeds_undroppable(UNDROPPABLE_LIMIT / 4)
     }
 
-    /// Returns the number of syncs whose own backlog leaves no room for a further piece.
+    /// Returns the number of syncs that have at least [`MAX_BULK_BACKLOG`] bytes queued.
     pub(crate) fn count_backlogged_syncs(&self) -> usize {
         let is_long = |(id, bytes): &(FlowId, usize)| {
             matches!(id, FlowId::Sync(_)) && *bytes >= MAX_BULK_BACKLOG
@@ -228,12 +252,12 @@ impl ConnectionWriter {
         self.waiting() as usize > OPS_LIMIT / 4
     }
 
-    /// Returns true if the queue is crowded, and the ops of `table` are a cause of that.
+    /// Returns true if the queue is congested, and `table` has at least an average share of it.
     pub(crate) fn is_congested_by(&self, table: TableId) -> bool {
         self.is_congested() && self.queue.lock().packets.is_heavy_user(table)
     }
 
-    /// Writes the queue, as far as the socket takes it. Never blocks.
+    /// Writes the queue, as far as the socket accepts the bytes. Never blocks.
     pub(crate) fn flush(&self) -> FlushResult {
         loop {
             // No byte is left behind: the thread that holds the lock checks the queue again after
@@ -266,7 +290,7 @@ impl ConnectionWriter {
                     if let Some(batch_size) = &mut out.batch_size {
                         batch_size.has_blocked = true;
                     }
-                    // The lane's own task resumes the flush when the socket is writable again.
+                    // The link's task resumes the flush when the socket is writable again.
                     self.blocked.notify_one();
                     return FlushResult::Busy;
                 }
@@ -286,8 +310,8 @@ impl ConnectionWriter {
         FlushResult::Failed
     }
 
-    /// Notes whether an error means that the peer closed the connection, or that the network lost
-    /// it.
+    /// Records whether an error of a read or write means that the peer has closed the connection,
+    /// or that the connection has timed out.
     pub(crate) fn note_error(&self, error: &io::Error) {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         let kinds = [BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof];
@@ -299,14 +323,15 @@ impl ConnectionWriter {
         }
     }
 
-    /// Returns true if the peer closed the connection, as the system does for a process that ends.
+    /// Returns true if the peer has closed the connection. Its operating system also does that when
+    /// the process ends, so this suggests a crash rather than a partition.
     pub(crate) fn is_closed(&self) -> bool {
         // Only the first read or write reports the timeout. Later ones fail as if the peer had
         // closed.
         self.closed.load(Relaxed) && !self.has_timed_out()
     }
 
-    /// Returns true if the system gave up the connection, because the peer acknowledged nothing.
+    /// Returns true if the operating system has closed the connection because of the TCP timeout.
     pub(crate) fn has_timed_out(&self) -> bool {
         self.timed_out.load(Relaxed)
     }
@@ -335,11 +360,11 @@ impl ConnectionWriter {
         false
     }
 
-    /// Has the lane free its large buffers, if it has written little since the last call.
+    /// Makes the next flush free the large buffers, if little was written since the previous call.
     ///
-    /// After a burst of writes a few buffers keep up to 1 MiB each for the next burst. The next
-    /// flush frees them, which on an idle link is that of a ping. This function cannot do so
-    /// itself: a thread that locks the outgoing buffer must also write what others queue meanwhile.
+    /// After a burst of writes, a few buffers keep up to 1 MiB each for the next burst. On an idle
+    /// link, the next ping causes the flush that frees them. This function cannot free them itself:
+    /// a thread that locks `out` must also write what other threads queue meanwhile.
     pub(crate) fn shrink_if_quiet(&self) {
         let mut queue = self.queue.lock();
         let written = self.written.load(Relaxed);
@@ -358,21 +383,22 @@ impl ConnectionWriter {
         progress.1.elapsed()
     }
 
-    /// Sets the time after which the system gives up the connection if the peer takes nothing.
+    /// Sets the TCP timeout: the operating system closes the connection if the peer accepts no
+    /// bytes for that long. `None` switches the timeout off.
     pub(crate) fn set_timeout(&self, timeout: Option<Duration>) {
         // An error means that the connection is closed already.
         let _ = self.stream.set_timeout(timeout);
     }
 
-    /// Closes the connection in both directions, even if other owners still hold the lane. Bytes
-    /// that the socket has taken are still sent.
+    /// Shuts the socket down in both directions, even if other references to the writer remain.
+    /// Bytes that the socket has already accepted are still sent.
     pub(crate) fn shut(&self) {
         // An error means that the connection is closed already.
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
-    /// Waits until a flush has been cut short and the socket takes more. Returns false once the
-    /// connection is broken.
+    /// Waits until a flush has stopped at a full socket, and the socket is writable again. Returns
+    /// false once the connection is broken.
     pub(crate) async fn unblocked(&self) -> bool {
         self.blocked.notified().await;
         !self.failed.load(Relaxed) && self.stream.writable().await.is_ok()
@@ -382,11 +408,12 @@ impl ConnectionWriter {
 #[derive(Default)]
 struct WriterQueue {
     packets: SendQueue,
-    /// Number of pushes that are in the queue. Each stands for a writer or a request.
+    /// Number of pushes since a flush last took a batch. Each stands for a write or a request.
     entries: usize,
-    /// The value of [`ConnectionWriter::written`] at the last call of [`ConnectionWriter::shrink_if_quiet`].
+    /// The value of [`ConnectionWriter::written`] at the last call of
+    /// [`ConnectionWriter::shrink_if_quiet`].
     written_before: u64,
-    /// True if the next flush that empties the lane is to free its large buffers.
+    /// True if the next flush that empties the queue should free the large buffers.
     should_shrink: bool,
 }
 
@@ -398,7 +425,7 @@ struct BatchSize {
     bytes: usize,
     /// True if the queue had more than `bytes` when the last batch was taken.
     was_full: bool,
-    /// True if the socket has refused a write of the last batch.
+    /// True if the socket was full at some point during the last batch.
     has_blocked: bool,
 }
 
@@ -414,13 +441,13 @@ impl BatchSize {
     }
 }
 
-/// Outgoing buffer: bytes that were taken from the queue and are being written to the socket.
+/// The outgoing buffer: bytes that have left the queue, and are being written to the socket.
 #[derive(Default)]
 struct OutBuffer {
     /// Bytes that are neither written nor encrypted yet.
     packets: PacketBuffer,
     sealing: Option<Ciphertext>,
-    /// `None` if each flush takes the whole queue, so that no packet is fragmented.
+    /// `None` if each flush takes the entire queue, so that no packet is fragmented.
     batch_size: Option<BatchSize>,
 }
 

@@ -1,4 +1,8 @@
-//! Rust values as a table's bytes, and fields inside of values.
+//! Converts between Rust keys and values and the bytes that a table stores.
+//!
+//! Each typed handle has a [`Codec`], which chooses among the formats of [`tombolo_node::encoding`]
+//! by the table's kind and encoding. A write also checks that its bytes decode to the original
+//! value; see [`read_back`]. A lookup stores nothing, and skips that check.
 
 pub(crate) mod packed;
 pub(crate) mod plain;
@@ -37,20 +41,22 @@ pub(crate) fn is_value<V>(stored: &[u8], wanted: &[u8]) -> bool
 where
     V: Serialize + DeserializeOwned,
 {
-    // Re-encoding gives the stored value the fields and the order of this version of the program.
+    // Re-encoding gives the stored value the fields and the order of this version of the
+    // application.
     let again = || msgpack::encode(Vec::new(), &decode_value::<V>(stored).ok()?).ok();
     stored == wanted || again().is_some_and(|again| read::is_same(&again, wanted))
 }
 
-/// Encoding of a table's keys and values as MessagePack, except for the keys of an ordered table:
-/// their bytes compare like the keys. A table's kind never changes.
+/// Encodes and decodes the keys and values of one table. The format is MessagePack, except for the
+/// keys of a sorted table, whose bytes compare like the keys. A table's kind never changes, so a
+/// codec stays valid.
 ///
 /// Encoding for a write fails unless the key or value would [`read_back`] as it was written.
 #[derive(Clone)]
 pub(crate) struct Codec {
     table: Arc<str>,
     kind: Kind,
-    /// True in a table of bytes, which has the [`plain`] forms instead.
+    /// True if the table has `encoding=bytes`, and so uses the [`plain`] format instead.
     is_plain: bool,
 }
 
@@ -91,8 +97,9 @@ impl Codec {
         self.encode_key::<K, Q>(Vec::with_capacity(KEY_CAPACITY), key)
     }
 
-    /// Calls `read_key` with the bytes of a key, without an allocation. `None` if it cannot be encoded,
-    /// and so cannot be in the table. A lookup stores nothing, so the key is not read back.
+    /// Calls `read_key` with the bytes of a key, in a reused buffer. Returns `None` if the key
+    /// cannot be encoded, and so cannot be in the table. A lookup stores nothing, so the key is not
+    /// read back.
     #[inline]
     pub(crate) fn with_key<K, Q, R>(&self, key: &Q, read_key: impl FnOnce(&[u8]) -> R) -> Option<R>
     where
@@ -117,7 +124,8 @@ impl Codec {
         P: Serialize + ?Sized,
     {
         if self.is_plain {
-            // Only text has prefixes there: JSON does not sort like its value.
+            // In the plain format only text has prefixes, because JSON does not sort like its
+            // value.
             let Ok(serde_json::Value::String(text)) = serde_json::to_value(part) else {
                 return Err(encode_error(
                     "key",

@@ -1,16 +1,16 @@
-//! Many records, encoded into one buffer.
+//! Encodes the records of a bulk write, such as `insert_many`, into one buffer.
 
 use super::{Codec, EncodeError, EncodesAs, KEY_CAPACITY, VALUE_CAPACITY};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::mem::take;
 
-/// Largest capacity to reserve in advance, in bytes. The length of the first record is the estimate
-/// for the others.
+/// Largest capacity that is reserved in advance, in bytes. The reservation is an estimate from the
+/// size of the first record.
 const MAX_RESERVED_BYTES: usize = 1024 * 1024;
 
-/// Encoded records, one after the other. They take two allocations in all: hundreds of small ones
-/// per call would exhaust the allocator's caches.
+/// Encoded records, stored back to back. All of them together need only two buffers. Hundreds of
+/// small allocations in one call would exhaust the allocator's caches.
 #[derive(Default)]
 pub(crate) struct PackedRecords {
     bytes: Vec<u8>,
@@ -40,8 +40,8 @@ impl PackedRecords {
         Ok(packed)
     }
 
-    /// Packs one record. If that fails, the buffer is lost, and this `PackedRecords` must not be used any
-    /// more.
+    /// Packs one record. If that fails, the buffer is lost, and this `PackedRecords` must not be
+    /// used any more.
     pub(crate) fn push<K, V, Q, W>(
         &mut self,
         codec: &Codec,

@@ -60,8 +60,9 @@ where
     Ok(bytes)
 }
 
-/// Returns the first of `stored` that encodes the same value as `bytes`, or else `bytes`. The two
-/// can differ in the order of a hash map, or in the fields of another version of the program.
+/// Returns the first of the `stored` elements that encodes the same value as `bytes`, or else
+/// `bytes`. Equal values can have different bytes: a hash map may be in another order, and another
+/// version of the application may have written other fields.
 pub(crate) fn stored_like<T: Serialize + DeserializeOwned>(
     bytes: Box<[u8]>,
     mut stored: impl Iterator<Item: Deref<Target = [u8]>>,

@@ -327,8 +327,6 @@ impl ser::SerializeMap for CollectionDigest {
     }
 }
 
-// MERGED: Borrowed forms of keys and values.
-
 /// A type that encodes to the same bytes as its borrowed form `B`, such as `String` and `str`.
 ///
 /// Table methods accept keys and values in any such form, as a `HashMap` does with
@@ -395,8 +393,6 @@ encodes_as! {
     [T: ?Sized] Arc<T> => T;
     [B: ToOwned + ?Sized] Cow<'_, B> => B;
 }
-
-// MERGED: Values in a compact format.
 
 /// A wrapper that stores a value in the compact
 /// [postcard](https://postcard.jamesmunns.com/wire-format) format. Use it if a table's size or

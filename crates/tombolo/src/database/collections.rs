@@ -1,4 +1,6 @@
-//! Maps.
+//! The collections of a database whose elements have names: [`Map`], [`Set`] and [`SortedSet`].
+//!
+//! A read decodes the elements in this node's copy. A write is one [`Edit`]; see [`super::key`].
 
 use super::key::{flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
@@ -104,8 +106,6 @@ impl<K: DeserializeOwned> Map<K, i64> {
     }
 }
 
-// MERGED: Sets.
-
 handle! {
     /// A set in a [`Database`](crate::Database), like a Redis set. Two members are equal if their
     /// encoded bytes are equal.
@@ -169,8 +169,6 @@ impl<T: DeserializeOwned> Set<T> {
         )
     }
 }
-
-// MERGED: Sorted sets.
 
 handle! {
     /// A set in a [`Database`](crate::Database) whose members are sorted by score, like a Redis

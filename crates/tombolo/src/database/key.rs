@@ -1,4 +1,9 @@
-//! A key of a database, as the handles of the types use it.
+//! The code that the handles of a database's data types share.
+//!
+//! A handle such as `Map` or `List` is a [`KeyHandle`] plus Rust types. A method of the handle
+//! encodes its arguments as an [`Edit`], and the `KeyHandle` turns that edit into a [`Write`]. For
+//! example, `counter.add(5)` becomes `Edit::Add(5)`, and the [`Output`] function [`number`] decodes
+//! the new count from the result.
 
 use crate::codec::{DecodeError, EncodeError, plain};
 use crate::typed::{Source, Write, WriteCall, WriteOptions};
@@ -16,7 +21,7 @@ use tombolo_node::encoding::error::decode_error;
 use tombolo_node::{Ack, RawTable, ReadError};
 use tombolo_platform::timer::{sleep, timeout};
 
-/// Pause between two attempts of a wait that finds no majority.
+/// Delay before a blocking call tries again after its strict database had no majority.
 const NO_MAJORITY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A key of a database, with the options of its writes.
@@ -43,10 +48,10 @@ pub(super) fn ranks(bounds: impl RangeBounds<usize>, len: usize) -> Range<usize>
     start.min(end)..end
 }
 
-/// The function that makes the output of a write from the result of its operation.
+/// Converts the result of an operation to the output of its [`Write`].
 pub(super) type Output<T> = fn(&KeyHandle, AtomicResult) -> Result<T, WriteError>;
 
-/// Returns the number that a change has returned.
+/// Decodes the number that an operation has returned. No result counts as the default, such as 0.
 pub(super) fn number<T: DeserializeOwned + Default>(
     target: &KeyHandle,
     result: AtomicResult,
@@ -55,17 +60,18 @@ pub(super) fn number<T: DeserializeOwned + Default>(
     Ok(result.map(|digits| target.decode(&digits)).transpose()?.unwrap_or_default())
 }
 
-/// Returns true if a change has returned 1.
+/// Returns true if an operation has returned 1.
 pub(super) fn flag(target: &KeyHandle, result: AtomicResult) -> Result<bool, WriteError> {
     Ok(number::<u8>(target, result)? == 1)
 }
 
-/// Returns true if the condition of a change has held.
+/// Returns true if the condition of an operation was met.
 pub(super) fn is_done(_: &KeyHandle, result: AtomicResult) -> Result<bool, WriteError> {
     Ok(matches!(result, AtomicResult::Done(_)))
 }
 
-/// Returns an operation, and the one that gives its key an expiry in the same step.
+/// Applies `expiry` to the key that `op` writes. Returns `op`, followed by a second operation if
+/// `op` cannot set an expiry itself.
 pub(super) fn expiring(mut op: AtomicOp, expiry: Expiry) -> Vec<AtomicOp> {
     let key = match &mut op.edit {
         Edit::Put { expiry: own, .. } | Edit::Expire(own) => {
@@ -81,7 +87,7 @@ pub(super) fn expiring(mut op: AtomicOp, expiry: Expiry) -> Vec<AtomicOp> {
 }
 
 impl KeyHandle {
-    /// Returns the members that `source` shows.
+    /// Reads the elements of the key's collection from `source`.
     pub(super) fn members(
         &self,
         source: &impl Source,
@@ -91,7 +97,7 @@ impl KeyHandle {
         found.or(Err(ReadError::OtherType))
     }
 
-    /// Returns the string that `source` shows.
+    /// Reads and decodes the key's string from `source`.
     pub(super) fn string<T: DeserializeOwned>(
         &self,
         source: &impl Source,
@@ -105,7 +111,8 @@ impl KeyHandle {
         WriteCall(&self.raw, name, WriteOptions::new(self.ack, self.timeout))
     }
 
-    /// Returns the write of a change that any node may make, unless the database is ordered.
+    /// Returns an unconditional write. It is applied on this node if the database is `eventual`,
+    /// and otherwise on the leader.
     pub(super) fn edit<T: 'static>(
         &self,
         call: &'static str,
@@ -115,7 +122,8 @@ impl KeyHandle {
         self.edit_if(call, (Order::Table, Expect::Anything), edit, output)
     }
 
-    /// Returns the write of a change that is made if the key is as expected.
+    /// Returns a write that is applied only if the key meets `expect`. `order` says where it is
+    /// executed.
     pub(super) fn edit_if<T: 'static>(
         &self,
         call: &'static str,
@@ -129,7 +137,8 @@ impl KeyHandle {
         })
     }
 
-    /// Returns the write of an operation, which `run` makes unless a transaction does.
+    /// Returns the write of `op`. If the write is awaited, `run` executes it. If it is added to a
+    /// transaction, the transaction applies `op`, and `output` converts the result.
     pub(super) fn write<T: 'static, F>(
         &self,
         call: &'static str,
@@ -177,8 +186,12 @@ impl KeyHandle {
         AtomicOp::new(&self.key[..], edit)
     }
 
-    /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
-    /// [line](tombolo_node::KeyWatch::in_line) `queue`. `is_here` says if this node has that.
+    /// Repeats `attempt` until it returns a value, for at most `limit`. This is the loop of a
+    /// blocking call such as `BLPOP`.
+    ///
+    /// Between attempts, the call waits for the key to change, in the wait queue `queue` if there
+    /// is one. `is_here` returns true if this node's copy already has a value to take. The call
+    /// then retries after a short delay, because no further change may come.
     pub(super) async fn wait<T, F>(
         &self,
         limit: Duration,
@@ -190,7 +203,7 @@ impl KeyHandle {
         F: Future<Output = Result<Option<T>, WriteError>>,
     {
         let begun = Instant::now();
-        // Watched first, so that no element is missed that comes during an attempt.
+        // Start watching first, so that an element that arrives during an attempt is not missed.
         let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(queue);
         loop {
             match attempt().await {
@@ -202,7 +215,8 @@ impl KeyHandle {
                 ended => return ended,
             }
             let left = limit.saturating_sub(begun.elapsed());
-            // Only the wait has a limit: a move that was cut short would not name its element.
+            // The timeout covers only the wait. If an attempt were cancelled, it could move an
+            // element without returning it.
             if left.is_zero() || timeout(left, watch.next_attempt(is_here())).await.is_err() {
                 return Ok(None);
             }
@@ -210,7 +224,7 @@ impl KeyHandle {
     }
 }
 
-/// Returns the change that writes a string in place of the key's value.
+/// Returns the edit that replaces the key's value by a string.
 pub(super) fn put(value: Box<[u8]>) -> Edit {
     Edit::Put { value, expiry: Expiry::Default }
 }
@@ -255,7 +269,7 @@ macro_rules! handle {
             }
         }
 
-        /// The key as a whole.
+        /// Operations on the entire key.
         impl<$($of),*> $name<$($of),*> {
             pub(super) fn new(target: super::key::KeyHandle) -> Self {
                 $name { target, source: (), types: std::marker::PhantomData }

@@ -1,4 +1,8 @@
-//! Lists.
+//! [`List`], a database's list or queue.
+//!
+//! A pop needs more care than other writes, because its future may be dropped after the leader has
+//! removed the element. The node keeps such an element, and either gives it to the next pop of the
+//! same key or puts it back. So each pop first checks for an element that a cancelled pop has left.
 
 use super::key::{KeyHandle, expiring, flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
@@ -182,7 +186,8 @@ impl<T: DeserializeOwned + 'static> List<T> {
         Edit::MoveTo(other.target.key[..].into())
     }
 
-    /// Returns the write that pops or moves an element, and waits for one for `limit`.
+    /// Returns the write that pops or moves an element. With a `limit`, the write waits that long
+    /// for an element to arrive.
     fn take(
         &self,
         call: &'static str,

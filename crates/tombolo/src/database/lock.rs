@@ -1,4 +1,11 @@
-//! Locks with a lease.
+//! Distributed locks with a lease, built like the single-instance lock of Redis.
+//!
+//! To acquire the lock `jobs`, node A asks the leader to create that key with a unique token and a
+//! TTL, unless the key exists. A background task renews the TTL; see [`LeaseTerm`]. If A crashes,
+//! the key expires, and node B can acquire the lock.
+//!
+//! Invariant: a guard renews or deletes the key only if the key still contains the guard's token.
+//! So a guard whose lease has expired cannot release the lock of the next holder.
 
 use super::key::KeyHandle;
 use crate::lease::LeaseTerm;
@@ -10,7 +17,7 @@ use tombolo_node::{Ack, WriteError, debug_as};
 use tombolo_platform::timer::sleep;
 use tracing::Instrument;
 
-/// Shortest and longest pause between two attempts to get a lock.
+/// First and longest delay between two attempts to acquire a lock. The delay doubles each time.
 const ACQUIRE_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
 /// A distributed lock that expires if its holder stops renewing it, from
@@ -127,7 +134,7 @@ impl Lock {
     }
 }
 
-/// The key of a lock, and the value by which it knows one guard.
+/// The key of a lock, and the unique token that the key contains while one guard holds the lock.
 #[derive(Clone)]
 struct LockHolder {
     target: KeyHandle,
@@ -135,7 +142,7 @@ struct LockHolder {
 }
 
 impl LockHolder {
-    /// Makes a change if the guard holds the lock. Returns false if it does not.
+    /// Applies `edit` to the key if the guard still holds the lock. Returns false if it does not.
     async fn edit(self, edit: Edit) -> Result<bool, WriteError> {
         let KeyHandle { raw, ack, timeout, .. } = &self.target;
         let ops = [AtomicOp { expect: Expect::Value(self.token), ..self.target.op(edit) }];
@@ -151,7 +158,7 @@ impl LockHolder {
 pub struct LockGuard {
     /// `None` once there is nothing to release.
     holder: Option<LockHolder>,
-    /// `None` while the lock is asked for, or released.
+    /// `None` while the lock is being acquired or released.
     term: Option<LeaseTerm>,
     fencing_token: Option<u64>,
 }

@@ -151,7 +151,9 @@ impl Database {
 
     /// Returns a handle for the lock at `key`. This does not acquire the lock.
     pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
-        // A holder changes only its own token, which a guard may take for the other node's.
+        // Use a handle without the guard of an `on_node_down` hook. A lock holder changes only its
+        // own token, but the guard could mistake that token for a new record of the node that went
+        // down.
         let raw = if self.raw.is_guarded() { self.raw.lend() } else { self.raw.clone() };
         Lock { target: KeyHandle { raw, ..self.target(key) } }
     }

@@ -1,4 +1,6 @@
-//! Streams.
+//! [`Stream`], a database's append-only log with consumer groups.
+//!
+//! The leader executes every write to a stream, and returns its result in the postcard format.
 
 use super::key::{KeyHandle, handle};
 use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
@@ -9,7 +11,8 @@ use std::time::Duration;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Order, StreamId};
 use tombolo_node::{ReadError, WriteError};
 
-/// Entries with their ids. One whose fields are of other types does not hide the rest.
+/// Entries with their ids. Each entry is decoded separately, so that one with other types does not
+/// hide the rest.
 type Entries<K, V> = Vec<(StreamId, Result<Vec<(K, V)>, DecodeError>)>;
 
 handle! {
@@ -212,7 +215,8 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         self.target.edit_if(call, (Order::Leader, Expect::Anything), edit, |_, it| result_of(it))
     }
 
-    /// Returns the write that gives entries to a consumer, and waits for some for `limit`.
+    /// Returns the write that delivers entries to a consumer. With a `limit`, the write waits that
+    /// long for entries to arrive.
     fn entries(
         &self,
         call: &'static str,
@@ -245,10 +249,11 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
     }
 }
 
-/// Entries with the names and values of their fields, alternating.
+/// Encoded entries. The names and values of each entry's fields alternate.
 type DeliveredEntries = Vec<(StreamId, Vec<Vec<u8>>)>;
 
-/// Makes a change that gives entries to a consumer.
+/// Executes the operations that deliver entries to a consumer. If a cancelled call of the same
+/// consumer has left entries that are still pending for it, returns those instead.
 async fn deliver_entries(
     KeyHandle { raw, key, .. }: &KeyHandle,
     group: &[u8],

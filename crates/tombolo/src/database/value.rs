@@ -1,4 +1,4 @@
-//! Single values.
+//! The data types that Redis clients see as strings: [`Value`] and [`Counter`].
 
 use super::key::{handle, is_done, number, put};
 use crate::codec::{EncodesAs, plain};
@@ -45,8 +45,6 @@ impl<T: DeserializeOwned> Value<T> {
         self.target.edit_if("insert_new", (Order::Leader, Expect::NewKey), put, is_done)
     }
 }
-
-// MERGED: Counters.
 
 handle! {
     /// An integer in a [`Database`](crate::Database) that any node can increment. Concurrent

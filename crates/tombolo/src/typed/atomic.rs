@@ -1,4 +1,9 @@
-//! Atomic operations on typed tables (rule 12).
+//! Atomic operations on single keys of typed tables (rule "Requests to the leader").
+//!
+//! A Rust closure cannot be sent to the leader, so methods such as `update` use compare-and-swap.
+//! For example, node B reads 5 from its copy, computes 6, and asks the leader to write 6 if the key
+//! still contains 5. If the key contains 7 by then, the leader replies with 7, and B calls the
+//! closure again. The loop ends with [`Refused::Contended`] when the timeout has passed.
 
 use super::{Source, Table, Transaction, Write, WriteOptions};
 use crate::codec::{DecodeError, EncodeError, EncodesAs};
@@ -82,7 +87,8 @@ where
     ) -> Result<bool, WriteError> {
         let begun = Instant::now();
         let limit = options.timeout;
-        // A refusal rests on this node's copy alone, which must be current in a strict table.
+        // If the condition fails, the leader is never asked. So in a strict table, this node's copy
+        // must be up to date.
         self.raw.barrier(limit).await?;
         let mut current = self.stored(&(), key);
         loop {
@@ -295,7 +301,8 @@ where
     async fn take_value(&self, key: &[u8], options: WriteOptions) -> Result<Option<V>, WriteError> {
         options.refuse_lease()?;
         let delete = AtomicOp::new(key, Edit::Delete);
-        // A value that was written meanwhile has replaced the inherited one.
+        // Return the value that a cancelled `take` has removed, unless the key has been written
+        // again since.
         if let Some(value) = self.raw.inherit(&delete).await
             && self.raw.read(key, |record| record.is_none())
         {
@@ -329,7 +336,8 @@ where
         let mut current = self.initial_value(key, options).await?;
         loop {
             let new = change(self.decoded(key, current.as_deref())?);
-            // The leader also confirms a value that stays, because this copy may be outdated.
+            // Ask the leader even if the value is unchanged, because this node's copy may be
+            // outdated.
             let op = self.replacing(key, current, new.as_ref(), options)?;
             options.timeout = limit.saturating_sub(begun.elapsed());
             match self.execute(op, options).await? {
@@ -342,7 +350,8 @@ where
         }
     }
 
-    /// Returns the operation that writes `new`, if the key still `current` these bytes.
+    /// Returns the operation that writes `new`, provided that the key still contains the bytes
+    /// `current`.
     fn replacing(
         &self,
         key: &[u8],
@@ -392,14 +401,16 @@ where
         source.value(&self.raw, key, |value| value.into())
     }
 
-    /// Returns the value to start from. If that is outdated, the leader returns the current one.
+    /// Returns this node's value of the key, for the first attempt. If that value is outdated, the
+    /// leader replies with the current one.
     async fn initial_value(
         &self,
         key: &[u8],
         it: WriteOptions,
     ) -> Result<Option<Box<[u8]>>, WriteError> {
         if self.raw.is_strict() && self.decoded(key, self.stored(&(), key).as_deref()).is_err() {
-            // Only the leader can tell if the key still holds that value.
+            // Before a decoding error is returned, make sure that the key still contains that
+            // value.
             self.raw.barrier(it.timeout).await?;
         }
         Ok(self.stored(&(), key))

@@ -1,4 +1,8 @@
-//! Typed bags.
+//! [`Bag`], a typed table in which each key has a set of values (rule "Bags").
+//!
+//! Each value is a record of its own, whose stored key is composed of the bag's key and the value,
+//! or the value's secondary key. So nodes can add values to one key concurrently without a
+//! conflict. The code calls the values of a bag *objects*.
 
 use super::iter::{Iter, PageSource};
 use super::write::KeyWrite;
@@ -184,7 +188,7 @@ where
         encoded: Result<PackedRecords, EncodeError>,
     ) -> Write<'static> {
         self.table.call(call).each(encoded, RawTable::object_size, |target, key, object| {
-            // A lease lives in one process, so it has written no object in another form.
+            // A lease belongs to one process, so all its objects have this version's encoding.
             if target.removes_only_leased {
                 return target.execute(AtomicOp::new(key, Edit::RemoveMember(object.into())));
             }
@@ -200,8 +204,8 @@ where
         })
     }
 
-    /// Returns the objects of a key that read as `object`, although another version of the program
-    /// wrote them with other fields.
+    /// Returns the stored objects of a key that decode to the same value as `object`, although
+    /// another version of the application may have written them with other fields.
     fn in_other_forms(raw: &RawTable, key: &[u8], object: &[u8]) -> Vec<Vec<u8>> {
         let mut objects = raw.objects(key);
         objects.retain(|stored| is_value::<V>(stored, object));
@@ -209,7 +213,7 @@ where
     }
 }
 
-/// Reads: local, without the lock of the table, without an await.
+/// Reads use this node's copy of the bag. They take no lock and send no message.
 impl<K, V> Bag<K, V>
 where
     K: Serialize + DeserializeOwned,

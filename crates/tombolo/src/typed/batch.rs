@@ -164,7 +164,7 @@ where
     }
 }
 
-/// Returns the operations of a batch. Values without an expiry of their own get that of the write.
+/// Returns the operations of a batch. Values without their own expiry get the expiry in `options`.
 fn operations(batch: &RawBatch, options: WriteOptions) -> Result<Vec<AtomicOp>, WriteError> {
     let mut ops = batch.operations()?;
     for op in &mut ops {

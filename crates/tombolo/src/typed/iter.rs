@@ -1,4 +1,8 @@
-//! Iterates over a table in pages, while others write.
+//! Iterates over a table while others write to it.
+//!
+//! An iterator holds no lock between two items. It copies a page of records at a time, and
+//! remembers where to continue: a scan cursor in an unsorted table, or the last key in a sorted
+//! one.
 
 use crate::codec::{Codec, DecodeError};
 use std::collections::VecDeque;

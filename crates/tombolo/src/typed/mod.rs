@@ -1,4 +1,9 @@
-//! Tables of Rust types.
+//! [`Table`] and [`Bag`], the tables whose keys and values are Rust types.
+//!
+//! A typed handle is a [`RawTable`] of bytes, plus a [`Codec`] and the default options of its
+//! writes. This file has the handle itself, its leases and its conflicts. The other methods are in
+//! `read`, `write`, `atomic`, `batch` and `transaction`. All writing methods return a [`Write`],
+//! which `pending` explains.
 
 mod atomic;
 mod bag;
@@ -215,8 +220,6 @@ impl<K, V> Table<K, V> {
     }
 }
 
-// MERGED: Removing the records that name a node, once that node is down.
-
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -262,8 +265,6 @@ where
         });
     }
 }
-
-// MERGED: The conflicts of a typed table.
 
 /// Methods for conflicts, which arise when nodes concurrently write different values to one key.
 ///

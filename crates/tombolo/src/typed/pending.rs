@@ -1,4 +1,15 @@
-//! Writes as futures.
+//! [`Write`], the future that every writing method returns.
+//!
+//! A call such as `table.insert("a", &1)` only encodes its arguments. The caller can then change
+//! the options, as in `.ttl(minute).ack(Ack::Local)`, and either await the write or add it to a
+//! transaction.
+//!
+//! So a method gives [`WriteCall::write`] its encoded data and two closures: `run` executes the
+//! write by itself, and `join` applies it within a transaction. [`WriteState`] stores them until
+//! one is called.
+//!
+//! Invariant: nothing is written before the first poll, and at most one of the two closures is
+//! called.
 
 use super::Transaction;
 use crate::lease::{self, Lease};
@@ -21,7 +32,7 @@ pub(crate) struct WriteOptions {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
     /// True if the caller set a timeout for this write. That timeout also covers the wait for a
-    /// paused or unfilled table.
+    /// table that is paused or in its initial sync.
     has_own_timeout: bool,
     pub(crate) expiry: Expiry,
     /// True if the caller has chosen an expiry, which may be none.
@@ -49,8 +60,9 @@ impl WriteOptions {
         self.expiry != Expiry::Default
     }
 
-    /// Calls `write` when it is this writer's turn. A timeout of the caller limits that wait, and
-    /// is then reduced by it.
+    /// Waits until the table accepts writes and earlier waiting writers are done, and then calls
+    /// `write`. If the caller has set a timeout, that timeout limits the wait, and the time spent
+    /// is subtracted from it.
     #[inline]
     pub(super) async fn in_turn<R>(
         &mut self,
@@ -119,8 +131,8 @@ impl WriteOptions {
 }
 
 pin_project_lite::pin_project! {
-    /// State of a write: its data and closures before the first poll, a future after it. Both share
-    /// one allocation.
+    /// The state of a write: its data and closures before the first poll, and its future
+    /// afterwards. Both states share one allocation.
     #[project = Stage]
     enum WriteState<D, R, J, F> {
         Planned { plan: Option<(D, R, J)> },
@@ -128,8 +140,9 @@ pin_project_lite::pin_project! {
     }
 }
 
+/// A [`WriteState`] without the types of its data and closures.
 trait DynWrite<T, E>: Send {
-    /// Begins the write with these options, unless it has begun, and polls it.
+    /// Starts the write with these options, unless it has already started, and polls it.
     fn poll_write(
         self: Pin<&mut Self>,
         options: WriteOptions,
@@ -236,7 +249,8 @@ impl<T, E> fmt::Debug for Write<'_, T, E> {
     }
 }
 
-/// The call that has made a write: its table, its name, and the defaults of its handle.
+/// The method call that creates a [`Write`]: the table, the method's name for tracing, and the
+/// default options of the handle.
 pub(crate) struct WriteCall<'t>(
     pub(crate) &'t RawTable,
     pub(crate) &'static str,
@@ -244,7 +258,8 @@ pub(crate) struct WriteCall<'t>(
 );
 
 impl WriteCall<'_> {
-    /// Returns a write of `data`. Either `run` makes it by itself, or `join` in a transaction.
+    /// Returns a write of `data`. If the write is awaited, `run` executes it. If it is added to a
+    /// transaction, `join` applies it.
     #[inline]
     pub(crate) fn write<'a, T, E, D: Send + 'a, F>(
         self,
@@ -264,7 +279,7 @@ impl WriteCall<'_> {
         }
     }
 
-    /// Returns a write that cannot be a part of a transaction.
+    /// Returns a write that panics if it is added to a transaction.
     pub(crate) fn write_standalone<'a, T, E, F>(
         self,
         run: impl FnOnce(RawTable, WriteOptions) -> F + Send + 'a,
@@ -382,7 +397,8 @@ impl<T, E> Write<'_, T, E> {
         if keeps { self.keep_ttl() } else { self }
     }
 
-    /// Makes the write in a transaction, whose options `outer` apply where the write has none.
+    /// Applies the write within a transaction. The transaction's lease and expiry, in `outer`,
+    /// apply unless the write has its own.
     pub(super) fn join(mut self, outer: WriteOptions, within: Transaction<'_>) -> Result<T, E> {
         self.options.lease = self.options.lease.or(outer.lease);
         if !self.options.has_own_expiry {

@@ -1,4 +1,8 @@
-//! Reading a typed table.
+//! The reads of a typed table: single keys, iteration, and the ranges and prefixes of a sorted
+//! table.
+//!
+//! The reads of single keys are generic over a [`Source`], so that the same methods work on the
+//! table and inside a transaction.
 
 use super::iter::{Decode, Iter, PageSource, Range};
 use super::{Source, Table};
@@ -250,8 +254,6 @@ impl Ref<'_> {
     }
 }
 
-// MERGED: Typed tables in the order of their keys.
-
 /// Range reads, for tables that are [sorted](crate::Definition::sorted) by key.
 ///
 /// Keys sort as a derived `Ord` would sort them: numbers by value, strings and lists
@@ -312,8 +314,6 @@ where
         Ok(Range::new(self.source(Codec::pair), from, to))
     }
 }
-
-// MERGED: Prefixes of keys in ordered tables.
 
 /// Says that a key type can be searched by a prefix of type `P`, in [`Table::prefix`].
 ///

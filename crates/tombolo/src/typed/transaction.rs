@@ -1,4 +1,12 @@
-//! Transactions, on tables and on databases.
+//! Optimistic transactions on tables and databases.
+//!
+//! The application's closure runs on this node, and gets a [`Transaction`]. That handle records
+//! what the closure reads, and buffers what it writes. If another writer has changed a key that was
+//! read, the commit is refused, and the closure runs again.
+//!
+//! Transactions have no reads and writes of their own. [`Transaction::read`] returns a copy of an
+//! ordinary handle with the transaction as its [`Source`], and [`Transaction::write`] takes an
+//! ordinary [`Write`].
 
 use super::Table;
 use super::pending::{Write, WriteCall, WriteOptions};
@@ -31,7 +39,7 @@ struct Attempt<'r, 'a> {
     at: RefCell<&'r mut data::Transaction<'a>>,
 }
 
-/// A [`Attempt`] without its lifetimes.
+/// An [`Attempt`] as a trait object, so that [`Transaction`] needs only one lifetime parameter.
 trait DynAttempt {
     fn with(&self, work: &mut dyn FnMut(&mut data::Transaction<'_>));
 }

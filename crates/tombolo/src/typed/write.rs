@@ -1,4 +1,11 @@
-//! Writing to a typed table.
+//! The unconditional writes of typed tables and bags, such as `insert` and `remove`.
+//!
+//! Such a write can take three paths. In an `eventual` table it is applied on this node at once,
+//! which is the fast path. In a table with a leader, it is forwarded as a list of operations. And
+//! in a transaction, those operations are applied to the transaction.
+//!
+//! Each method describes its write only once, as a closure that calls a [`WriteTarget`]. The target
+//! either applies each call directly, or collects the operations.
 
 use super::pending::{WriteCall, WriteOptions};
 use super::{Table, Write};
@@ -161,18 +168,18 @@ where
     }
 }
 
-// MERGED: The place at which the plain writes of tables and bags are made.
-
-/// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
-/// to the leader as operations, which no other writer can make fail.
+/// Receives the writes of one method call. Either it applies each write to this node's copy at
+/// once, or it collects them as unconditional operations, for the leader or for a transaction.
 pub(super) struct WriteTarget<'t> {
     pub(super) raw: &'t RawTable,
     pub(super) expiry: Expiry,
-    /// True if removals concern only what the lease of the call has written.
+    /// True if the call has a lease, so that a removal affects only what that lease has written.
     pub(super) removes_only_leased: bool,
-    /// The operations that are executed together at the end. `None` if each is made at once.
+    /// The collected operations, which are executed together. `None` if each write is applied at
+    /// once.
     ops: Option<Vec<AtomicOp>>,
-    /// The last write so far. A node that has it has all earlier ones.
+    /// The receipt of the last write so far. A node that acknowledges it has all earlier writes
+    /// too.
     last: Option<Receipt>,
     claim: Option<FlushClaim<'t>>,
 }
@@ -194,8 +201,8 @@ impl WriteTarget<'_> {
         }
     }
 
-    /// Returns the expiry of a value that this node can write without an operation, or `None` if it
-    /// cannot. With `Some(None)` the table's TTL applies.
+    /// Returns the expiry with which a value can be written directly, or `None` if the write needs
+    /// an operation. `Some(None)` means that the table's default TTL applies.
     #[inline]
     pub(super) fn direct(&self) -> Option<Option<SystemTime>> {
         match self.expiry {
@@ -244,7 +251,8 @@ impl WriteTarget<'_> {
         Ok(())
     }
 
-    /// Makes a write to a bag at once. A bag is never `ordered`, and has no transactions.
+    /// Applies a write to a bag directly, even if other writes are collected. A bag is never
+    /// `ordered`, and has no transactions.
     pub(super) fn bag(
         &mut self,
         write: impl FnOnce(&RawTable) -> Result<Option<Receipt>, WriteError>,
@@ -263,14 +271,14 @@ impl WriteTarget<'_> {
     }
 }
 
-/// Encoded data of a write.
+/// The encoded data of a write, which may prefetch the record that the write will replace.
 pub(super) trait Prefetch {
     /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
     fn prefetch(&self, _raw: &RawTable) {}
 }
 
-/// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
-/// The cache miss would otherwise take a quarter of the time to prepare a write.
+/// The encoded data of a write to one key. The key's slot in the record map is prefetched while the
+/// rest is encoded. That cache miss would otherwise take a quarter of the time to prepare a write.
 pub(super) struct KeyWrite<R> {
     pub(super) key: Vec<u8>,
     pub(super) rest: R,
@@ -307,16 +315,17 @@ impl<R> Prefetch for KeyWrite<R> {
 impl Prefetch for PackedRecords {}
 
 impl WriteCall<'_> {
-    /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the
-    /// data in one go.
+    /// Returns an unconditional write of the data in `encoded`. Once the table accepts writes,
+    /// `apply` passes the data to a [`WriteTarget`].
     #[inline]
     pub(super) fn plain<D: Prefetch + Send + Sync + 'static>(
         self,
         encoded: Result<D, EncodeError>,
         apply: impl Fn(&mut WriteTarget<'_>, &D) -> WriteResult + Copy + Send + Sync + 'static,
     ) -> Write<'static> {
+        type Input<D> = (RawTable, Result<D, EncodeError>);
         let data = (self.0.clone(), encoded);
-        let run = move |(raw, encoded): (RawTable, Result<D, _>), mut options: WriteOptions| async move {
+        let run = move |(raw, encoded): Input<D>, mut options: WriteOptions| async move {
             // An encoding error is only returned here, so that callers handle all errors in one
             // place.
             let encoded = encoded?;
@@ -339,8 +348,8 @@ impl WriteCall<'_> {
         })
     }
 
-    /// Returns a write of many records in one go. If one of them is too large, none is written.
-    /// `size` returns the size of a key with its value, and `apply` writes one record.
+    /// Returns a write of many records. If one of them is too large, none is written. `size`
+    /// returns the size of a key with its value, and `apply` writes one record.
     pub(super) fn each(
         self,
         encoded: Result<PackedRecords, EncodeError>,

@@ -1,5 +1,4 @@
-//! Fields inside of values. The policies `last_version` and `last_modified` compare them to find
-//! the later version.
+//! Reads one field of a JSON or MessagePack value, without decoding the rest.
 //!
 //! The conflict policies `last_version(FIELD)` and `last_modified` compare one field of two values.
 //! A [`Path`] locates the field, [`Path::find`] reads it, and [`Scalar`] is its value, with an
@@ -115,12 +114,10 @@ impl Step {
     }
 }
 
-// MERGED: Fields of JSON values.
-//
-// Skipped parts of a value are not built in memory. Each step reads its value from beginning to
-// end, and the next step continues with a slice of it. Deep nesting uses no stack.
-
 /// Returns the field at the end of `steps` in the JSON text `value`.
+///
+/// Each step reads its value from beginning to end, and the next step continues with a slice of
+/// that value. Skipped parts are not built in memory, and deep nesting uses no stack.
 fn find_in_json(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     // serde_json does not check the text that it skips for UTF-8.
     let text = std::str::from_utf8(value).ok()?;
@@ -178,19 +175,16 @@ fn json_scalar(text: &str) -> Option<Scalar> {
 }
 
 /// Parses a number without serde_json, whose precision for floats depends on features that any
-/// crate of a program can enable. Nodes could then disagree.
+/// crate of an application can enable. Nodes could then disagree.
 fn number(text: &str) -> Option<Number> {
     text.parse().map(Number::Integer).or_else(|_| text.parse().map(Number::Float)).ok()
 }
 
-// MERGED: Fields of MessagePack values.
-//
-// Skipped parts of a value are not built in memory.
-
 /// Extension type of MessagePack's timestamps.
 const TIMESTAMP: i8 = -1;
 
-/// Returns the field at the end of `steps` in `value`.
+/// Returns the field at the end of `steps` in the MessagePack `value`. Skipped parts are not built
+/// in memory.
 fn find_in_msgpack(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     let mut value = value;
     for step in steps {

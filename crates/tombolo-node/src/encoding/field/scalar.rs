@@ -150,7 +150,7 @@ impl PartialEq for Number {
 
 impl Eq for Number {}
 
-/// Conversions from the types that a program's version function may return.
+/// Conversions from the types that an application's version function may return.
 macro_rules! scalar_from {
     ($($type:ty: $value:ident => $scalar:expr),+ $(,)?) => {
         $(impl From<$type> for Scalar {

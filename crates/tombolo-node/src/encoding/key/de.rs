@@ -34,8 +34,8 @@ impl<'b> Reader<'b> {
 
     fn bytes(&mut self) -> Result<Cow<'b, [u8]>, Error> {
         let unended = || Error::custom("unterminated string or byte string");
-        // A string is terminated like the key in a composite, so the "identity" is the remaining
-        // input.
+        // A string is escaped and terminated like the first part of a composite key, so the second
+        // part is the remaining input.
         let (bytes, rest) = composite::decode(self.rest).ok_or_else(unended)?;
         self.rest = rest;
         Ok(bytes)

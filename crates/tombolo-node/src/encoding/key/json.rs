@@ -1,4 +1,5 @@
-//! Keys of ordered tables as JSON, by their shapes. Nothing panics on invalid bytes.
+//! Converts the keys of sorted tables to and from JSON. The shape at the end of each key takes the
+//! place of its Rust type; see [`super::ser`]. Invalid bytes never cause a panic.
 
 use super::de::Reader;
 use super::ser::{self, Scalar, Writer};
@@ -17,8 +18,8 @@ pub(crate) fn show(key: &[u8]) -> Option<String> {
     showing.key.rest.is_empty().then_some(showing.out)
 }
 
-/// Returns the key that `json` means, in the shape of the key `example`. `None` if it does not fit.
-/// Only a string needs no example.
+/// Encodes `json` as a key with the same shape as the stored key `example`. Returns `None` if the
+/// JSON does not fit that shape. Only a string can be encoded without an example.
 pub(crate) fn write(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     let example = example.unwrap_or(&[String::TOKEN]);
     let mut writing = JsonEncoder { example, out: Vec::new() };
@@ -74,7 +75,8 @@ struct JsonPrinter<'k> {
 }
 
 impl JsonPrinter<'_> {
-    /// Takes the next token. The key must have the marks that precede it.
+    /// Takes the next token of the shape, and checks that the key has the structural bytes that
+    /// precede it.
     fn token(&mut self) -> Option<u8> {
         let key = &mut self.key.rest;
         loop {
@@ -146,7 +148,8 @@ struct JsonEncoder<'k> {
 type Fields<'j> = BTreeMap<String, &'j RawValue>;
 
 impl JsonEncoder<'_> {
-    /// Takes the next token, and writes the marks that precede it.
+    /// Takes the next token of the example's shape, and writes the structural bytes that precede
+    /// it.
     fn token(&mut self) -> Option<u8> {
         loop {
             match pop(&mut self.example)? {

@@ -19,9 +19,10 @@
 //! No value is preceded by its length, and the end of each can be recognised. So a key is never a
 //! prefix of another key of the same type.
 //!
-//! These bytes do not tell their type: a `u64` would read as an `i64` of another value. So the
-//! shape follows, with the types of the numbers and the names of fields and variants. Keys
-//! differ before their shapes, which therefore do not affect the order.
+//! These bytes do not reveal their type: a `u64` would decode as an `i64` with another value. So
+//! they are followed by the key's *shape*, which has the types of the numbers and the names of the
+//! fields and variants. Two keys differ before their shapes begin, so shapes do not affect the
+//! order.
 
 mod de;
 pub(crate) mod json;
@@ -48,7 +49,8 @@ pub fn encode_prefix<P: Serialize + ?Sized>(prefix: &P) -> Result<Vec<u8>, Error
 pub fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K, Error> {
     let mut reader = de::Reader { rest: bytes };
     let key = K::deserialize(&mut reader)?;
-    // Serde tells a reader less about the names than a writer, so the key is written again.
+    // Serde gives a deserializer fewer names than a serializer, so encode the key again to get the
+    // shape to compare.
     let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
     if !reader.rest.iter().rev().eq(&shape) {
         return Err(Error::custom(

@@ -1,4 +1,11 @@
-//! Writing keys.
+//! Serializes a key in the order-preserving format that the [parent module](super) describes.
+//!
+//! The writer produces the key's bytes, and also its *shape*: tokens that describe those bytes, so
+//! that tools can show the key without knowing its type. For example, the shape of `(7u32, "a")`
+//! says: a list, a `u32`, a string, the end of the list.
+//!
+//! The shape is appended to the bytes in reverse order. So it needs no length: a reader takes
+//! tokens from the end of the key and values from its beginning, until the two meet.
 
 use crate::encoding::msgpack::ser::is_unordered;
 use serde::de::value::Error;
@@ -34,7 +41,8 @@ impl Writer {
         self.shape.push(END_OF_NAME);
     }
 
-    /// Writes a byte that tells no more than the shape does.
+    /// Writes a structural byte, such as the number of a variant, and records that byte in the
+    /// shape.
     fn mark(&mut self, byte: u8) {
         self.out.push(byte);
         self.shape.extend_from_slice(&[MARK, byte]);
@@ -326,13 +334,8 @@ fn must_be_ordered<I>() -> Result<(), Error> {
     }
 }
 
-// MERGED: The shape of a key: tokens that describe its bytes, so that tools need not know its type.
-//
-// The shape follows the bytes in reverse order. So it needs no length: a reader takes tokens from
-// the end of the key and values from its beginning, until the two meet.
-
-/// Precedes a byte that the key has at this place: the number of a variant, or the byte before an
-/// option or an item.
+/// Token that precedes a copy of a structural byte of the key: the number of a variant, or the
+/// marker before an option or an item.
 pub(super) const MARK: u8 = b'#';
 /// `None`, or a type without content.
 pub(super) const NULL: u8 = b'n';

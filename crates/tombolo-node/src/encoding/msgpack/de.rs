@@ -163,7 +163,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        // Skip a field that this version of the program does not know, without allocation or
+        // Skip a field that this version of the application does not know, without allocation or
         // recursion.
         self.reader.skip(1).ok_or_else(|| Error::custom("the bytes end too early"))?;
         visitor.visit_unit()

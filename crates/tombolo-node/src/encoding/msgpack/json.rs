@@ -1,4 +1,4 @@
-//! MessagePack as JSON. Nothing panics on invalid bytes.
+//! Converts MessagePack to and from JSON, for tools. Invalid bytes never cause a panic.
 
 use super::read::{Item, Reader};
 use super::{MAX_DEPTH, SOME};
@@ -9,8 +9,8 @@ use serde_json::{from_str, to_string};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 
-/// Returns a value as JSON, or a little more than the first `limit` bytes of that. `None` if the
-/// bytes are not one value.
+/// Returns a value as JSON, truncated shortly after `limit` bytes. Returns `None` if the bytes are
+/// not exactly one value.
 pub fn show(value: &[u8], limit: usize) -> Option<String> {
     let reader = Reader { rest: value };
     let mut showing = JsonPrinter { reader, out: String::new(), limit, is_name: false };
@@ -41,7 +41,7 @@ impl JsonPrinter<'_> {
             Item::Float(number) => to_string(&number),
             Item::Text(text) if text.len() > room => {
                 self.out.push_str(&to_string(&String::from_utf8_lossy(&text[..room])).ok()?);
-                // Without its closing quote, the text does not pass for the whole.
+                // Remove the closing quote, so that the truncated string does not look complete.
                 self.out.pop();
                 return None;
             }
@@ -74,7 +74,8 @@ impl JsonPrinter<'_> {
         Some(())
     }
 
-    /// Shows an entry of a map. A key that is no text becomes a text with its JSON.
+    /// Prints an entry of a map. A key that is not a string is printed as a string that contains
+    /// its JSON.
     fn entry(&mut self, depth: usize) -> Option<()> {
         if matches!(head(self.reader.rest)?, Item::Text(_)) {
             self.value(depth)?;
@@ -94,21 +95,22 @@ impl JsonPrinter<'_> {
     }
 }
 
-/// Returns the key that `json` means, in the form of the key `example`. `None` if it does not fit,
-/// or if it could mean several keys without an example.
+/// Encodes `json` as a key of the same form as the stored key `example`. Returns `None` if the JSON
+/// does not fit that form, or if it is ambiguous and there is no example.
 pub(crate) fn write_key(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     JsonEncoder { is_key: true, depth: 0 }.value(json.get(), example)
 }
 
-/// Returns the value that `json` means. The value `example` decides what JSON leaves open: the size
-/// of floats, lists of bytes, and the keys of maps. `None` if it is nested too deeply.
+/// Encodes `json` as a value. The stored value `example` decides what JSON leaves open: the width
+/// of floats, which lists are bytes, and the types of map keys. Returns `None` if the JSON is
+/// nested too deeply.
 pub(crate) fn write_value(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     JsonEncoder { is_key: false, depth: 0 }.value(json.get(), example)
 }
 
 #[derive(Clone, Copy)]
 struct JsonEncoder {
-    /// True if the bytes must be exactly those that the program writes.
+    /// True if the bytes must be exactly those that the application writes.
     is_key: bool,
     depth: usize,
 }
@@ -175,7 +177,8 @@ impl JsonEncoder {
         if self.is_key && !entries.is_empty() {
             return None;
         }
-        // If the names are not those of fields, all entries are alike.
+        // If the example is a map and not a struct, any of its entries can be the example for a new
+        // one.
         let alike =
             examples.first_chunk().filter(|[key, _]| !matches!(head(key), Some(Item::Text(_))));
         for (name, value) in entries {

@@ -1,7 +1,7 @@
-//! Reading MessagePack without building anything.
+//! Reads MessagePack item by item, and compares values whose maps may be in different orders.
 //!
-//! The reader withstands hostile values. It skips a value in a loop that counts the values still to
-//! come, so that nesting uses no stack. It allocates nothing, and ends where the bytes end.
+//! The [`Reader`] is safe on hostile input. It allocates nothing, and skips a value in a loop that
+//! counts the values still to come, so that nesting uses no stack.
 
 use rmp::Marker;
 
@@ -157,8 +157,6 @@ fn integer(value: impl Into<i128>) -> Item<'static> {
 fn float(value: impl Into<f64>) -> Item<'static> {
     Item::Float(value.into())
 }
-
-// MERGED: Comparison of values whose maps may be in different orders.
 
 /// Returns true if two encoded values differ at most in the order of the entries of their maps.
 pub fn is_same(one: &[u8], other: &[u8]) -> bool {

@@ -1,4 +1,11 @@
-//! Writing MessagePack.
+//! The serde serializer for the format that the [parent module](super) describes.
+//!
+//! Serde does not say in advance that a sequence consists of bytes, and its length may be missing
+//! or wrong. So [`Items`] starts each sequence as a byte string, converts it to an array at the
+//! first item that is not a `u8`, and corrects the header at the end.
+//!
+//! Keys and the values of bags are identified by their bytes, so equal values need equal bytes. Two
+//! equal hash sets or hash maps may iterate in different orders, so their items are sorted.
 
 use super::byte::ByteOnly;
 use super::{MAX_DEPTH, SOME_NIL, too_deep};
@@ -443,10 +450,6 @@ impl ser::SerializeMap for Items<'_> {
         self.finish()
     }
 }
-
-// MERGED: Hash sets and hash maps, whose order differs between two equal values.
-//
-// Keys and the objects of bags are identified by their bytes, so equal values need equal bytes.
 
 /// Paths of the containers whose order of iteration is arbitrary.
 const UNORDERED: [&str; 2] = ["&std::collections::hash::", "&hashbrown::"];

@@ -1,4 +1,16 @@
-//! Input buffer of a link's connection.
+//! Turns the bytes of a connection into complete packets.
+//!
+//! A *packet* is a checksummed group of frames. [`InputBuffer`] reads from the socket, decrypts the
+//! bytes if the link is encrypted, and keeps an incomplete packet until its rest arrives.
+//!
+//! A large packet arrives in [`Fragment`]s, so that it does not delay other tables. Suppose that
+//! node A sends a large value of the table `cache`, and a small write to `rooms` between its
+//! fragments. Node B applies the small write at once, and collects the fragments in a
+//! [`Reassembly`]. The frames of the large packet then take the place of its last fragment.
+//!
+//! Invariant: memory for a packet is allocated only as its bytes arrive, so a peer cannot exhaust
+//! memory by announcing a size. Each packet is limited by [`max_packet_size`], whether or not it is
+//! fragmented. All incomplete packets together have a limit as well.
 
 use crate::clock::monotonic;
 use crate::memory::{Account, Memory};
@@ -20,23 +32,14 @@ const READ_BYTES: usize = 64 * 1024;
 /// Minimum number of bytes in a read that counts as progress on a large encrypted record.
 const MIN_PROGRESS_BYTES: usize = 512;
 
-/// Size of the packets that a node takes however low its memory limit is: they may hold a record of
-/// the largest size.
+/// The packet size that a node accepts however low its memory limit is. It fits a record of the
+/// maximum size.
 pub(super) const MIN_PACKET_LIMIT: usize = MAX_FRAME + (1 << 20);
 
 /// Bytes that are counted for each packet besides its buffer, so that tiny packets are limited too.
 const PACKET_OVERHEAD: usize = 128;
 
-// MERGED: Puts the packets together that the peer has sent in [`Fragment`]s.
-//
-// Suppose that node A sends a large value of the table `cache`, and a small write to `rooms` in
-// between its fragments. Node B applies the small write at once, and collects the fragments here.
-// The frames of the large packet then take the place of its last fragment.
-//
-// Invariant: each packet obeys the same size limit as one that arrives in one go, and memory is
-// allocated only as its bytes arrive. All incomplete packets together have a limit as well.
-
-/// Reasons for the end of a lane.
+/// The reason why reading from a connection has ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
     #[error("the peer closed the connection")]
@@ -77,8 +80,8 @@ impl ConnectionError {
     }
 }
 
-/// Returns the size in bytes of the largest packet that this node takes. The same limit applies to
-/// the decoded records of a frame of ops.
+/// Returns the size in bytes of the largest packet that this node accepts. The same limit applies
+/// to the decoded records of a frame of ops.
 pub(super) fn max_packet_size(memory: &Memory) -> usize {
     let limit = memory.limit().and_then(|limit| usize::try_from(limit).ok());
     limit.unwrap_or(usize::MAX).max(MIN_PACKET_LIMIT)
@@ -99,12 +102,12 @@ pub(crate) struct InputBuffer {
     decryption: Option<Decryption>,
     /// The memory limit of the node, which is also the limit of a packet.
     memory: Arc<Memory>,
-    /// The memory of a large packet, and of the copy that is decoded from it.
+    /// Accounts for the memory of a large packet, and of the copy that is decoded from it.
     account: Account,
     bytes: Vec<u8>,
     /// Normal size of the buffer, to which it shrinks after a large packet.
     normal_size: usize,
-    /// The unread bytes are those from `start` to `end`.
+    /// Invariant: `start <= end <= bytes.len()`. The unread bytes are those from `start` to `end`.
     start: usize,
     end: usize,
 }
@@ -131,9 +134,11 @@ impl InputBuffer {
         InputBuffer { stream, decryption, memory, account, bytes, normal_size, start: 0, end }
     }
 
-    /// Reads once from the socket. The buffer grows only for a packet that does not fit, up to the
-    /// packet's length. Returns false if only a few bytes arrived that cannot be decrypted yet. A
-    /// record whose length was corrupted in transit can cause that for minutes.
+    /// Reads once from the socket. The buffer grows only for a packet that does not fit.
+    ///
+    /// Returns false if the read does not count as progress, because only a few bytes arrived that
+    /// cannot be decrypted yet. If the length of an encrypted record was corrupted in transit, that
+    /// can go on for minutes.
     pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, ConnectionError> {
         let before = self.unread().len();
         let read = self.read_some(link).await;
@@ -237,7 +242,8 @@ pub(super) struct Reassembly {
     incomplete: BTreeMap<u64, Vec<u8>>,
     /// The memory of `incomplete`.
     incomplete_bytes: usize,
-    /// The memory that `account` holds: `incomplete_bytes`, and the packets that are being applied.
+    /// The bytes that `account` is charged with: `incomplete_bytes`, and the packets that are being
+    /// applied.
     accounted_bytes: usize,
 }
 
@@ -283,7 +289,8 @@ impl Reassembly {
 
     fn set_accounted(&mut self, bytes: usize) {
         self.accounted_bytes = bytes;
-        // The promise is for the copy that will be decoded. An account of peers is never closed.
+        // The promised bytes are for the copy that will be decoded. The call cannot fail, because
+        // an account for peers is never closed.
         let _ = self.account.set_usage_and_promise(bytes, bytes);
     }
 

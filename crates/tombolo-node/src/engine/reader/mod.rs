@@ -1,4 +1,18 @@
-//! Reading side of a link's lanes.
+//! Reads the three connections of a link, and dispatches their frames.
+//!
+//! The data connection is the hot path. Suppose that one read brings 100 ops of the table `rooms`
+//! from node A. [`process_frames`] applies them directly to the table, several under each lock, and
+//! sends A one acknowledgement for all. The state machine is involved only if the ops reveal a gap,
+//! and for other messages, such as those of a sync.
+//!
+//! # The backlog
+//!
+//! A large transaction can lock `rooms` for seconds. If the reader waited for it, the ops of all
+//! other tables would wait too. So [`Backlog`] diverts large frames, and the frames of a locked
+//! table, to blocking tasks, while the reader goes on with the other tables.
+//!
+//! Invariant: the frames of one table are processed in the order of their arrival. Frames of
+//! different tables may overtake each other, as far as [`FrameOrdering`] allows.
 
 pub(crate) mod input;
 
@@ -21,7 +35,7 @@ use tombolo_wire::{
     Frame, FrameOrdering, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops,
 };
 
-/// Number of frames for which the list of one read has room from the start.
+/// The initial capacity of the list of frames from one read.
 const USUAL_FRAMES: usize = 64;
 
 /// Size in bytes from which a frame with several records may take long to apply.
@@ -30,15 +44,11 @@ const LARGE_BYTES: usize = 32 << 10;
 /// Number of records from which a frame may take long to apply, however small they are.
 const LARGE_RECORDS: usize = 512;
 
-/// Number of bytes from which no further frame is set aside. The whole lane waits then.
+/// The size of the backlog at which the reader waits, and with it all tables of the link.
 const MAX_BACKLOG_BYTES: usize = 16 << 20;
 
-// MERGED: Frames of the data lane that wait for a large transaction, while those of other tables go
-// on.
-//
-// Tables promise no order among each other, and the frames of one table keep theirs.
-
-/// Reads the data lane until it ends. Returns the reason.
+/// Reads the data connection until it ends and its backlog is processed. Returns the reason for the
+/// end.
 pub(crate) async fn run_data(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
@@ -57,7 +67,7 @@ async fn read_data(
 ) -> ConnectionError {
     let mut input = InputBuffer::new(end, Arc::clone(engine.tables.memory()));
     let mut reassembly = Reassembly::new(Arc::clone(engine.tables.memory()));
-    // Time at which the oldest incomplete packet began to arrive, or was last reported.
+    // The time at which the oldest incomplete packet began to arrive, or was last reported as slow.
     let mut arriving = None;
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
@@ -109,16 +119,17 @@ async fn read_data(
     }
 }
 
-/// Notes that the messages of a link are late, because one of its nodes is busy.
+/// Notes that the messages of a link are late because one of its nodes is busy, so that the delay
+/// does not count as a failure.
 fn note_busy(engine: &Arc<Engine>, link: &Link) {
     engine.links.extend_grace(link);
     let event = Event::Arriving { from: link.incarnation() };
-    // On a task of its own, because the node machine may wait for a large transaction.
+    // Use another task, because locking the state machine may have to wait for a large transaction.
     let node = Arc::clone(engine);
     engine.life.runtime().spawn(async move { node.handle(event) });
 }
 
-/// Processes frames of the data lane.
+/// Processes frames of the data connection in order, and then acknowledges their ops.
 fn process_frames(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
@@ -137,8 +148,8 @@ fn process_frames(
                 apply_ops(engine, link, &similar, &mut buffer)?
             }
             Frame::Ping { sent } => {
-                // A peer that has paused serves clients once it has the answer. So writers must
-                // wait for it again by then.
+                // A peer that was paused serves clients once it has this reply. So writers must
+                // wait for that peer again before the reply is sent.
                 if engine.may_reply_to_ping(link) {
                     link.data().push_pong(sent);
                     has_pongs = true;
@@ -174,8 +185,9 @@ fn process_frames(
     Ok(())
 }
 
-/// Returns `first`, and the frames at the front of `rest` that can share a hold of the lock with
-/// it. Removes those from `rest`. Clients that do not pipeline cause a frame for each command.
+/// Returns `first`, and the frames at the front of `rest` that can be applied with it under one
+/// lock of the table. Removes those from `rest`. This matters for clients that do not pipeline,
+/// which cause a frame for each command.
 fn gather_ops<'f>(first: OpsFrame<'f>, rest: &mut &[&'f [u8]]) -> Vec<OpsFrame<'f>> {
     let mut gathered = Vec::with_capacity(RawTable::RECORDS_PER_LOCK.min(1 + rest.len()));
     gathered.push(first);
@@ -200,7 +212,7 @@ fn apply_ops(
     buffer: &mut OpsBuffer,
 ) -> Result<Option<RawTable>, ConnectionError> {
     let origin = frames[0].relayed_for().unwrap_or(link.incarnation());
-    // This node has all of its own writes, so a peer cannot teach it any.
+    // This node already has all of its own writes, so it ignores relayed copies of them.
     if origin == engine.me().incarnation() {
         return Ok(None);
     }
@@ -254,9 +266,10 @@ fn on_frame(
         tracing::trace!(peer = link.peer().name, table, "receive: {message}");
     }
     match decoded {
-        // The data lane handles ops earlier, and no node sends them on the control lane.
+        // Ops on the data connection are handled before this call, and no node sends ops on the
+        // control connection.
         Frame::Ops(_) => {}
-        // These frames belong on the lane for topics.
+        // These frames belong on the topics connection.
         Frame::Published { .. } | Frame::Subscribers(_) | Frame::KeyUsage { .. } => {}
         Frame::Ping { sent } => link.pong(sent),
         Frame::Pong { sent } => link.on_pong(sent),
@@ -280,7 +293,8 @@ fn on_frame(
                 table.on_ack(link.incarnation(), seq);
             }
         }
-        // A leader serves requests without the node machine, so that they do not wait for its lock.
+        // A leader serves requests without the state machine, so that they do not wait for its
+        // lock.
         Frame::Message(Message::Atomic { table, body: AtomicMessage::Request(request) })
             if engine.table(table).is_some_and(|table| table.access().leads()) =>
         {
@@ -320,14 +334,14 @@ fn prefetch_keys(engine: &Arc<Engine>, message: &Message) {
     }
 }
 
-/// Reads the control lane until it ends. Returns the reason.
+/// Reads the control connection until it ends. Returns the reason.
 pub(crate) async fn run_control(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> ConnectionError {
     let process = |frame: &[u8]| match decode_frame(frame)? {
-        // The envelope has an early copy of an item. The item itself comes on the topics lane.
+        // This is an early copy of a pub/sub item. The item itself comes on the topics connection.
         envelope @ Frame::Published { .. } => {
             engine.links.topics().on_frame(link, &envelope);
             Ok(())
@@ -337,7 +351,7 @@ pub(crate) async fn run_control(
     run_frames(engine, link, end, process).await
 }
 
-/// Reads the topics lane until it ends. Returns the reason.
+/// Reads the topics connection until it ends. Returns the reason.
 pub(crate) async fn run_topics(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
@@ -357,7 +371,8 @@ pub(crate) async fn run_topics(
     run_frames(engine, link, end, on_frame).await
 }
 
-/// Passes every frame of a lane to `process`, until the lane ends or a frame is refused.
+/// Passes every frame of a connection to `process`, until the connection ends or a frame is
+/// refused.
 async fn run_frames(
     engine: &Engine,
     link: &Arc<Link>,
@@ -379,7 +394,7 @@ async fn run_frames(
             Err(error) => return error,
         };
         input.consume(consumed);
-        // The answers to all pings of one read share a packet.
+        // The replies to all pings of one read share a packet.
         link.flush_control();
         if let Err(error) = input.read(link).await {
             return error;
@@ -404,21 +419,24 @@ type ProcessResult = Result<(), ConnectionError>;
 /// Processes frames of a link.
 type ProcessFrames = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> ProcessResult;
 
-/// Frames that are set aside, by their table. Those under `None` follow the ops of all tables.
+/// Diverted frames, by their table. The frames under `None` must wait for the earlier ops of all
+/// tables.
 type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
 
-/// The frames of one link that are set aside.
+/// The frames of one link that blocking tasks process, so that the reader need not wait for them.
 struct Backlog<'a> {
     engine: &'a Arc<Engine>,
     link: &'a Arc<Link>,
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// The end of the latest task for each key of [`Diverted`].
+    /// For each key of [`Diverted`], a token that is cancelled when its latest task has finished.
+    /// The next task for that key waits for the token.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
-    /// Size of the frames that are not known to be processed.
+    /// The size of the frames of all tasks that have not been joined yet.
     bytes: usize,
-    /// The largest size of a task since the backlog was empty. It does not count for the limit.
+    /// The size of the largest task since the backlog was last empty. It is added to the limit, so
+    /// that one huge transaction does not stop the reader.
     largest: usize,
 }
 
@@ -428,21 +446,25 @@ impl<'a> Backlog<'a> {
         Backlog { engine, link, process, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
     }
 
-    /// Processes frames at once, except those that would have to wait.
+    /// Processes `frames` on this task, except those that must be diverted.
     async fn process(&mut self, mut frames: Vec<&[u8]>) -> ProcessResult {
         let diverted = self.divert(&mut frames).await?;
         (self.process)(self.engine, self.link, &frames)?;
-        // Only now, because the frames above may precede them. `None` comes last this way.
+        // Start the tasks only now, because the frames above may have to precede theirs. The
+        // reverse order puts `None` last, so that its task waits for all others.
         diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
         Ok(())
     }
 
+    /// Removes from `frames` those that are large, or whose table is locked or has a backlog, and
+    /// returns them. First waits if the backlog is full.
     async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, ConnectionError> {
         self.ends.retain(|_, end| !end.is_cancelled());
         if self.ends.is_empty() {
             self.drain().await?;
         }
-        // Wait only for room: an empty backlog may be seconds away, and other tables wait too.
+        // Wait only until the backlog is below its limit. Emptying it may take seconds, and all
+        // tables wait meanwhile.
         while self.bytes > MAX_BACKLOG_BYTES + self.largest
             && let Some(task) = self.tasks.join_next().await
         {
@@ -478,6 +500,8 @@ impl<'a> Backlog<'a> {
         Ok(diverted)
     }
 
+    /// Starts a task that processes `frames` after the earlier tasks of `table`, or of all tables
+    /// for `None`.
     fn push(&mut self, table: Option<TableId>, frames: Vec<Vec<u8>>) {
         assert!(!frames.is_empty(), "a task has frames to process");
         let size = frames.iter().map(|frame| size_of_val(frame) + frame.len()).sum();
@@ -527,6 +551,7 @@ fn is_large(frame: &[u8]) -> bool {
     records >= LARGE_RECORDS || records > 1 && frame.len() >= LARGE_BYTES
 }
 
+/// Returns the result of a task, and passes its panic on.
 fn task_result<T>(
     task: Result<Result<T, ConnectionError>, JoinError>,
 ) -> Result<T, ConnectionError> {

@@ -1,4 +1,9 @@
-//! Ranges of keys that watchers follow, and an index that finds the watchers of a key.
+//! The key ranges that watchers follow, and an index that finds the watchers of a key.
+//!
+//! A table can have thousands of watchers, so a change must not be compared with each of them.
+//! Every [`Filter`] is therefore converted to a half-open [`KeyRange`]. For example, the prefix
+//! `user:` becomes the range from `user:` up to `user;`. An [`IntervalTree`] then finds the ranges
+//! that contain a key.
 
 use std::ops::Bound;
 use tombolo_data::Subject;
@@ -9,7 +14,7 @@ use tombolo_data::encoding::composite;
 pub enum Filter {
     /// All keys.
     All,
-    /// One key, with all members of its collection; in a bag all objects under it.
+    /// One key, with all elements of its collection. In a bag, all objects of the key.
     Key(Vec<u8>),
     /// All keys with this prefix.
     Prefix(Vec<u8>),
@@ -73,7 +78,8 @@ impl KeyRange {
     }
 }
 
-/// Returns the key that watchers know a record by. For a member that is the key of its collection.
+/// Returns the key by which watchers know a record. For an element, that is the key of its
+/// collection.
 fn watched_key(record: &[u8]) -> &[u8] {
     Subject::of(record).key
 }
@@ -84,8 +90,8 @@ fn after(mut key: Vec<u8>) -> Vec<u8> {
     key
 }
 
-/// Translates a bound of a range. Returns the first key of the range for its lower bound (`is_lower`),
-/// and the first key after the range for its upper one.
+/// Converts a bound to the edge of a half-open range. For a lower bound, returns the first key in
+/// the range. For an upper bound, returns the first key after the range.
 fn edge(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     match bound {
         Bound::Unbounded => None,
@@ -112,13 +118,14 @@ fn ends_after(to: Option<&[u8]>, key: &[u8]) -> bool {
     to.is_none_or(|to| key < to)
 }
 
-/// Interval tree, which finds all spans that contain a key. The steps of a search grow with the
-/// logarithm of the number of spans, and with the number of results.
+/// An interval tree, which finds all key ranges (*spans*) that contain a key. The cost of a search
+/// grows with the logarithm of the number of spans, and with the number of results.
 pub(crate) struct IntervalTree<T> {
-    /// The spans, sorted by their first key. They are read as a binary tree: the middle one is the
-    /// root of those to its left and right.
+    /// The spans, sorted by their first key. They form an implicit binary tree: the middle span of
+    /// any subtree is its root.
     spans: Vec<(KeyRange, T)>,
-    /// For each root, the position of the span in its tree that ends last.
+    /// For each span, the index of the span that ends last in its subtree. It is valid unless
+    /// `stale`.
     last: Vec<usize>,
     /// True if `last` must be built again.
     stale: bool,
@@ -152,7 +159,7 @@ impl<T> IntervalTree<T> {
         self.spans.iter().map(|(_, value)| value)
     }
 
-    /// Calls `visit` for every entry whose span has the record `key`.
+    /// Calls `visit` for every entry whose span covers the record `key`.
     pub(crate) fn find(&mut self, key: &[u8], visit: &mut impl FnMut(&T)) {
         if self.stale {
             self.last = vec![0; self.spans.len()];

@@ -1,9 +1,9 @@
 //! Distribution of a table's changes to its watchers.
 //!
-//! A writer adds its change to the table's feed and notifies the hub. That costs the same for any
-//! number of watchers. One task for each table looks up the watchers of each change, and puts the
-//! change into their inboxes. A watcher whose inbox is full gets no more changes there, and reads
-//! the feed itself until it has caught up.
+//! A write must cost the same for any number of watchers. So the writer only appends its change to
+//! the table's feed, the buffer of recent changes, and notifies the hub. One task for each table
+//! looks up the watchers of each change, and puts the change into their inboxes. A watcher whose
+//! inbox is full gets no more changes there, and reads the feed itself until it has caught up.
 //!
 //! The same task frees the feed of an idle table. Otherwise 16 databases that were once watched
 //! would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is behind still needs the
@@ -20,16 +20,17 @@ use tombolo_core::KeyChange;
 use tombolo_platform::task::Runtime;
 use tombolo_platform::timer;
 
-/// Largest number of changes in an inbox, and of bytes of their keys and values.
+/// Maximum number of changes in an inbox.
 const MAX_INBOX_CHANGES: usize = 1_024;
+/// Maximum bytes of keys and values in an inbox, unless it contains a single change.
 const MAX_INBOX_BYTES: usize = 1 << 20;
 
-/// Largest number of changes that are read from the feed under one hold of the table's lock.
+/// Maximum number of changes that are read from the feed under one acquisition of the table's lock.
 pub(crate) const FEED_BATCH: usize = 256;
 
 /// Watchers of a table, with their inboxes.
 ///
-/// Lock order: the hub, then an inbox. The table's lock is taken while neither is held.
+/// Lock order: the hub, then an inbox. The table's lock must not be taken while either is held.
 #[derive(Default)]
 pub(crate) struct WatchHub {
     state: Mutex<HubState>,
@@ -38,8 +39,9 @@ pub(crate) struct WatchHub {
 #[derive(Default)]
 struct HubState {
     index: IntervalTree<Arc<WatchInbox>>,
-    /// Number of the last change that was handed out.
+    /// Number of the last change that was offered to the inboxes.
     dispatched: u64,
+    /// True once the [`dispatch`] task has been started.
     running: bool,
 }
 
@@ -73,8 +75,8 @@ impl WatchHub {
         self.state.lock().index.remove(span, |other| Arc::ptr_eq(other, inbox));
     }
 
-    /// Notes that a watcher has read the feed up to the change `read`. Its inbox is filled from
-    /// there on, unless later changes have been handed out already.
+    /// Switches a watcher that has read the feed up to the change `read` back to its inbox. Does
+    /// nothing if later changes have already been dispatched.
     pub(crate) fn join(&self, inbox: &WatchInbox, read: u64) {
         let state = self.state.lock();
         // If later changes were already dispatched, this inbox has missed them. The watcher then
@@ -86,9 +88,9 @@ impl WatchHub {
         }
     }
 
-    /// Returns the number of the change up to which a watcher has everything. `read` is the last
-    /// change that it took from its inbox. If the inbox is empty, all later ones that were handed
-    /// out are not in its span.
+    /// Returns the number of the change up to which a watcher has taken everything in its key
+    /// range. `read` is the last change that it has taken. If the watcher has caught up, all
+    /// changes that were dispatched since then were outside its range, and count too.
     pub(crate) fn delivered_up_to(&self, inbox: &WatchInbox, read: u64) -> u64 {
         let state = self.state.lock();
         if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
@@ -110,7 +112,7 @@ impl WatchHub {
         }
     }
 
-    /// Hands out some changes. Returns false if there are no more.
+    /// Dispatches one batch of changes to the inboxes. Returns false if there were none.
     fn dispatch_some(&self, table: &RawTable) -> bool {
         let from = self.state.lock().dispatched;
         // Reading the feed takes the table's lock, so the hub's lock must not be held here.
@@ -126,9 +128,9 @@ impl WatchHub {
                 !changes.is_empty()
             }
             Err(_) => {
-                // The writers were faster: the feed has dropped changes that were not handed out
-                // yet. So every watcher must read the feed itself, and learns there that changes
-                // are missing.
+                // The writers were faster, and the feed has discarded changes that were not
+                // dispatched yet. Make every watcher read the feed itself, where it learns that
+                // changes are missing.
                 let head = table.start_feed();
                 let mut state = self.state.lock();
                 wakers.extend(state.index.all().filter_map(|inbox| inbox.fall_behind()));
@@ -142,7 +144,7 @@ impl WatchHub {
     }
 }
 
-/// Hands out changes until the node ends or the table is dropped.
+/// The hub's task. It dispatches changes until the node stops or the table is dropped.
 async fn dispatch(table: RawTable) {
     let mut is_trimmed = true;
     loop {
@@ -191,9 +193,9 @@ pub(crate) enum InboxState {
 }
 
 impl WatchInbox {
-    /// Puts a change into the inbox, unless the watcher has it already or reads the feed itself. If
-    /// there is no room, the watcher falls behind. Returns its waker, which must be woken while no
-    /// lock is held.
+    /// Puts a change into the inbox, unless the watcher already has it or reads the feed itself. If
+    /// the inbox is full, the watcher falls behind instead. Returns the watcher's waker, which must
+    /// be woken while no lock is held.
     fn offer(&self, change: &Arc<KeyChange>) -> Option<Waker> {
         let mut waiting = self.state.lock();
         if waiting.behind || change.number <= waiting.after {
@@ -239,6 +241,8 @@ impl WatchInbox {
         waiting.behind = true;
     }
 
+    /// Takes all changes from the inbox. If there are none and the watcher is not behind, registers
+    /// its waker.
     pub(crate) fn take(&self, context: &Context<'_>) -> InboxState {
         let mut waiting = self.state.lock();
         if !waiting.changes.is_empty() {

@@ -1,4 +1,13 @@
-//! Watched keys: the condition of a call, and the wait for an element.
+//! Watches on individual keys, which serve two Redis features.
+//!
+//! - **`WATCH`.** A client watches `balance`, reads it, and sends `MULTI … EXEC`. The [`KeyWatch`]
+//!   becomes a condition of the call, and the leader refuses the call if `balance` has changed.
+//! - **Blocking commands.** A client runs `BLPOP jobs 0` and finds the list empty. It waits in
+//!   [`KeyWatch::arrival`] until an element may have arrived, and then tries again. Every arrival
+//!   since the watch began counts, so an element that arrives just before the wait is not missed.
+//!
+//! Blocked clients that compete for the same elements share a wait queue, and only the first is
+//! woken. The queues are in `table/state.rs`.
 
 use crate::debug_as;
 use crate::error::WriteError;
@@ -11,18 +20,21 @@ use tokio::sync::Notify;
 use tombolo_data::{ReadSet, Records, WatchedKeys};
 use tombolo_platform::timer;
 
-/// Some keys of a table, watched for changes as with WATCH in Redis; from [`RawTable::watch_keys`].
+/// Some keys of a table, watched for changes as with WATCH in Redis. Returned by
+/// [`RawTable::watch_keys`].
 ///
 /// Its methods and its drop take the table's lock for a moment. So do not use it inside a
 /// transaction of the same table.
 pub struct KeyWatch {
     table: RawTable,
     watched: WatchedKeys,
-    /// The client's place in the lines of the keys, once it has waited.
+    /// The client's entry in the wait queues of its keys. `None` until it has first waited.
     waiter: Option<Arc<Notify>>,
-    /// The number of the client's line at each key.
+    /// The number of the queue that the client joins at each key.
     queue: u64,
+    /// The client's position in its queues, lowest first. Without a rank, it joins at the end.
     rank: Option<u64>,
+    /// The current backoff of [`KeyWatch::next_attempt`].
     retry_delay: Duration,
 }
 
@@ -56,9 +68,13 @@ fn queue_id(name: &[u8]) -> u64 {
 }
 
 impl KeyWatch {
-    /// Chooses the line in which the watch waits, before it has waited. Clients that compete for
-    /// the same elements share a name, such as that of their consumer group. The default is the
-    /// empty name. Without a name, the watch is woken by every arrival.
+    /// Chooses the queue in which the watch will wait. Clients that compete for the same elements
+    /// use the same name, such as that of their consumer group. The default is the empty name. With
+    /// `None`, the watch gets a queue of its own, and so is woken by every arrival.
+    ///
+    /// # Panics
+    ///
+    /// If the watch has already waited.
     #[must_use]
     pub fn in_queue(mut self, name: Option<&[u8]>) -> KeyWatch {
         assert!(self.waiter.is_none(), "the watch is in a line already");
@@ -66,15 +82,22 @@ impl KeyWatch {
         self
     }
 
-    /// Gives the watch a place in a line that spans the nodes, unless it has waited already. It
-    /// then waits before those with a higher rank, and is also woken when others take an element.
+    /// Gives the watch a rank, which orders blocked clients across nodes. It has an effect only
+    /// before the watch first waits.
+    ///
+    /// The watch waits ahead of those with a higher rank. It is also woken when another client
+    /// takes an element, because that client may have been ahead of it on another node.
     pub fn set_rank(&mut self, rank: u64) {
         self.rank = Some(rank);
     }
 
-    /// Chooses a second line of this `name`, for clients that wait until an element has been idle
-    /// for `min_idle` milliseconds. Call this instead of [`KeyWatch::in_queue`]. The watch with the
-    /// lowest `min_idle` is the first, and is also woken when others take an element.
+    /// Chooses a separate queue for clients that wait until a stream entry has been idle for
+    /// `min_idle` milliseconds. Call this instead of [`KeyWatch::in_queue`]. The watch with the
+    /// lowest `min_idle` is the first, and is also woken when another client takes an element.
+    ///
+    /// # Panics
+    ///
+    /// If the watch has already waited.
     #[must_use]
     pub fn in_idle_queue(mut self, name: &[u8], min_idle: u64) -> KeyWatch {
         assert!(self.waiter.is_none(), "the watch is in a line already");
@@ -83,8 +106,8 @@ impl KeyWatch {
         self
     }
 
-    /// Joins the lines, unless the watch has waited already. Returns true if it is the first in the
-    /// line of at least one key.
+    /// Joins the wait queues, unless the watch has already done so. Returns true if the watch is
+    /// the first in the queue of at least one key.
     pub fn is_first(&mut self) -> bool {
         let waiter = self.waiter.take().unwrap_or_else(|| self.join());
         let waiter = &*self.waiter.insert(waiter);
@@ -98,8 +121,8 @@ impl KeyWatch {
         self.condition().is_none()
     }
 
-    /// Checks that a write may build on the values that readers see. [`RawTable::call`] does that
-    /// for its own table.
+    /// Checks that none of the watched keys has an unresolved conflict, so that a write may depend
+    /// on their values. [`RawTable::call`] does this for the watches that it is given.
     ///
     /// # Errors
     ///
@@ -115,35 +138,38 @@ impl KeyWatch {
         Ok(())
     }
 
-    /// Returns what the leader must find unchanged. `None` if this node knows of a change.
+    /// Returns the state of the keys that the leader must find unchanged. Returns `None` if this
+    /// node already knows of a change.
     pub(crate) fn condition(&self) -> Option<ReadSet> {
         let records = self.table.records();
         self.table
             .with_wait_queues(|table, _| self.watched.condition(table, records, self.table.now()))
     }
 
-    /// Waits until a value or a member may have arrived under one of the keys, a stream may have
-    /// lost a group, or the table is dropped. What has arrived since the watch began, or since the
-    /// last call, counts.
+    /// Waits until something may have arrived under one of the keys: a value, or an element of a
+    /// collection. It also returns if a stream may have lost a consumer group, or if the table is
+    /// dropped. An arrival since the watch began, or since the previous call, counts too.
     ///
-    /// Of several watches that wait in one [line](KeyWatch::in_queue) for a key, only the one that
-    /// has waited longest is woken. The next is woken when that one is dropped.
+    /// Of the watches in one [queue](KeyWatch::in_queue) of a key, only the first is woken. The
+    /// next one is woken when the first is dropped.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call misses no arrival, and the watch keeps its place in the line.
+    /// A dropped call misses no arrival, and the watch keeps its position in the queue.
     pub async fn arrival(&mut self) {
         let waiter = self.waiter.take().unwrap_or_else(|| self.join());
         let waiter = self.waiter.insert(waiter);
         self.table.access().running().run_until_cancelled(waiter.notified()).await;
     }
 
+    /// Joins the wait queue of each key, and returns the `Notify` through which the watch is woken.
     fn join(&self) -> Arc<Notify> {
         let waiter = Arc::new(Notify::new());
         let watched = &self.watched;
         self.table.with_wait_queues(|table, queues| {
             watched.keys().for_each(|key| queues.join(key, self.queue, self.rank, &waiter));
-            // A group may be gone without an arrival.
+            // Do not miss what happened before the watch joined. Any change counts, because a
+            // consumer group can be deleted without an arrival.
             if watched.has_arrivals(table)
                 || !watched.is_unchanged(self.table.records(), self.table.now())
             {
@@ -153,15 +179,16 @@ impl KeyWatch {
         waiter
     }
 
-    /// Waits for an [arrival](KeyWatch::arrival) after an attempt that has found nothing.
+    /// Waits until it is worth repeating an attempt that has found nothing.
     ///
-    /// With `is_here`, this node has what the attempt was for, and the wait also ends after a short
-    /// pause. The leader of an `eventual` table may lack the element, and a table that is catching
-    /// up holds back the entries of streams.
+    /// Normally that is the next [arrival](KeyWatch::arrival). Set `is_here` if this node already
+    /// has the element that the attempt wanted, so that no arrival may follow. The wait then also
+    /// ends after a short backoff. That case occurs if the leader of an `eventual` table still
+    /// lacks the element, or if a table that is catching up holds back the entries of a stream.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call misses no arrival, and the watch keeps its place in the line.
+    /// A dropped call misses no arrival, and the watch keeps its position in the queue.
     pub async fn next_attempt(&mut self, is_here: bool) {
         if !is_here {
             return self.arrival().await;

@@ -1,4 +1,28 @@
-//! Watching a table: a stream of the changes of its keys.
+//! Watches: streams of the changes of a table's keys, like watches in etcd.
+//!
+//! Suppose that an application mirrors the table `users` in its own map. It needs the current
+//! content, then every later change, and it must never slow the writers down. A [`Watch`] gives it
+//! an `Insert` for each existing key, then [`WatchEvent::Current`], and then the changes.
+//!
+//! # The mechanism
+//!
+//! The core table appends each change to its *feed*, a bounded buffer in which changes are
+//! numbered. A watch notes the feed's position, reads the content in short steps, and continues
+//! from that position. So it misses no change, although the content may already reflect some that
+//! follow.
+//!
+//! A watch that keeps up gets its changes from an inbox, which the [`hub`] fills. A watch that
+//! falls behind reads the feed itself. If the feed has already discarded changes that the watch
+//! needs, the watch emits [`WatchEvent::Reset`] and starts again.
+//!
+//! The feed describes stored records, and the watch converts them to what readers see. It splits
+//! the composite keys of a bag, merges the shards of a counter, and applies the conflict policy.
+//!
+//! # Expiries
+//!
+//! A value that expires causes no write, so the feed normally learns of it only seconds later, from
+//! garbage collection. There are two ways to be prompt: [`RawTable::publish_expiries`] for all
+//! watches of a table, and [`Watch::with_prompt_expiry`] for a single watch.
 
 pub(crate) mod filter;
 pub(crate) mod hub;
@@ -35,10 +59,11 @@ use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, store
 use tombolo_platform::timer::{self, sleep};
 use tombolo_store::OwnedRecord;
 
-/// Milliseconds by which the deadline of a collection may have passed when it reaches a node.
+/// Milliseconds by which each check for expired collections reaches back before the previous check.
+/// A collection may arrive from a peer just after its deadline has passed.
 const DEADLINE_LATENESS_MILLIS: u64 = 100;
 
-/// Number of records that a step reads.
+/// Maximum number of records that one step of reading the content visits.
 const STEP_RECORDS: usize = 256;
 
 /// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
@@ -85,7 +110,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     /// A value is hidden from readers, because the node that wrote it is down. This occurs in
     /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide).
     ///
-    /// With the feature `raw`, a watch of a database also gets this event for each element of a
+    /// A watch of the raw records of a database also gets this event for each element of a
     /// large collection, shortly after the collection was deleted.
     Hidden {
         /// The key.
@@ -95,7 +120,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     },
     /// A hidden value is visible again, because the node that wrote it is up.
     ///
-    /// With the feature `raw`, a watch of a database gets this event only when a collection has
+    /// A watch of the raw records of a database gets this event only when a collection has
     /// expired, for the internal record that stores its TTL.
     Shown {
         /// The key.
@@ -126,28 +151,33 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
 }
 
 impl RawTable {
-    /// Watches the keys of a filter, as `Table::watch` watches all.
+    /// Watches the keys that match `filter`. The watch emits their current content, then
+    /// [`WatchEvent::Current`], and then their changes.
     pub fn watch(&self, filter: Filter) -> Watch {
         Watch::new(self, filter, WatchStart::Content)
     }
 
-    /// Continues a watch with the same filter, as `Table::watch_from`.
+    /// Resumes a watch after `cursor`. Pass the same filter as before. If the changes after the
+    /// cursor are no longer buffered, or the cursor is from another process, the watch begins with
+    /// [`WatchEvent::Reset`].
     pub fn watch_from(&self, filter: Filter, cursor: &Cursor) -> Watch {
         Watch::new(self, filter, WatchStart::After(cursor))
     }
 
-    /// Watches the changes from now on, without the content of the table. After a
-    /// [`WatchEvent::Reset`], which signals that changes were missed, the next changes follow.
+    /// Watches the changes from now on, without the table's content. A [`WatchEvent::Reset`] then
+    /// only signals that changes were missed, and is followed by the next changes.
     pub fn watch_changes(&self, filter: Filter) -> Watch {
         Watch::new(self, filter, WatchStart::Now)
     }
 
-    /// Tells all watches of the table of each expiry within 50 milliseconds, as long as the future
-    /// runs. The table then keeps up to 16 MiB of the keys that expire in the next minute.
-    /// After a pause of the process, expiries wait until the node has the renewals that it missed.
+    /// Returns a future that reports each expiry to all watches of the table within 50 ms. While it
+    /// runs, the table keeps an index of up to 16 MiB of the keys that expire in the next minute.
+    /// After a suspension of the process, expiries wait until the node has the TTL updates that it
+    /// missed.
     ///
-    /// The future does not keep the node running. It ends with the node, or when the table is
-    /// dropped. If it is dropped before, later expiries are told by the sweep.
+    /// The future does not keep the node running. It ends when the node stops or the table is
+    /// dropped. If the future is dropped earlier, garbage collection reports later expiries, with
+    /// its usual delay.
     pub fn publish_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
         let table = self.without_node();
         let strict = Arc::downgrade(&self.node().strict);
@@ -158,7 +188,8 @@ impl RawTable {
                 let deadline = table.next_deadline(Some(&(published, Box::default())));
                 let next = [table.peek_core(|table| table.next_expiry()), deadline];
                 let is_due = |at| at <= table.clock_offset().to_table(crate::clock::now());
-                // The time of a strict table moves only when somebody asks for it.
+                // The time of a strict table advances only with its log, so request a barrier if an
+                // expiry is due.
                 if table.state.clock.follows_log()
                     && next.into_iter().flatten().any(is_due)
                     && let Some(strict) = strict.upgrade()
@@ -172,14 +203,16 @@ impl RawTable {
         async move { _ = running.run_until_cancelled(publishing).await }
     }
 
-    /// Tells the watches of the expiries after the time `published`. Returns the time up to which they
-    /// are told now, which is `published` again if the node has to catch up first.
+    /// Reports the expiries after the time `published` to the watches. Returns the time up to which
+    /// expiries are now reported. That is `published` again if expiries are deferred until the node
+    /// has caught up.
     async fn publish_expiries_after(&self, published: Millis) -> Millis {
         let mut after =
             (Millis(published.0.saturating_sub(DEADLINE_LATENESS_MILLIS)), Box::default());
         let began = self.now();
         loop {
-            // After a short pause of the process, the renewals in its sockets are read meanwhile.
+            // After a short suspension of the process, give the links time to read the TTL updates
+            // in their sockets.
             if self.may_lack_ttl_updates(monotonic()) {
                 timer::sleep(EXPIRY_POLL_INTERVAL).await;
             }
@@ -195,33 +228,34 @@ impl RawTable {
         }
     }
 
-    /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
-    /// of what readers do not see as nothing. Or stops that.
+    /// Sets whether this node's own maintenance writes carry
+    /// [announcements](Watch::with_announcements). With `true`, an eviction is announced as an
+    /// eviction, and the removal of records that readers do not see is marked so that it causes no
+    /// notification.
     pub fn announce_maintenance(&self, announces: bool) {
         self.with_writer(|writer| writer.keyspace.announce_maintenance(announces));
     }
 
-    /// Returns the number of times that this node may have skipped writes. A node that was behind
-    /// gets only the last value of each key, and so do its watches. Takes the table's lock.
+    /// Returns how often this node may have skipped writes. A node that was behind gets only the
+    /// last value of each key from a sync, so its watches miss the values in between. Takes the
+    /// table's lock.
     pub fn skips(&self) -> u64 {
         self.peek_core(|table| table.skips())
     }
 }
 
-// MERGED: A single watch. It emits the content of the table, and then changes from its inbox or
-// from the feed.
-
-/// Stream of the changes of a table's keys; see [`RawTable::watch`].
+/// A stream of the changes of a table's keys. Returned by [`RawTable::watch`].
 ///
-/// The watch also implements [`Stream`]. It does not keep the node running, and ends with the
-/// node or when the table is dropped.
+/// The watch implements [`Stream`]. It does not keep the node running, and ends when the node stops
+/// or the table is dropped.
 pub struct Watch {
     span: KeyRange,
     table: RawTable,
     inbox: Arc<WatchInbox>,
     /// Number of the last change that was read from the inbox or the feed.
     read: u64,
-    /// Number of the last change that was emitted.
+    /// Number of the last change that was converted to an event, or left out. The changes after it,
+    /// up to `read`, are in `changes`.
     emitted: u64,
 
     layout: RecordLayout,
@@ -232,10 +266,11 @@ pub struct Watch {
     emits_announcements: bool,
     /// `Some` for a watch [without payloads](Watch::without_payloads).
     backlog: Option<BacklogReader>,
-    /// Position in the table's content; `None` once all of it has been read.
+    /// The position in the table's content. `None` once all of the content has been read.
     content: Option<ContentReader>,
-    /// Changes to emit after the events in `published`.
+    /// Changes that were read, and will be converted to events once `ready` is empty.
     changes: VecDeque<Arc<KeyChange>>,
+    /// `Some` for a watch with [prompt expiry](Watch::with_prompt_expiry).
     deadlines: Option<Deadlines>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
@@ -246,9 +281,10 @@ debug_as!(Watch, watch, span: watch.span);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RecordLayout {
     Values,
-    /// Keys are composite: a key and an object.
+    /// A bag. Each stored key consists of a key and an object.
     Objects,
-    /// Keys are composite: a key and the second key of an object. The value is the object.
+    /// A bag with a secondary key. Each stored key consists of a key and the object's secondary
+    /// key, and the value is the object.
     Versions,
 }
 
@@ -299,7 +335,7 @@ impl Watch {
         match start {
             WatchStart::Content | WatchStart::Now => watch.begin(),
             WatchStart::After(cursor) if watch.try_resume_from(cursor) => {}
-            // The cursor is unusable. A reset tells the program to drop its old copy.
+            // The cursor is unusable. The reset tells the application to discard its mirror.
             WatchStart::After(_) => watch.reset(),
         }
         watch
@@ -314,22 +350,28 @@ impl Watch {
         self
     }
 
-    /// Makes the watch also emit the changes of [`Announcement::RECORD`]. A [`WatchEvent::Shown`]
-    /// of it says that the next change is an expiry, and no write of the transaction. A
-    /// [`WatchEvent::Hidden`] of it has the announcements of fields that have expired, whose
-    /// deletes the watch then omits.
+    /// Makes the watch also emit *announcements*. An announcement is a change of the special record
+    /// [`Announcement::RECORD`], by which a transaction says what it has done. The server turns
+    /// announcements into keyspace notifications.
+    ///
+    /// Two kinds of event on that record have a special meaning:
+    ///
+    /// - [`WatchEvent::Shown`] says that the next change is an expiry, and not a write of the
+    ///   transaction.
+    /// - [`WatchEvent::Hidden`] carries the announcements of hash fields that have expired. The
+    ///   watch omits the deletes of those fields.
     #[must_use]
     pub fn with_announcements(mut self) -> Watch {
         self.emits_announcements = true;
         self
     }
 
-    /// Lets the watch emit changes with an empty value, and with a shortened field or member, so
-    /// that neither a large value nor a large transaction causes a [`WatchEvent::Reset`]. This is
-    /// for programs that only need to know which keys have changed, and how.
+    /// Allows the watch to emit changes with an empty value, and with a shortened field or element.
+    /// Then neither a large value nor a large transaction causes a [`WatchEvent::Reset`]. This is
+    /// for applications that only need to know which keys have changed, and how.
     ///
-    /// The table then keeps up to 64 MiB of unread changes for the watch, and one transaction of
-    /// any size besides. Dropping such a watch takes the table's lock.
+    /// The table keeps a backlog of up to 64 MiB of unread changes for the watch, plus one
+    /// transaction of any size. Dropping such a watch takes the table's lock.
     #[must_use]
     pub fn without_payloads(mut self) -> Watch {
         let Watch { backlog, table, read, .. } = &mut self;
@@ -348,35 +390,39 @@ impl Watch {
         std::future::poll_fn(|context| self.poll(context)).await
     }
 
-    /// Polls for the next event, and is pending only if all changes until now were emitted.
-    /// [`Watch::next`] gets a change a moment after its write, from another task.
+    /// Polls for the next event, and returns `Pending` only if every change so far has been
+    /// emitted. In contrast, [`Watch::next`] gets a change a moment after its write, because
+    /// another task delivers it.
     pub fn poll_latest(&mut self, context: &mut Context<'_>) -> Poll<Option<WatchEvent>> {
         if let Poll::Ready(event) = self.poll(context) {
             return Poll::Ready(event);
         }
-        // Skip the changes that the filter left out, because the feed may have dropped them.
+        // Read the feed directly. First skip the changes that the filter has left out, because the
+        // feed may have discarded them, which would cause a needless reset.
         self.read = self.table.hub().delivered_up_to(&self.inbox, self.read);
         self.inbox.fall_behind();
         self.poll(context)
     }
 
-    /// Returns the position after the events that were taken so far, for [`RawTable::watch_from`].
-    /// It also moves past changes that the filter leaves out. Before the first
-    /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there emits
-    /// [`WatchEvent::Reset`] first.
+    /// Returns the position after the events that were emitted so far, for
+    /// [`RawTable::watch_from`]. The position also advances past changes that the filter leaves
+    /// out.
+    ///
+    /// Before the first [`WatchEvent::Current`], the cursor stands for the beginning. A watch that
+    /// resumes from such a cursor begins with [`WatchEvent::Reset`].
     pub fn cursor(&self) -> Cursor {
         let number =
             (self.content.is_none() && self.ready.is_empty()).then(|| self.delivered_up_to());
         Cursor { process: self.table.me(), table: self.table.id(), number }
     }
 
-    /// Returns an upper bound of the events that the table's changes so far will still cause. Takes
-    /// the table's lock.
+    /// Returns an upper bound on the number of events that the table's changes so far will still
+    /// cause. Takes the table's lock.
     pub fn pending_events(&self) -> u64 {
         self.table.start_feed().saturating_sub(self.delivered_up_to()) + self.ready.len() as u64
     }
 
-    /// Returns the bytes of the keys and values that the watch keeps until they are taken.
+    /// Returns the bytes of the keys and values that the watch has buffered and not yet emitted.
     pub fn buffered_bytes(&self) -> usize {
         let ready = self.ready.iter().map(|event| match event {
             WatchEvent::Insert { key, value, .. } => key.len() + value.len(),
@@ -387,14 +433,17 @@ impl Watch {
         ready.chain(changes).sum::<usize>() + self.inbox.buffered_bytes()
     }
 
+    /// Returns the number of the change up to which the watch has emitted everything that matches
+    /// its filter.
     fn delivered_up_to(&self) -> u64 {
         if !self.changes.is_empty() {
-            // Changes that were read and not taken yet must come again after the cursor.
+            // The changes that were read but not emitted must be repeated after the cursor.
             return self.emitted;
         }
         self.table.hub().delivered_up_to(&self.inbox, self.read)
     }
 
+    /// Positions the watch after `cursor`. Returns false if changes would be missed.
     fn try_resume_from(&mut self, cursor: &Cursor) -> bool {
         let mine = cursor.process == self.table.me() && cursor.table == self.table.id();
         // A cursor from before the first `Current` has no number.
@@ -405,7 +454,7 @@ impl Watch {
         self.table.changes_since(number, 0).is_ok()
     }
 
-    /// Begins with the content of the table, or with the next change.
+    /// Starts at the feed's current position, with the table's content first if the watch emits it.
     fn begin(&mut self) {
         self.changes.clear();
         self.deadlines.iter_mut().for_each(Deadlines::clear);
@@ -440,7 +489,8 @@ impl Watch {
             }
             if let Some(mut change) = self.changes.pop_front() {
                 let mut last = change.number;
-                // A write of a number deletes its sums too, and is still one event.
+                // Setting or deleting a counter also deletes its shards. Combine those changes into
+                // one event.
                 while let Some(next) = self.changes.front()
                     && is_one_write(&change, next)
                     && let Some(next) = self.changes.pop_front()
@@ -459,7 +509,8 @@ impl Watch {
                     continue;
                 }
                 let offset = self.table.clock_offset();
-                // A number that is back by now has an announcement of its own.
+                // Report the expiry of a counter as a delete, even if the counter exists again by
+                // now. The write that recreated it has its own announcement.
                 let has_expired = self.emits_announcements && is_expiry(&self.table, &change);
                 let counter_event =
                     (!has_expired).then(|| counter_event(&self.table, &change, offset));
@@ -509,15 +560,16 @@ impl Watch {
         }
     }
 
-    /// Looks for changes in the inbox, or in the feed if the inbox had overflowed.
-    /// `is_over` says that no further changes will come.
+    /// Fetches changes from the inbox, or from the feed if the watch is behind. `is_over` is true
+    /// if no further changes will come.
     fn fetch_changes(&mut self, context: &Context<'_>, is_over: bool) -> FetchResult {
         match self.inbox.take(context) {
             InboxState::Empty => return FetchResult::Idle,
             InboxState::Changes(found) => {
                 self.read = found.back().map_or(self.read, |change| change.number);
                 self.changes.extend(found);
-                // The backlog need not keep what has come through the inbox.
+                // Advance the backlog past the changes that came through the inbox, so that it can
+                // free them.
                 if self.backlog.is_some() {
                     let _ = self.read_feed(0);
                 }
@@ -561,6 +613,7 @@ impl Drop for Watch {
     }
 }
 
+/// Passes `event` through [`Deadlines::track_expiry`], if the watch has prompt expiry.
 fn track_expiry(
     deadlines: &mut Option<Deadlines>,
     record: &[u8],
@@ -582,8 +635,8 @@ fn event_of(
 ) -> WatchEvent {
     let mut seen = Some((Arc::clone(&change.value), change.expires));
     if change.contested {
-        // The key has siblings. The policy is asked here, where a slow resolver delays only this
-        // watch.
+        // The key has siblings. Apply the conflict policy here, where a slow conflict function
+        // delays only this watch.
         seen = table.records().read(
             &change.key,
             || table.now(),
@@ -610,20 +663,23 @@ fn is_expiry(table: &RawTable, change: &KeyChange) -> bool {
     change.kind == ChangeKind::Delete && change.expires.is_some_and(|at| at <= table.now())
 }
 
-/// Returns the event for a change of a number with increments. `None` for other changes.
+/// Returns the event for a change of a counter, with the counter's current total. Returns `None`
+/// for other changes.
+///
+/// A counter is stored as a base value, plus one *shard* for the increments of each node.
 fn counter_event(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
     let increments_of = counter_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
     let shards = table.records().collection(key, table.now());
     let shards = shards.filter(|found| found.of() == Some(CollectionType::Counter));
-    // A change of an increment record yields an event even if the number no longer exists.
+    // A change of a shard yields an event even if the counter no longer exists.
     if shards.is_none() && increments_of.is_none() {
         return None;
     }
     let found = table.get_record(key);
     let entry = found.as_ref().map(OwnedRecord::entry);
     let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
-    // A number is new if one record alone holds all its increments, and nobody has set it.
+    // The counter is new if this is its only shard, and it has no base value.
     let is_new = change.kind == ChangeKind::Insert
         && shards.is_some_and(|shards| shards.count() == 1)
         && table.records().get(key, || table.now()).is_none();
@@ -635,8 +691,8 @@ fn counter_event(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> O
     })
 }
 
-/// Returns true if one of two changes in a row deletes a sum of the number that the other has set
-/// or deleted.
+/// Returns true if two consecutive changes belong to one write of a counter: one change sets or
+/// deletes the counter, and the other deletes one of its shards.
 fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
     let deletes_shard_of = |change: &KeyChange, key: &[u8]| {
         change.kind == ChangeKind::Delete && counter_key(&change.key) == Some(key)
@@ -645,26 +701,28 @@ fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
         || next.kind == ChangeKind::Delete && deletes_shard_of(first, &next.key)
 }
 
-/// Returns true for changes that readers of a number do not see: a fold of its sums, and the delete
-/// of a sum whose increments were all taken away before.
+/// Returns true for changes of shards that leave a counter's value as it is: a compaction of
+/// shards, or the delete of a shard whose increments were all removed earlier.
 fn is_invisible_counter_change(table: &RawTable, change: &KeyChange) -> bool {
     let Some(key) = counter_key(&change.key) else { return false };
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
     if subject.is_compaction(&change.value) {
-        // A sealed sum is also deleted when its number has expired, and may be new to this node.
+        // A frozen shard is also deleted when its counter expires, and it may be new to this node.
+        // Both of those changes are visible.
         return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
     }
     is_delete && subject.is_removal(&change.value)
 }
 
-/// Returns the key of the number whose increments a record holds. `None` for other records.
+/// Returns the key of the counter if `record` is one of its shards.
 fn counter_key(record: &[u8]) -> Option<&[u8]> {
     let Subject { key, aspect } = Subject::of(record);
     matches!(aspect, Aspect::Increments(CollectionType::Counter, _)).then_some(key)
 }
 
-/// Returns the key and value as the program knows them: those of a bag are a key and an object.
+/// Returns the key and value as the application knows them. For a record of a bag, these are the
+/// bag's key and the object.
 fn user_key_and_value(
     key: &Arc<[u8]>,
     value: Arc<[u8]>,
@@ -680,8 +738,6 @@ fn user_key_and_value(
     }
 }
 
-// MERGED: Positions from which a watch can continue later.
-
 /// A position in the changes of a table on one node, from
 /// `TableWatch::cursor`. It is valid until the node's process ends.
 ///
@@ -691,7 +747,7 @@ fn user_key_and_value(
 pub struct Cursor {
     process: Incarnation,
     table: TableId,
-    /// Number of the last change; `None` until the watch has emitted the whole content.
+    /// Number of the last change. `None` until the watch has emitted the entire content.
     number: Option<u64>,
 }
 
@@ -720,8 +776,6 @@ impl FromStr for Cursor {
     }
 }
 
-// MERGED: Reads the records of a table in bounded steps.
-
 /// Numbers of records and bytes that the current step has read.
 #[derive(Default)]
 struct StepBudget {
@@ -739,7 +793,7 @@ impl StepBudget {
     }
 }
 
-/// Position up to which a watch has read the table's content.
+/// Reads the content of a table for a watch, in bounded steps.
 #[derive(Default)]
 struct ContentReader {
     at: ContentPosition,
@@ -756,15 +810,15 @@ enum ContentPosition {
 }
 
 impl ContentReader {
-    /// Calls `visit` with the next records that lie in `span`. A step may read many records and pass
-    /// on none. Returns true once everything has been read.
+    /// Calls `visit` with the next records that lie in `span`. A step may read many records and
+    /// visit none. Returns true once everything has been read.
     fn step(
         &mut self,
         table: &RawTable,
         span: &KeyRange,
         mut visit: impl FnMut(&[u8], EntryRef<'_>),
     ) -> bool {
-        // A watch of one key must not read the whole table.
+        // A watch of one key must not scan the entire table.
         let next = if let Some(only) = span.only() {
             table.read_entry(only, |entry| entry.into_iter().for_each(|e| visit(only, e)));
             let elements = stored::elements(table.records(), only, table.now());
@@ -816,7 +870,7 @@ impl ContentReader {
         } else {
             &tombolo_core::WalkCursor::START
         };
-        // A scan is not in key order, so any span requires reading the whole table.
+        // A hashed table has no key order, so any range requires a scan of the entire table.
         let mut read = StepBudget::default();
         let next = table.records().resume(from, table.now(), |key, entry| {
             if span.has(key) {
@@ -828,20 +882,18 @@ impl ContentReader {
     }
 }
 
-// MERGED: Expiry times of the values that a watch has emitted, so that it can emit their deletes on
-// time.
-
 /// The key and the value of the delete event to emit at an expiry.
 struct PendingDelete {
     key: Arc<[u8]>,
     value: Arc<[u8]>,
 }
 
-/// Emitted values that have an expiry, by record key. The expiries are in the table's time, so that
-/// they stay right when its offset changes.
+/// The expiries of the values that a watch has emitted, so that the watch can emit their deletes on
+/// time. The expiries are in the table's time, so that they stay correct when its offset changes.
 struct Deadlines {
     /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
     by_key: HashMap<Arc<[u8]>, (Millis, Option<PendingDelete>)>,
+    /// The same records in the order of their expiry. A record leaves this set when it is due.
     by_time: BTreeSet<(Millis, Arc<[u8]>)>,
     timer: Pin<Box<Sleep>>,
 }
@@ -857,8 +909,11 @@ impl Deadlines {
         self.by_time.clear();
     }
 
-    /// Tracks an event of a record, and returns the event to emit. Returns `None` for the delete of
-    /// a value whose expiry was already emitted. `offset` is the one that the event was made with.
+    /// Records the expiry that `event` gives to `record`, and returns the event to emit. `offset`
+    /// is the clock offset with which the event was made.
+    ///
+    /// If the watch has already emitted the record's expiry, a delete is dropped as a duplicate,
+    /// and an update becomes an insert.
     fn track_expiry(
         &mut self,
         record: &[u8],
@@ -889,8 +944,11 @@ impl Deadlines {
         }
     }
 
-    /// Returns the delete event of an expired value, or schedules a wake-up for the next expiry.
-    /// `shows` returns true if a record still has a value: the event of a renewal may be in flight.
+    /// Returns the delete event of a value that has expired, or schedules a wake-up for the next
+    /// expiry.
+    ///
+    /// `shows` must return true if the record still has a value. The delete is skipped then,
+    /// because the event of a TTL update may still be on its way.
     fn next_due(
         &mut self,
         context: &mut Context<'_>,

@@ -1,14 +1,27 @@
-//! Handshake over a connection. It finds out which process is at the other end, and whether it
-//! belongs to this cluster.
+//! The handshake on a new connection. It identifies the process at the other end, and checks that
+//! the process belongs to this cluster.
 //!
-//! [`tombolo_wire::hello`] decides about messages and refusals. This module adds the socket: it
-//! reads no byte beyond the handshake, limits time and size, and compares the clocks fairly. It
-//! also makes sure that refusals arrive, so that the logs of both sides say what to do.
+//! Each of a link's three connections has its own handshake. If node A dials node B:
 //!
-//! Everything after the hello and the welcome is encrypted, even if the link itself will not be.
+//! 1. A sends `Hello`: its identity, cluster names, protocol version, clock and public key.
+//! 2. B replies with `Welcome`, which has the same about B. All later messages of the handshake are
+//!    encrypted, even if the link itself will not be.
+//! 3. A sends `Prove`, which shows that it knows a secret. Only if that proof is valid does B send
+//!    its own `Prove`.
+//! 4. B sends `Accepted`, with the nodes that it knows.
+//! 5. A sends `Confirm`, with the nodes that it knows.
 //!
-//! A connection that does not belong to a node costs one task for [`HANDSHAKE_TIMEOUT`] and the bytes that
-//! it sent. It learns nothing about the cluster.
+//! Either side may send `Refuse` instead of its next message.
+//!
+//! [`tombolo_wire::hello`] defines the messages and their checks. This module adds the socket. It
+//! limits time and size, and allows for network delay when it compares the clocks. It also makes
+//! sure that a refusal arrives, so that the logs of both nodes say what to do.
+//!
+//! Invariants:
+//!
+//! - No byte beyond the handshake is read, because later bytes belong to the link's reader.
+//! - A client without the secret costs one task for [`HANDSHAKE_TIMEOUT`], and the bytes that it
+//!   has sent. It gets neither a proof nor the list of nodes.
 
 use super::noise::{self, Cipher, Forged, KeyExchange};
 use crate::timeouts::{HANDSHAKE_TIMEOUT, REFUSAL_LINGER};
@@ -34,11 +47,11 @@ const LINGER_BYTES: u64 = 256 << 10;
 /// first frame also the magic bytes.
 const CHECKSUM_BYTES: usize = 4;
 
-/// Size to which the proofs on the data lane are padded. It fills any usual packet, even a jumbo
-/// frame.
+/// Size in bytes to which the proofs on the data connection are padded, to test the path's MTU. It
+/// fills any usual packet, even a jumbo frame.
 const FULL_PACKET: usize = 9_000;
 
-/// Room for what encryption adds to the largest frame with members.
+/// Bytes that a frame with a list of nodes leaves free for the overhead of encryption.
 const SEALED_BYTES: usize = 1024;
 
 /// A connection that a handshake takes place on.
@@ -53,7 +66,7 @@ pub(crate) struct HandshakeConfig {
     pub(crate) id: NodeId,
     /// The version of the protocol that this node writes.
     pub(crate) protocol: Arc<AtomicU16>,
-    /// The versions of the protocol that this node reads. They include `protocol`.
+    /// The protocol versions that this node reads. They include `protocol`.
     pub(crate) speaks: RangeInclusive<u16>,
     pub(crate) profile: NodeProfile,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
@@ -61,14 +74,14 @@ pub(crate) struct HandshakeConfig {
     /// The address at which this node can be dialled.
     pub(crate) address: String,
     /// The secrets that this node accepts, the preferred one first. A node without a secret has the
-    /// empty one. There is none if only certificates count.
+    /// empty secret. The list is empty if the node accepts only certificates.
     pub(crate) secrets: Vec<Secret>,
     /// Certificate of this node for other nodes.
     #[cfg(feature = "tls")]
     pub(crate) certificate: Option<tombolo_tls::MutualTls>,
     /// True if this node wants its links encrypted. A link is encrypted if either side wants it.
     pub(crate) encrypts: bool,
-    /// Largest difference to a peer's clock, in milliseconds.
+    /// Largest allowed difference between this node's clock and a peer's, in milliseconds.
     pub(crate) max_drift: u64,
     /// The wall clock.
     pub(crate) clock: fn() -> Millis,
@@ -92,28 +105,31 @@ impl HandshakeConfig {
         }
     }
 
-    /// Determines if a link uses an old secret or cluster name. `secret` is the index of its
-    /// secret.
+    /// Determines whether a link uses an old secret or cluster name. `secret` is the index in
+    /// `secrets` of the secret that was proved.
     fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> OutdatedSettings {
         let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
         OutdatedSettings { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
     }
 }
 
-/// The content of the field `more` of a hello or a welcome.
+/// The settings that a node tells its peers in the handshake. They are encoded in the field
+/// `extensions` of a `Hello` or `Welcome`, so a later release can append fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeProfile {
     /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
     pub(crate) zone: Option<String>,
     /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
     pub(crate) strict_numbers: Vec<u8>,
-    /// True if the node has a data directory, and was built with strict tables.
+    /// True if the node can store the Raft log: it has a data directory, and was built with strict
+    /// tables.
     pub(crate) can_keep_log: bool,
-    /// Hashes of the names of the resolvers that the node has for all tables.
+    /// The [hashed names](NodeProfile::number_of) of the conflict functions that the node has
+    /// registered for all tables.
     pub(crate) functions: Vec<u32>,
     /// True if the node has a data directory.
     pub(crate) has_data_dir: bool,
-    /// True if the node has a discovery back-end, and may begin a cluster without
+    /// True if the node has a discovery back-end, and may bootstrap a cluster without
     /// [`expect`](crate::NodeBuilder::expect).
     pub(crate) lacks_expect: bool,
     /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
@@ -121,18 +137,20 @@ pub(crate) struct NodeProfile {
 }
 
 impl NodeProfile {
-    /// Returns true if the node counts its majority among the voters of the strict tables. Its
-    /// settings make database 0 strict, so it is of no use on a side that lacks those voters.
+    /// Returns true if the node counts only the Raft voters when it decides whether it is on the
+    /// majority side. That applies if database 0 is strict, because the node is then useless on a
+    /// side without a majority of the voters.
     pub(crate) fn fails_over_with_voters(&self) -> bool {
         self.failover_scope == FailoverScope::Cluster && self.strict_numbers.contains(&0)
     }
 
-    /// Returns the first part of the zone. All nodes without a zone have the empty one.
+    /// Returns the site, which is the part of the zone before the first `/`. For example, the zone
+    /// `eu/a` is in the site `eu`. All nodes without a zone share the site with the empty name.
     pub(crate) fn site(&self) -> &str {
         self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()
     }
 
-    /// Returns the number for the name of a function.
+    /// Returns the hash that stands for the name of a conflict function in `functions`.
     pub(crate) fn number_of(function: &str) -> u32 {
         tombolo_core::TableId::of(function).0 as u32
     }
@@ -141,13 +159,14 @@ impl NodeProfile {
         postcard::to_stdvec(self).expect("a vector takes any size")
     }
 
-    /// Skips the fields that a later release has added.
+    /// Decodes a profile, and ignores the fields that a later release has added. Malformed bytes
+    /// give the default profile.
     pub(crate) fn decode(bytes: &[u8]) -> NodeProfile {
         postcard::from_bytes(bytes).unwrap_or_default()
     }
 }
 
-/// Flags for the settings in which a link uses an accepted value instead of the preferred one. That
+/// Which settings of a link use an accepted fallback instead of this node's preferred value. That
 /// happens while a new secret or cluster name is rolled out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OutdatedSettings {
@@ -155,8 +174,7 @@ pub(crate) struct OutdatedSettings {
     pub(crate) cluster_name: bool,
 }
 
-/// Process at the other end of a connection whose handshake has succeeded. The connection is a lane
-/// of a link from then on.
+/// The result of a successful handshake: what this node has learned about the other end.
 #[derive(Debug)]
 pub(crate) struct AuthenticatedPeer {
     /// Identity of the peer's process.
@@ -166,15 +184,16 @@ pub(crate) struct AuthenticatedPeer {
     /// The version of the protocol that the peer writes.
     pub(crate) protocol: u16,
     pub(crate) profile: NodeProfile,
-    /// The lane that this connection carries.
+    /// Which of the link's three connections this is.
     pub(crate) kind: ConnectionKind,
-    /// The dialer's number of the link, the same for all lanes.
+    /// The id that the dialer has chosen for the link. The acceptor groups the three connections by
+    /// it.
     pub(crate) link: u64,
-    /// The members that the peer knows.
+    /// The nodes that the peer knows.
     pub(crate) nodes: Vec<NodeInfo>,
     /// Flags for an old secret or cluster name that the link had to fall back to.
     pub(crate) outdated: OutdatedSettings,
-    /// Encryption of the lane, if one of the nodes wants it.
+    /// Encryption of the connection, if one of the nodes wants it.
     pub(crate) cipher: Option<Cipher>,
 }
 
@@ -208,16 +227,16 @@ pub(crate) enum HandshakeError {
     /// There is no connection, and it is not known whether a process listens at the address.
     #[error("cannot connect: {0}")]
     Unreachable(String),
-    /// The machine answers that no process listens at that port.
+    /// The host has refused the connection, so no process listens at that port.
     #[error("nothing is listening at the address: {0}")]
     Closed(io::Error),
-    /// The other side answered the hello, but not the larger message after it.
+    /// The other side replied to the `Hello`, but not to the larger message after it.
     #[error(
         "small packets arrive, but large packets do not: check the MTU of the network path. If \
          the MTU is correct, the process at the other end hangs"
     )]
     LargePackets,
-    /// The other side was silent, or too slow.
+    /// The other side sent nothing, or was too slow.
     #[error("the handshake timed out after {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Timeout,
 }
@@ -264,11 +283,11 @@ fn who(peer: &Option<NodeId>) -> String {
     peer.as_ref().map_or("the other node".to_owned(), |peer| format!("node {:?}", peer.name))
 }
 
-/// Performs the dialer's handshake for one lane of the link with the number `link`, within
-/// the time `limit`.
+/// Runs the dialer's side of the handshake within the time `limit`. The connection will have the
+/// role `kind` in the link with the id `link`.
 ///
-/// `confirm` is called once the acceptor has proved that it knows the secret, and agrees. It
-/// returns the members to tell the acceptor, this node first, or the reason for a refusal.
+/// `confirm` is called once the acceptor has proved that it knows the secret, and has accepted. It
+/// returns the nodes to send to the acceptor, this node first, or the reason for a refusal.
 pub(crate) async fn dial(
     limit: Duration,
     stream: &mut dyn Stream,
@@ -285,11 +304,11 @@ pub(crate) async fn dial(
     channel.end(result.unwrap_or(Err(late))).await
 }
 
-/// Performs the acceptor's handshake on an incoming connection, within the time `limit`.
+/// Runs the acceptor's side of the handshake within the time `limit`.
 ///
-/// `admit` is called once the dialer has proved that it knows the secret. It returns the members to
-/// tell the dialer, this node first, or the reason for a refusal. Its consent does not mean that
-/// there will be a link: the connection can still break.
+/// `admit` is called once the dialer has proved that it knows the secret. It returns the nodes to
+/// send to the dialer, this node first, or the reason for a refusal. An `Ok` does not guarantee a
+/// link: the dialer can still refuse, and the connection can still break.
 pub(crate) async fn accept(
     limit: Duration,
     stream: &mut dyn Stream,
@@ -407,9 +426,9 @@ async fn accepting(
     })
 }
 
-/// Estimates this node's clock at the moment when the peer made the welcome, which lies between our
-/// hello and now. The estimate is as close to the peer's clock as possible, so that a delay causes
-/// no refusal.
+/// Estimates this node's clock at the moment when the peer created the `Welcome`. That moment lies
+/// between `sent` and `sent + round_trip`. The estimate is the time in that range that is closest
+/// to the peer's clock, so that network delay never causes a refusal.
 fn our_clock_at(welcome: &Welcome, sent: Millis, round_trip: u64) -> Millis {
     welcome.clock.clamp(sent, Millis(sent.0.saturating_add(round_trip)))
 }
@@ -427,7 +446,7 @@ fn unexpected_message(received: &Handshake, expected: &str) -> HandshakeError {
     Refusal::Garbled { what: format!("received {received} instead of {expected}") }.into()
 }
 
-/// One side of a handshake, with the state of its connection.
+/// Sends and receives the framed messages of one side of a handshake.
 struct HandshakeIo<'a> {
     stream: &'a mut dyn Stream,
     /// The versions of the protocol that this side reads.
@@ -461,8 +480,8 @@ impl<'a> HandshakeIo<'a> {
         self.send_padded(message, 0).await
     }
 
-    /// Sends proofs, padded to a full packet on the data lane. A path may pass small packets and
-    /// drop large ones. Without this test the link would come up, and stall at the first large
+    /// Sends proofs, padded to a full packet on the data connection. A path may pass small packets
+    /// and drop large ones. Without this test the link would come up, and stall at the first large
     /// record.
     async fn send_proofs(&mut self, proofs: Vec<Proof>, kind: ConnectionKind) -> io::Result<()> {
         let min_length = if kind == ConnectionKind::Data { FULL_PACKET } else { 0 };
@@ -477,8 +496,8 @@ impl<'a> HandshakeIo<'a> {
         self.stream.flush().await
     }
 
-    /// Sends a message with as many of the members as fit into its frame, the first ones first. The
-    /// rest follows on the link.
+    /// Sends a message with as many of the first `nodes` as fit into a frame. The peer learns of
+    /// the remaining nodes by gossip, once the link is up.
     async fn send_nodes(
         &mut self,
         mut nodes: Vec<NodeInfo>,
@@ -489,7 +508,7 @@ impl<'a> HandshakeIo<'a> {
             hello::encode_handshake(&mut frame, message);
             frame.len()
         };
-        // Halving takes few steps. The first member is this node itself, and is always sent.
+        // Halving takes few steps. The first node is this node itself, and is always sent.
         while length(&message(nodes.clone())) > MAX_NODE_LIST_FRAME - SEALED_BYTES
             && nodes.len() > 1
         {
@@ -505,7 +524,7 @@ impl<'a> HandshakeIo<'a> {
         if let Some(cipher) = &mut self.cipher {
             let mut frame = Vec::new();
             hello::encode_handshake(&mut frame, message);
-            // Padded, so that the length does not tell what the message contains.
+            // Pad with zeros, which the receiver ignores. See `send_proofs` for the reason.
             frame.resize(frame.len().max(min_length), 0);
             let mut records = Vec::new();
             cipher.sealer.seal(&frame, &mut records);
@@ -548,7 +567,7 @@ impl<'a> HandshakeIo<'a> {
                     break message?;
                 }
             }
-            // Ask for no byte beyond the handshake: later bytes belong to the lane's reader.
+            // Read no byte beyond the handshake: later bytes belong to the link's reader.
             let missing_bytes = missing_bytes(&buffer, prefix) as u64;
             if (&mut *self.stream).take(missing_bytes).read_buf(&mut buffer).await? == 0 {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -617,8 +636,6 @@ fn missing_bytes(buffer: &[u8], prefix: usize) -> usize {
     let rest = length.map_or(0, |length| u32::from_le_bytes(*length) as usize + CHECKSUM_BYTES);
     (prefix + LENGTH_BYTES + rest).saturating_sub(buffer.len())
 }
-
-// MERGED: The settings that a node tells its peers in the handshake.
 
 #[cfg(test)]
 mod tests;

@@ -30,7 +30,7 @@ fn local(name: &str) -> HandshakeConfig {
     }
 }
 
-/// A node that accepts the secrets, which have spaces between them.
+/// Returns the settings of a node that accepts the space-separated `secrets`.
 fn with_secrets(name: &str, secrets: &str) -> HandshakeConfig {
     HandshakeConfig { secrets: secrets.split(' ').map(Secret::from).collect(), ..local(name) }
 }
@@ -429,7 +429,7 @@ async fn other_protocols_are_refused_at_their_first_wrong_byte() {
         &[0x5a; 300_000],
     ];
     for bytes in outsiders {
-        // A stranger that keeps sending does not hold up the acceptor either.
+        // A client that keeps sending does not delay the acceptor either.
         let (mut outsider, mut accepted) = connection().await;
         let sender = tokio::spawn(async move {
             while outsider.write_all(bytes).await.is_ok() {
@@ -522,7 +522,7 @@ async fn a_node_list_that_exceeds_a_frame_is_truncated_but_keeps_the_sender() {
     assert_eq!(received[0], many[0]);
 }
 
-/// A relay that passes a few bytes at a time on, and nothing after a larger piece.
+/// A relay that forwards small reads, and stops for good at the first read of a full packet.
 async fn without_large_packets(from: TcpStream, to: TcpStream) {
     let (from_a, into_a) = from.into_split();
     let (from_b, into_b) = to.into_split();
@@ -560,7 +560,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
-// MERGED: Handshakes of nodes whose clocks differ.
+// Nodes whose clocks differ
 
 /// A node whose clock is ahead.
 fn fast(local: HandshakeConfig) -> HandshakeConfig {
@@ -616,7 +616,7 @@ async fn nobody_is_refused_for_a_handshake_that_was_held_up() {
     }
 }
 
-// MERGED: Connections for tests: direct ones, and those through a relay.
+// Connections for the tests
 
 /// Bytes that a relay has passed on in one direction.
 type Bytes = Arc<Mutex<Vec<u8>>>;
