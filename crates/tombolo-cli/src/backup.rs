@@ -13,7 +13,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow, bail};
 use tombolo_node::backup::RestoredTable;
 use tombolo_node::status::TableStatus;
-use tombolo_node::{Policy, BackupRecordCounter};
+use tombolo_node::{BackupRecordCounter, Policy};
 use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
@@ -34,7 +34,11 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
             let progress = Progress::start("saving", Unit::Records, records(api, args));
             api.download(
                 &path,
-                &mut ProgressWriter { out: &mut *out, tally: Some(BackupRecordCounter::default()), progress },
+                &mut ProgressWriter {
+                    out: &mut *out,
+                    tally: Some(BackupRecordCounter::default()),
+                    progress,
+                },
             )
         } else {
             api.download(&path, out)

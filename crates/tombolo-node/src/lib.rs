@@ -61,7 +61,7 @@ mod transport;
 
 pub use backup::format::BackupRecordCounter;
 pub use backup::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS};
-pub use backup::save::{TableSnapshotReader, TableExport};
+pub use backup::save::{TableExport, TableSnapshotReader};
 pub use blocking::{block_in_place, has_stayed_busy, runtime};
 pub use builder::NodeBuilder;
 pub use callback::events::{EventStream, NodeEvent};

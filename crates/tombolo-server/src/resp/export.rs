@@ -19,7 +19,7 @@ use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 use tombolo_node::backup::BackupError;
 use tombolo_node::{
-    ExportLosses, ExportedValue, RawTable, TableSnapshotReader, TableExport, cluster_time,
+    ExportLosses, ExportedValue, RawTable, TableExport, TableSnapshotReader, cluster_time,
 };
 use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
@@ -136,7 +136,8 @@ pub(crate) async fn begin(
     tables.extend(server.node().raw_table(LIBRARIES));
     let captures = server.node().snapshot_tables(&tables).await;
     let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
-    let databases = numbers.into_iter().zip(captures.by_ref().map(TableSnapshotReader::into_export));
+    let databases =
+        numbers.into_iter().zip(captures.by_ref().map(TableSnapshotReader::into_export));
     let databases = databases.collect();
     let export = Export { databases, libraries: captures.next(), left_out };
     let (sender, chunks) = mpsc::channel(2);

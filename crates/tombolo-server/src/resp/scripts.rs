@@ -243,8 +243,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     }
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
     let node = session.server().node();
-    let Some(site) = node.site_nodes().filter(|_| session.table().config().is_zonal())
-    else {
+    let Some(site) = node.site_nodes().filter(|_| session.table().config().is_zonal()) else {
         session.writes_mut().wrote(&table, receipt);
         return Ok(());
     };

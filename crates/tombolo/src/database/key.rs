@@ -204,7 +204,7 @@ impl KeyHandle {
     {
         let begun = Instant::now();
         // Start watching first, so that an element that arrives during an attempt is not missed.
-        let mut watch = self.raw.watch_keys([&self.key[..]]).in_line(queue);
+        let mut watch = self.raw.watch_keys([&self.key[..]]).in_queue(queue);
         loop {
             match attempt().await {
                 Ok(None) => {}

@@ -177,7 +177,8 @@ where
             if let Some(expires) = target.direct() {
                 return target.bag(|raw| raw.add_many(objects.iter(), expires));
             }
-            let placed: Vec<_> = objects.iter().map(|it| target.raw.record_of_object(it.0, it.1)).collect();
+            let placed: Vec<_> =
+                objects.iter().map(|it| target.raw.record_of_object(it.0, it.1)).collect();
             target.put_many(&placed.iter().map(|it| (&it.0[..], it.1)).collect::<Vec<_>>())
         })
     }

@@ -212,7 +212,8 @@ async fn a_restore_revives_no_expired_collection() {
     let counts =
         ["before", "again", "after", "later", "never"].map(|key| shop.set::<String>(key).len());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));
-    let expires = |key: &[u8]| shop.as_ref().read_transaction(|at| at.value(key, |value| value.expires()));
+    let expires =
+        |key: &[u8]| shop.as_ref().read_transaction(|at| at.value(key, |value| value.expires()));
     assert_eq!([expires(b"later"), expires(b"never")], [Some(far), None]);
 }
 

@@ -395,10 +395,8 @@ async fn a_policy_is_altered_while_writers_go_on() {
     );
     assert!(nodes[0].admin().alter("y", declared("newest")).await.is_err());
     nodes[2].admin().alter("x", declared("merge_only")).await.unwrap();
-    until("all know it", || {
-        tables.iter().all(|table| table.config().policy == Policy::MergeOnly)
-    })
-    .await;
+    until("all know it", || tables.iter().all(|table| table.config().policy == Policy::MergeOnly))
+        .await;
     writes.await.unwrap();
     cut(&nodes).await;
     write(&tables[0], b"k", b"a").await;

@@ -139,7 +139,10 @@ async fn a_collection_is_evicted_as_a_whole() {
     }
     equal(&tables).await;
     let members = |number: u32| {
-        tables[1].read_transaction(|at| at.members(&number.to_be_bytes(), CollectionType::Hash)).unwrap().len()
+        tables[1]
+            .read_transaction(|at| at.members(&number.to_be_bytes(), CollectionType::Hash))
+            .unwrap()
+            .len()
     };
     let left: Vec<usize> = (0..400).map(members).collect();
     assert!(left.iter().all(|members| [0, 10].contains(members)), "{left:?}");

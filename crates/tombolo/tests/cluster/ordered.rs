@@ -263,5 +263,6 @@ async fn a_counter_never_outlives_its_expiry() {
     for _ in 0..5_000 {
         assert!(transact(leader.as_ref(), |at| limit(at, b"local")).unwrap().1);
     }
-    until("all counters have expired", || leader.as_ref().read_transaction(|at| at.keys()) == 0).await;
+    until("all counters have expired", || leader.as_ref().read_transaction(|at| at.keys()) == 0)
+        .await;
 }

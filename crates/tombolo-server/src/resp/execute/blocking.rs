@@ -157,7 +157,8 @@ impl BlockedCommand {
                 None => pending().await,
             }
         };
-        let may_succeed = || table.read_transaction(|at| may_succeed(at, command.args(), keys.clone()));
+        let may_succeed =
+            || table.read_transaction(|at| may_succeed(at, command.args(), keys.clone()));
         let arrived = async {
             let mut is_here = may_succeed();
             loop {
@@ -341,7 +342,8 @@ impl ClaimTimer {
                 continue;
             }
             let began = Instant::now();
-            let idle_at = table.read_transaction(|at| (self.claim.next_idle)(at, args)).unwrap_or(u64::MAX);
+            let idle_at =
+                table.read_transaction(|at| (self.claim.next_idle)(at, args)).unwrap_or(u64::MAX);
             let pause = (PAUSE_FACTOR * began.elapsed()).min(MAX_CLAIM_SLEEP);
             if idle_at > unix_millis() {
                 self.has_tried = false;

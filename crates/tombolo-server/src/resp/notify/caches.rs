@@ -212,7 +212,12 @@ impl TrackedKeys {
     pub(super) fn evict_excess(&self, caches: &TrackingClients) {
         let mut tracked = lock(&self.0);
         let bytes = tracked.bytes;
-        if tracked.account.get_or_insert_with(|| caches.node.account(|| ())).set_usage(bytes).is_err() {
+        if tracked
+            .account
+            .get_or_insert_with(|| caches.node.account(|| ()))
+            .set_usage(bytes)
+            .is_err()
+        {
             drop(tracked);
             return self.forget_all(caches);
         }

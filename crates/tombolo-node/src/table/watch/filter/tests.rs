@@ -60,7 +60,7 @@ proptest! {
     #[test]
     fn the_index_finds_every_filter_that_matches_a_key(
         filters in vec(filter(), 0..40),
-        gone in vec(any::<prop::sample::IntervalTree>(), 0..10),
+        gone in vec(any::<prop::sample::Index>(), 0..10),
         keys in vec(key(), 1..10),
     ) {
         let mut index = IntervalTree::default();
