@@ -8,8 +8,8 @@ mod memory;
 use libfuzzer_sys::fuzz_target;
 use memory::{Memory, NOW, me, peer};
 use tombolo_core::{
-    ResponseProgress, Change, Effect, ConfigHistory, Event, JoinState, Message, Millis, Node, Policy, Request,
-    Settings, TableConfig, TableId, TableHost,
+    Change, ConfigHistory, Effect, Event, JoinState, Message, Millis, Node, Policy, Request,
+    ResponseProgress, Settings, TableConfig, TableHost, TableId,
 };
 use tombolo_wire::{Frame, OpsBuffer, decode_frame, decode_ops};
 

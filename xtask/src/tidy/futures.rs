@@ -10,10 +10,10 @@ const FOLDERS: [&str; 2] = ["crates/tombolo/src/", "crates/tombolo-node/src/"];
 /// section on cancel safety and no test of their own.
 const INTERNAL: [&str; 8] = [
     "all_acknowledged",
+    "claim_abandoned",
     "drop_unwritten",
     "first_result",
     "in_turn",
-    "inherit",
     "operate",
     "submit",
     "take",

@@ -7,7 +7,7 @@
 //! Only the components of the engine have a list, [`COMPONENTS`]. It keeps them from using the
 //! engine, and fixes the order in which they may use each other.
 //!
-//! One file of `tombolo-node` is exempt for two imports: see [`TABLE_TO_NODE`].
+//! One file of `tombolo-node` is exempt for three imports: see [`TABLE_TO_NODE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +30,9 @@ const COMPONENTS: [&str; 7] =
     ["lifecycle", "callback", "registry", "driver", "links", "membership", "engine"];
 
 /// The modules that `table/mod.rs` of that crate may import although they lie above it. The engine
-/// owns all tables, and the handle of a table refers back to the node to reach the leader.
-const TABLE_TO_NODE: [&str; 2] = ["engine", "handle"];
+/// owns all tables, and the handle of a table refers back to the node to reach the leader, through
+/// the engine or through Raft.
+const TABLE_TO_NODE: [&str; 3] = ["engine", "handle", "strict::state"];
 
 /// The imports from one module to another.
 type Edges<'i, 'a> = BTreeMap<(&'i [String], &'i [String]), Vec<&'i Import<'a>>>;
@@ -71,7 +72,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
 }
 
 fn is_table_to_node(import: &Import<'_>) -> bool {
-    import.from == ["table"] && TABLE_TO_NODE.iter().any(|module| import.to == [*module])
+    import.from == ["table"] && TABLE_TO_NODE.contains(&import.to.join("::").as_str())
 }
 
 /// Refuses an import by which a component uses a later one.

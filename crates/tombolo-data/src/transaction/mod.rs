@@ -353,7 +353,7 @@ impl<'a> Transaction<'a> {
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
         let TransactionContext { writer, config_version, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
-        let mark = WriteMeta { config_version: config_version, owner, ..WriteMeta::default() };
+        let mark = WriteMeta { config_version, owner, ..WriteMeta::default() };
         let staged = self.staged.as_mut().filter(|staged| staged.is_protected.is_none());
         staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
     }

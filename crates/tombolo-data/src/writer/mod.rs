@@ -834,7 +834,7 @@ impl<'o> OpSender<'o> {
             RequestRef {
                 id: request.id,
                 floor: request.floor,
-                payload: payload,
+                payload,
                 is_payload_lost: payload.is_none(),
             }
         });

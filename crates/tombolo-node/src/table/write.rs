@@ -1127,6 +1127,9 @@ enum Locking {
 /// chosen among them. The transaction must not commit, whatever its result.
 struct UnresolvedConflict;
 
+/// The output of one run of a transaction.
+type RunResult<R> = Result<R, UnresolvedConflict>;
+
 impl TransactionBatch<'_> {
     /// Runs a transaction until it commits or fails. The caller supplies three closures:
     ///
@@ -1143,7 +1146,7 @@ impl TransactionBatch<'_> {
         locking: Locking,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
-        commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, Result<R, UnresolvedConflict>) -> Option<T>,
+        commit: impl Fn(&mut Writer<'_, '_>, ReadWriteSet, RunResult<R>) -> Option<T>,
     ) -> T {
         let mut checked_run = |transaction: &mut Transaction<'_>| {
             let output = run(transaction);

@@ -335,7 +335,7 @@ pub(crate) fn script_header<'a>(
     sources: impl Iterator<Item = ScriptSource<'a>>,
 ) -> CallHeader<'a> {
     CallHeader {
-        permissions: permissions,
+        permissions,
         user: if permissions.is_empty() {
             String::new()
         } else {
