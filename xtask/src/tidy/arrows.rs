@@ -220,7 +220,7 @@ mod tests {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
-              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-platform, \
+              in [dependencies]. It may depend on tombolo-node, tombolo-data, tombolo-platform, \
               tombolo-redis, tombolo-tls."]
         );
         assert_eq!(

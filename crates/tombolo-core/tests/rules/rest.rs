@@ -257,7 +257,7 @@ fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
 }
 
 #[test]
-fn a_new_table_that_waits_for_a_unresponsive_peer_leaves_the_node_ready() {
+fn a_new_table_that_waits_for_an_unresponsive_peer_leaves_the_node_ready() {
     let mut node = begun();
     node.handle(
         Millis(0),

@@ -34,7 +34,7 @@ scripts! {
     a_write_and_its_acknowledgement,
     an_alteration_spreads,
     an_expired_record,
-    an_side_tells_its_size_again,
+    a_side_tells_its_size_again,
     concurrent_writes,
     ops_dropped_from_a_full_queue,
     siblings_are_resolved,

@@ -129,7 +129,7 @@ fn a_walk_misses_no_element_of_a_collection_that_outgrows_its_page() {
 }
 
 #[test]
-fn a_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
+fn an_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let mut write = |pass: u64| {
         let key = pass.to_be_bytes();
