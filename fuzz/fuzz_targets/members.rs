@@ -54,9 +54,9 @@ impl Victim {
         victim.carry_out(effects);
         victim.write(b"a");
         victim.write(b"b");
-        victim.handle(Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+        victim.handle(Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
         let epochs = ConfigHistory::default();
-        victim.hear(Message::Declare { name: TABLE.into(), declaration, epochs });
+        victim.hear(Message::Declare { name: TABLE.into(), config: declaration, history: epochs });
         victim.hear(Message::Join(JoinState::Joined));
         victim.hear(Message::Attach { table: victim.table, seq: 0 });
         victim
@@ -91,7 +91,7 @@ impl Victim {
                 let Ok(decoded) = decode_ops(&[ops], from, usize::MAX, &mut buffer) else { return };
                 for records in decoded.transactions() {
                     tables.with(ops.table(), |table| match records {
-                        [record] => table.take_in(from, record),
+                        [record] => table.apply_op(from, record),
                         _ => table.apply_batch(from, records),
                     });
                 }
@@ -111,7 +111,7 @@ impl Victim {
         }
         let may_sweep = self.node.may_sweep(self.now);
         for table in self.node.tables().tables.borrow_mut().values_mut() {
-            while table.upkeep(self.now, self.now, may_sweep) {}
+            while table.gc(self.now, self.now, may_sweep) {}
         }
     }
 
@@ -123,7 +123,7 @@ impl Victim {
                 Effect::Attach { table, to } => {
                     tables.with(table, |table| table.attach(to));
                 }
-                Effect::Adopt { table, declaration, epochs } => {
+                Effect::Adopt { table, config: declaration, history: epochs } => {
                     tables.with(table, |table| table.adopt(&declaration, epochs));
                 }
                 Effect::Override { table, exclusive } => tables.with(table, |table| {

@@ -5,7 +5,7 @@
 //! are read as they were written:
 //!
 //! - `Some(None)` and `Some(())` differ from `None`. Nil inside `n` layers of `Some` is an
-//!   extension of type [`SOME`] with the byte `n`.
+//!   extension of type `SOME` with the byte `n`.
 //! - Integers that need more than 64 bits are decimal text.
 //! - Types that have a text and a binary form use the text. Otherwise serde could not read them
 //!   inside of tagged, untagged and flattened types.
