@@ -361,3 +361,10 @@ fn a_rollback_leaves_no_memory_that_refuses_the_second_run() {
 fn a_node_syncs_once_with_a_former_leader_in_another_site() {
     passes(14_019_356);
 }
+
+/// A site has a pending entry without its stream entry. The table becomes `ordered` while the site
+/// that has the entry is cut off, and `XAUTOCLAIM` follows.
+#[test]
+fn a_pending_entry_waits_for_its_entry_after_the_table_stops_being_zonal() {
+    passes(20_037_282);
+}

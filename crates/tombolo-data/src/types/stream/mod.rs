@@ -529,8 +529,11 @@ impl StreamMut<'_, '_> {
                     .any(|it| Some(it) == tag_of(id))
         };
         // Site A may add an entry, and site B deliver it. B's pending entry may then reach this
-        // node before A's entry does (rule "Sites").
-        let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
+        // node before A's entry does (rule "Sites"). The entry is then still missing after the
+        // table has been altered to another consistency mode.
+        let may_be_early =
+            self.has_sites() || !self.is_only_writer() && self.editor.predates_config(delivery);
+        let is_unknown = may_be_early && !self.runs.iter().any(has_had);
         self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
     }
 
