@@ -368,3 +368,10 @@ fn a_node_syncs_once_with_a_former_leader_in_another_site() {
 fn a_pending_entry_waits_for_its_entry_after_the_table_stops_being_zonal() {
     passes(20_037_282);
 }
+
+/// Another leader's increment of a field arrives while a long `HSET` of that field runs. The field
+/// has a text, so readers see no change.
+#[test]
+fn a_hidden_increment_invalidates_the_reads_of_a_transaction() {
+    passes(20_063_596);
+}

@@ -406,6 +406,12 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         Some(of.split(self.live().find(|part| !part.role().is_shard())?.entry().value?))
     }
 
+    /// Returns true if a field has counter shards, and yet shows the plain `value` that was set.
+    fn hides_increments(self, value: &[u8]) -> bool {
+        self.shards().next().is_some()
+            && self.base(CollectionType::Hash).is_some_and(|(_, base)| base == value)
+    }
+
     /// Returns the position and the value that readers see, with all increments added.
     fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
         let (set_at, base) = self.base(of).unzip();
@@ -501,8 +507,15 @@ pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
 
+/// The byte that [`shown`] appends to the value of a field whose increments do not show.
+const HIDDEN_INCREMENTS: u8 = 0xff;
+
 /// Calls `inspect` with one version that stands for the entire element whose first row is `row`:
-/// its newest version, with the value that readers see.
+/// its newest version, with the value that readers see. Fingerprints are made of that version.
+///
+/// A field that is no number hides its increments. Its value is then marked, so that a hidden
+/// increment changes the fingerprint. Otherwise an `HSET` that ran before the increment arrived
+/// could commit without resetting the increment, which would add to the new value.
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
@@ -517,7 +530,11 @@ pub(super) fn shown<R>(
     }
     with_increments(row, &[], |records| {
         let (position, value) = records.shown(of);
-        inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..records.newest().entry() })
+        let mut stored = Bytes::copied(&of.stored(position, &value));
+        if of == CollectionType::Hash && records.hides_increments(&value) {
+            stored.extend(&[HIDDEN_INCREMENTS]);
+        }
+        inspect(&EntryRef { value: Some(&stored), ..records.newest().entry() })
     })
 }
 
