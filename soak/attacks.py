@@ -62,18 +62,18 @@ def samples():
 
 
 class Attacks:
-    """`table` has the name and arity of each command. No request is much above `most` bytes."""
+    """`table` has the name and arity of each command. No request is much above `max_bytes` bytes."""
 
-    def __init__(self, random, table, most):
-        self.random, self.table, self.most = random, table, most
+    def __init__(self, random, table, max_bytes):
+        self.random, self.table, self.max_bytes = random, table, max_bytes
         self.samples = samples()
 
-    def size(self, most):
-        """Returns a number up to `most`. All orders of magnitude are equally likely."""
-        return int(max(most, 1) ** self.random.random())
+    def size(self, limit):
+        """Returns a number up to `limit`. All orders of magnitude are equally likely."""
+        return int(max(limit, 1) ** self.random.random())
 
     def word(self, kind):
-        pick, length = self.random.choice, self.size(self.most // 4)
+        pick, length = self.random.choice, self.size(self.max_bytes // 4)
         if kind == "N":
             return str(pick(NUMBERS)).encode()
         if kind == "K":
@@ -130,7 +130,7 @@ class Attacks:
     def repeat(self, words, at):
         """Repeats a few words, as they are or each with a number. A count before them grows, too."""
         part = words[at:at + self.random.randint(1, 3)]
-        times = self.size(self.most // len(encode(part)))
+        times = self.size(self.max_bytes // len(encode(part)))
         if self.random.random() < 0.5:
             more = part * times
         else:
@@ -145,11 +145,11 @@ class Attacks:
         """Returns a description, the bytes, the number of connections, and whether they read."""
         words = self.command()
         one = encode(words)
-        times = self.size(min(self.most // len(one), 100_000))
+        times = self.size(min(self.max_bytes // len(one), 100_000))
         way = self.random.choice(["alone"] * 8 + ["pipeline", "transaction", "script", "tracking",
                                                   "unread", "unfinished", "crowd"])
         shown = b" ".join(word[:40] + (b"(%d)" % len(word) if len(word) > 40 else b"") for word in words[:9])
-        connections = self.size(min(4 * self.most // len(one), 64))
+        connections = self.size(min(4 * self.max_bytes // len(one), 64))
         sent, connections, reads = {
             "alone": lambda: (one, 1, True),
             "pipeline": lambda: (one * times, 1, True),

@@ -61,7 +61,7 @@ def write(port, is_over):
 def is_healed(nodes):
     # A status costs processor time too.
     time.sleep(0.3)
-    return nodes.whole()
+    return nodes.is_healthy()
 
 
 def heal(nodes):

@@ -33,11 +33,11 @@ FILL = b"""for i = ARGV[1], ARGV[1] + 999 do local call = redis.call
     redis.call('xreadgroup', 'group', 'all', 'bob', 'streams', 'bigstream', '>')"""
 
 
-def fill(admin, members):
+def fill(admin, elements):
     for words in [["flushdb"], ["script", "flush"], ["function", "flush"], ["set", "fixed", 1],
-                  ["setrange", "bigstring", 40 * members, "x"], ["pfadd", "log", "a"],
+                  ["setrange", "bigstring", 40 * elements, "x"], ["pfadd", "log", "a"],
                   ["xgroup", "create", "bigstream", "all", 0, "mkstream"]] + [
-                      ["eval", FILL, 0, first] for first in range(0, members, 1_000)]:
+                      ["eval", FILL, 0, first] for first in range(0, elements, 1_000)]:
         admin.call(*words)
 
 
@@ -83,8 +83,8 @@ def send(port, user, sent, connections, reads, seconds):
         each.close()
 
 
-def attack(port, user, seed, table, most, reports):
-    attacks = Attacks(random.Random(f"{seed} {user}"), table, most)
+def attack(port, user, seed, table, max_bytes, reports):
+    attacks = Attacks(random.Random(f"{seed} {user}"), table, max_bytes)
     while True:
         shown, sent, connections, reads = attacks.request()
         reports.put(("begins", user, shown))
@@ -134,15 +134,15 @@ def fault_of(nodes, limit, links):
 
 def run(nodes, options, reports, helpers):
     admin = Connection(nodes.ports[0])
-    for user, rights in USERS.items():
-        rules = b"on >secret ~* &* db=0 " + rights
+    for user, permissions in USERS.items():
+        rules = b"on >secret ~* &* db=0 " + permissions
         assert admin.call("acl", "setuser", user, *rules.split()) == b"OK"
     assert [admin.call("select", number) for number in [1, 0]] == [b"OK"] * 2
     fill(admin, options.members)
-    tables, most = {user: command_table(admin, user) for user in USERS}, 160 * options.members
+    tables, max_bytes = {user: command_table(admin, user) for user in USERS}, 160 * options.members
     for node, port in enumerate(nodes.ports):
         helpers += [(watch, node, port, what, reports) for what in ["ping", "read", "write"]]
-    helpers += [(attack, nodes.ports[FOLLOWER], user, options.seed, table, most, reports)
+    helpers += [(attack, nodes.ports[FOLLOWER], user, options.seed, table, max_bytes, reports)
                 for user, table in tables.items()]
     helpers[:] = [multiprocessing.Process(target=it[0], args=it[1:], daemon=True) for it in helpers]
     for helper in helpers:

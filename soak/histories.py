@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 
-from checker import examples, mutants, verdict
+from checker import checks, examples, mutants
 from checker.cluster import Cluster, spawn
 from checker.history import OK, Client, History
 from checker.nemesis import CUTS, FAULTS, Nemesis
@@ -42,21 +42,21 @@ class Run:
     def work(self, node, workload, seed):
         """Runs one client. Without a workload it only reads, so no stuck write holds it up."""
         client = self.client(node)
-        dice = random.Random(f"{self.options.seed} {node} {seed}")
+        rng = random.Random(f"{self.options.seed} {node} {seed}")
         try:
-            while not self.has_ended.wait(0 if self.options.jobs else 0.03 * dice.random()):
+            while not self.has_ended.wait(0 if self.options.jobs else 0.03 * rng.random()):
                 if workload:
-                    workload.step(client, workload.generation(), dice)
+                    workload.step(client, workload.generation(), rng)
                 else:
-                    chosen = dice.choice(self.workloads)
+                    chosen = rng.choice(self.workloads)
                     chosen.read(client, chosen.generation())
         except Exception as error:
             self.violations.append(f"a client of n{node + 1} cannot go on: {error!r}")
         client.close()
 
     def vacuous(self):
-        yield from verdict.vacuous(self.workloads, self.history)
-        if self.cluster.is_strict and not self.churn.lives:
+        yield from checks.vacuous(self.workloads, self.history)
+        if self.cluster.is_strict and not self.churn.dropped_tables:
             yield "the run proves nothing: no table was created and dropped"
 
     def record(self, inject):
@@ -98,7 +98,7 @@ class Run:
         except SystemExit as stop:
             self.violations.append(str(stop))
         self.violations += self.cluster.violations
-        self.violations += verdict.unexpected(self.history)
+        self.violations += checks.unexpected(self.history)
         for node in self.cluster.all:
             with open(self.cluster.path(node, "log"), errors="replace") as log:
                 self.violations += [f"n{node + 1}: {line}" for line in log if "panicked" in line]
@@ -161,8 +161,8 @@ def until_an_id_is_repeated(run):
 
 
 def merged_but_not_strict(workloads, history):
-    yield from verdict.merged(workloads, history)
-    if not any(verdict.whole(workloads, history)):
+    yield from checks.merged(workloads, history)
+    if not any(checks.ordered_while_healthy(workloads, history)):
         yield "both sides of a split took writes, and the checker finds them linearizable"
 
 
@@ -185,27 +185,27 @@ def main():
     mode.add_argument("--faults", type=rounds, help="these rounds, as in kill-leader,cut+pause")
     mode.add_argument("--jobs", type=int, help="only the queue, until so many jobs are claimed")
     options = parser.parse_args()
-    verdict.build()
+    checks.build()
     examples.check()
     if options.faults:
-        Run(options, "strict", "strict").check(listed(options.faults, 3), verdict.strict)
+        Run(options, "strict", "strict").check(listed(options.faults, 3), checks.strict)
     elif options.jobs:
-        Run(options, "strict", f"{options.jobs} jobs").check(until_jobs_are_claimed, verdict.strict)
+        Run(options, "strict", f"{options.jobs} jobs").check(until_jobs_are_claimed, checks.strict)
     elif options.short:
         # The mutants run seldom, so this notices when the code changes under them.
         for mutant in mutants.MUTANTS:
             mutant.original()
-        Run(options, "strict", "strict").check(listed(SHORT, 0.5), verdict.strict)
-        Run(options, "ordered", "ordered").check(listed([], 0), verdict.whole)
+        Run(options, "strict", "strict").check(listed(SHORT, 0.5), checks.strict)
+        Run(options, "ordered", "ordered").check(listed([], 0), checks.ordered_while_healthy)
         Run(options, "ordered", "ordered in a split").check(
             until_an_id_is_repeated, merged_but_not_strict)
     else:
         seconds = 60 * options.minutes
-        Run(options, "strict", "strict").check(at_random(FAULTS, 0.8 * seconds), verdict.strict)
+        Run(options, "strict", "strict").check(at_random(FAULTS, 0.8 * seconds), checks.strict)
         Run(options, "ordered", "ordered").check(
-            lambda run: time.sleep(0.05 * seconds), verdict.whole)
+            lambda run: time.sleep(0.05 * seconds), checks.ordered_while_healthy)
         Run(options, "ordered", "ordered in splits").check(
-            at_random(CUTS, 0.15 * seconds), verdict.merged)
+            at_random(CUTS, 0.15 * seconds), checks.merged)
 
 
 if __name__ == "__main__":

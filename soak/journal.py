@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 
 # Seconds after which a command counts as failed.
-PATIENCE = 4 * 3600
+COMMAND_TIMEOUT = 4 * 3600
 
 
 @dataclasses.dataclass
@@ -44,9 +44,9 @@ def execute(command, log):
         process = subprocess.Popen(command, shell=True, stdin=subprocess.DEVNULL, stdout=output,
                                    stderr=output, preexec_fn=lambda: os.setpgid(0, guard.pid))
         try:
-            return process.wait(PATIENCE) == 0
+            return process.wait(COMMAND_TIMEOUT) == 0
         except subprocess.TimeoutExpired:
-            print(f"it has not ended within {PATIENCE} s", file=output)
+            print(f"it has not ended within {COMMAND_TIMEOUT} s", file=output)
             return False
 
 
@@ -110,7 +110,7 @@ class Journal:
             lines = self.output(self.runs[-1]).splitlines()[-12:]
             print("FAILED:", *(line[:200] for line in lines), sep="\n    ", flush=True)
 
-    def verdict(self, check):
+    def outcome(self, check):
         """Returns the result of a check as a word or two, and its details."""
         latest = self.latest(check).values()
         if failed := [run["log"] for run in latest if not run["passed"]]:
@@ -129,5 +129,5 @@ class Journal:
                  "| check | result | details | minutes |", "|---|---|---|--:|"]
         for check in self.checks:
             minutes = sum(run["seconds"] for run in self.latest(check).values()) / 60
-            lines.append(f"| {check.name} | {' | '.join(self.verdict(check))} | {minutes:.0f} |")
+            lines.append(f"| {check.name} | {' | '.join(self.outcome(check))} | {minutes:.0f} |")
         return "\n".join(lines)

@@ -20,7 +20,7 @@ def run(*commands):
     journal = Journal("target", [check])
     with journal.lock, contextlib.redirect_stdout(io.StringIO()):
         journal.run(check)
-    return journal.verdict(check)
+    return journal.outcome(check)
 
 
 class Tests(unittest.TestCase):

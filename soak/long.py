@@ -96,14 +96,14 @@ def run(nodes, seconds):
             f"{name} {rounds[-1][USED, name]:.1f} MiB used, {rounds[-1][RESIDENT, name]:.0f} "
             f"resident, {rounds[-1][TIME, name]:.1f} µs;" for name in MEASURED),
             f"{shop.unanswered - unanswered} calls unanswered", flush=True)
-    wait_for(nodes.whole, "the cluster is whole")
+    wait_for(nodes.is_healthy, "the cluster is whole")
     for port in nodes.ports:
         shop.check_totals(redis.Redis(port=port, protocol=2, decode_responses=True))
     print(f"{shop.commands} commands; all results are right")
     return rounds
 
 
-def judge(rounds):
+def report_trends(rounds):
     """Prints how each figure has changed. Returns true if all are flat."""
     def median(figure, part):
         return statistics.median(rounds[number][figure] for number in rounds_of(part, len(rounds)))
@@ -168,7 +168,7 @@ def main():
             nodes.stop()
     options.plot.write_text(plot(rounds), encoding="utf-8")
     print(f"the plot is in {options.plot}")
-    sys.exit(0 if judge(rounds) else "memory or processor time grows")
+    sys.exit(0 if report_trends(rounds) else "memory or processor time grows")
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 
-PATIENCE = 60
+TIMEOUT_SECONDS = 60
 
 
 def enter_own_network(hosts):
@@ -51,7 +51,7 @@ class Process:
 
     def finish(self, status=0):
         """Waits for the end, which must have this exit status. Returns the output."""
-        assert self.process.wait(PATIENCE) == status, self.log.read_text()
+        assert self.process.wait(TIMEOUT_SECONDS) == status, self.log.read_text()
         return self.output()
 
 
@@ -87,7 +87,7 @@ class Shell:
 
 def until(read, text):
     """Waits until `read()` returns something with the text in it."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while text not in (found := read()):
         assert time.monotonic() < deadline, f"`{text}` is not in: {found}"
         time.sleep(0.1)

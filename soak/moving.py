@@ -214,7 +214,7 @@ def main():
             for node in range(3):
                 is_strict = args.consistency == "strict"
                 nodes.start(node, ["--data-dir", f"{folder}/{node}"] if is_strict else [])
-            wait_for(nodes.whole, "three nodes in one cluster")
+            wait_for(nodes.is_healthy, "three nodes in one cluster")
             raise SystemExit(bool(move(args, folder, nodes, started)))
         finally:
             for process in started:

@@ -55,7 +55,7 @@ class Nodes:
     def start_all(self):
         for node in range(len(self.ports)):
             self.start(node)
-        wait_for(self.whole, f"{len(self.ports)} nodes in one cluster")
+        wait_for(self.is_healthy, f"{len(self.ports)} nodes in one cluster")
         self.alive = [True] * len(self.ports)
 
     def kill(self, node):
@@ -92,7 +92,7 @@ class Nodes:
         except OSError:
             return False
 
-    def whole(self):
+    def is_healthy(self):
         try:
             return all(self.status(node)["cluster_state"] == "healthy" for node in range(len(self.ports)))
         except OSError:

@@ -175,12 +175,12 @@ def main():
             for node in range(3):
                 cluster.wait(node)
             print(f"{options.keys} keys, the longest PING:{'Tombolo':>22}{'Redis':>12}{'took':>11}")
-            held = [held for held in events(cluster, options.keys)]
+            passed = list(events(cluster, options.keys))
             lost = cluster.lost_links()
         finally:
             cluster.end()
     print("\n".join(lost))
-    sys.exit(0 if all(held) and not lost else 1)
+    sys.exit(0 if all(passed) and not lost else 1)
 
 
 main()

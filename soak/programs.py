@@ -54,7 +54,7 @@ LANGUAGES = {
     "Ruby": [["ruby", "ruby.rb"]],
 }
 # Time limits in seconds: for one program, and for one at volume.
-PATIENCE, PATIENCE_AT_VOLUME = 30, 600
+PROGRAM_TIMEOUT, VOLUME_TIMEOUT = 30, 600
 LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "redlock",
                     "redis-semaphore", "Symfony lock", "Sidekiq", "RQ", "BullMQ",
                     "taskiq (streams)", "FastStream (streams)", "Symfony Messenger"]
@@ -72,7 +72,7 @@ NOTICES_SPLIT = 0.3
 
 def redis_cli(server, *words):
     return subprocess.run(["redis-cli", "-h", server[0], "-p", str(server[1]), *words],
-                          capture_output=True, text=True, timeout=PATIENCE_AT_VOLUME).stdout
+                          capture_output=True, text=True, timeout=VOLUME_TIMEOUT).stdout
 
 
 class Nodes:
@@ -84,7 +84,7 @@ class Nodes:
         self.balancer = subprocess.Popen(["haproxy", "-db", "-f", self.configuration()])
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(self.stop)
-            wait_for(self.whole, "the nodes are one cluster, and HAProxy has found them")
+            wait_for(self.is_healthy, "the nodes are one cluster, and HAProxy has found them")
             on_failure.pop_all()
 
     def start(self, node):
@@ -122,14 +122,14 @@ class Nodes:
         """Returns the address of a node that does not lead."""
         return NODES[1 if self.status(0)["leader"] == "n3" else 2]
 
-    def whole(self):
-        is_whole = lambda node: self.status(node)["cluster_state"] == "healthy"
+    def is_healthy(self):
+        is_node_healthy = lambda node: self.status(node)["cluster_state"] == "healthy"
         def is_settled():
             """HAProxy disconnects the clients when a node that has returned becomes the master."""
             urllib.request.urlopen(f"http://{HOSTS[0]}:{HTTP}/ready?master", timeout=5).close()
             return "node:n1" in redis_cli(BALANCER, "info", "server")
         try:
-            return all(map(is_whole, range(3))) and is_settled()
+            return all(map(is_node_healthy, range(3))) and is_settled()
         except OSError:
             return False
 
@@ -148,9 +148,9 @@ class Nodes:
         ask = lambda it: redis_cli(it, "sentinel", "get-master-addr-by-name", "programs")
         wait_for(lambda: all(HOSTS[node] in ask(it) for it in asked), f"n{node + 1} is the master")
 
-    def mend(self):
+    def restart_killed(self):
         self.processes[self.killed] = self.start(self.killed)
-        wait_for(self.whole, "the killed node is back")
+        wait_for(self.is_healthy, "the killed node is back")
 
     def strict_leader(self):
         """Waits until the strict tables have three voters and a leader. Returns the leader."""
@@ -160,17 +160,17 @@ class Nodes:
         wait_for(is_settled, "three voters have a leader")
         return int(self.status(0)["strict"]["leader"][1:]) - 1
 
-    def drill(self, node, path):
+    def inject_fault(self, node, path):
         url = f"http://{HOSTS[node]}:{HTTP}/api/v1/fault-injection/{path}"
         urllib.request.urlopen(url, data=b"", timeout=5).close()
 
     def cut_off(self, node):
         for other in {0, 1, 2} - {node}:
-            self.drill(node, f"cut?peer=n{other + 1}")
+            self.inject_fault(node, f"cut?peer=n{other + 1}")
 
     def heal(self):
         for node in range(3):
-            self.drill(node, "heal")
+            self.inject_fault(node, "heal")
 
     def stop(self):
         for process in [self.balancer, *self.processes]:
@@ -193,8 +193,8 @@ def run(command, server, nodes, name, in_between=None):
     process = subprocess.Popen([*command, str(server[1]), name], cwd=PROBES, text=True,
                                env=os.environ | addresses, stdin=subprocess.PIPE,
                                stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    patience = PATIENCE if in_between else PATIENCE_AT_VOLUME
-    timer = threading.Timer(patience, process.kill)
+    timeout = PROGRAM_TIMEOUT if in_between else VOLUME_TIMEOUT
+    timer = threading.Timer(timeout, process.kill)
     timer.start()
     lines, seconds, last = [], {}, time.monotonic()
     for line in process.stdout:
@@ -208,12 +208,12 @@ def run(command, server, nodes, name, in_between=None):
             process.stdin.flush()
     process.wait()
     if not timer.is_alive():
-        lines.append(f"(no end within {patience} s)")
+        lines.append(f"(no end within {timeout} s)")
     timer.cancel()
     return lines, seconds
 
 
-def judge(expected, found):
+def compare_outputs(expected, found):
     """Compares a program's output with Redis and with Tombolo. Returns the verdict as text."""
     repeated = sum(int(line.split()[1]) for line in found if line.startswith("REPEATED"))
     expected, found = ([line for line in lines if not line.startswith("REPEATED")]
@@ -248,7 +248,7 @@ def try_with_kill(nodes, server, command, name):
     nodes.killed = None
     found, _ = run(command, server, NODES, name, nodes.kill_busiest)
     if nodes.killed is not None:
-        nodes.mend()
+        nodes.restart_killed()
     return expected, found, ""
 
 
@@ -256,13 +256,13 @@ def try_with_streams(nodes, server, command, name):
     """Like `try_with_kill`. If the program works, it also runs through a follower whose leader is
     killed."""
     expected, found, _ = try_with_kill(nodes, server, command, name)
-    if judge(expected, found)[0] != "works":
+    if compare_outputs(expected, found)[0] != "works":
         return expected, found, ""
     redis_cli(BALANCER, "flushall")
     leader = int(nodes.status(0)["leader"][1:]) - 1
     found, _ = run(command, nodes.follower(), NODES, name, lambda: nodes.kill(leader))
     if "PAUSE" in found:
-        nodes.mend()
+        nodes.restart_killed()
     return expected, found, ""
 
 
@@ -273,11 +273,11 @@ def check_job_ids_in_split(nodes):
 
     def heal():
         nodes.heal()
-        wait_for(nodes.whole, "the split is healed")
+        wait_for(nodes.is_healthy, "the split is healed")
     steps = [lambda: nodes.cut_off(leader), heal]
     lines, _ = run(["node", "bullmq_split.js"], BALANCER, NODES, "", lambda: steps.pop(0)())
-    level = "strict" if nodes.strict else "ordered"
-    print(f"BullMQ on both sides, {level} | {lines[-1]}", flush=True)
+    consistency = "strict" if nodes.strict else "ordered"
+    print(f"BullMQ on both sides, {consistency} | {lines[-1]}", flush=True)
     if lines[-1].endswith(": 0 ids twice, 0 lost") != nodes.strict or "ids twice" not in lines[-1]:
         raise SystemExit("docs/reference/libraries.md is wrong about BullMQ in a split")
 
@@ -289,7 +289,7 @@ def try_with_sentinel(nodes, _server, command, name):
     found, _ = run(command, SENTINELS[0], SENTINELS, name, lambda: nodes.kill(0))
     if "PAUSE" not in found:
         return expected, found, ""
-    nodes.mend()
+    nodes.restart_killed()
     redis_cli(BALANCER, "flushall")
     nodes.wait_for_master(0)
     records = lambda: [table["fingerprint"] for table in nodes.status(0)["tables"]]
@@ -303,9 +303,9 @@ def try_with_sentinel(nodes, _server, command, name):
         time.sleep(NOTICES_SPLIT)
         at_split.extend(records())
     in_split, _ = run(command, SENTINELS[0], SENTINELS, name, split)
-    has_moved = judge(expected, in_split)[0] == "works" and records() == at_split
+    has_moved = compare_outputs(expected, in_split)[0] == "works" and records() == at_split
     nodes.heal()
-    wait_for(nodes.whole, "the split is healed")
+    wait_for(nodes.is_healthy, "the split is healed")
     verb = "follows" if has_moved else "does not follow"
     return expected, found, f"{verb} the majority in a partition"
 
@@ -322,7 +322,7 @@ def check_balancer_in_split(nodes):
     nodes.cut_off(0)
     wait_for(lambda: reached() == {"n2"}, "HAProxy uses the master of the majority")
     nodes.heal()
-    wait_for(nodes.whole, "the split is healed")
+    wait_for(nodes.is_healthy, "the split is healed")
     wait_for(lambda: reached() == {"n1"}, "HAProxy returns to the first master")
 
 
@@ -334,7 +334,7 @@ def check_balancer_reload(nodes):
         nodes.balancer = subprocess.Popen(["haproxy", "-db", "-f", nodes.configuration(),
                                            "-sf", str(old.pid)])
         wait_for(lambda: old.poll() is not None, "the old HAProxy process has ended")
-    wait_for(nodes.whole, "the new HAProxy process has found the master")
+    wait_for(nodes.is_healthy, "the new HAProxy process has found the master")
 
 
 def try_at_volume(nodes, _server, command, name):
@@ -358,7 +358,7 @@ def try_with_splits(nodes, command, name):
     for is_in_majority in (True, False):
         redis_cli(BALANCER, "flushall")
         leader = nodes.strict_leader()
-        healer = threading.Timer(PATIENCE if is_in_majority else CUT_FOR, nodes.heal)
+        healer = threading.Timer(PROGRAM_TIMEOUT if is_in_majority else CUT_FOR, nodes.heal)
 
         def split():
             nodes.cut_off(leader)
@@ -367,8 +367,8 @@ def try_with_splits(nodes, command, name):
         found, _ = run(command, node, [node], name, split)
         healer.cancel()
         nodes.heal()
-        wait_for(nodes.whole, "the split is healed")
-        result, remark = judge(expected, found)
+        wait_for(nodes.is_healthy, "the split is healed")
+        result, remark = compare_outputs(expected, found)
         side = "majority" if is_in_majority else "minority"
         print(f"{name} in the {side} | {result} | {remark}", flush=True)
         if result != "works":
@@ -397,7 +397,7 @@ def try_all(nodes, server, wanted, splits):
         attempt = try_with_sentinel if name.endswith(" with Sentinel") else attempt
         attempt = try_with_streams if name in STREAMS else attempt
         expected, found, times = attempt(nodes, server, command, name)
-        result, remark = judge(expected, found)
+        result, remark = compare_outputs(expected, found)
         if result == "works" and name in PARTLY:
             result, remark = "partly", PARTLY[name]
         remark = "; ".join(filter(None, [remark, times if result == "works" else "",

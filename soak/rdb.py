@@ -147,8 +147,8 @@ def check(args, folder, nodes, file):
         with server(args.server, folder, port, file):
             before = content(port)
     except Unloadable:
-        said = imported.stdout.strip() if imported.returncode else "imports it"
-        print(f"{file}: the server refuses it. Tombolo: {said}")
+        printed = imported.stdout.strip() if imported.returncode else "imports it"
+        print(f"{file}: the server refuses it. Tombolo: {printed}")
         return True
     if imported.returncode:
         print(f"{file}: NOT IMPORTED: {imported.stdout}")

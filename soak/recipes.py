@@ -164,12 +164,12 @@ def failover(shell, first_node):
 
     balancer = start_haproxy("tombolo", 6379)
     spreader = start_haproxy("spread", 6380)
-    authority = str(shell.folder / "ca.pem")
+    ca_file = str(shell.folder / "ca.pem")
     url = quoted("how-to/failover.md", "rediss://").replace("PASSWORD", PASSWORD)
     sentinel = {"redis": redis, "password": PASSWORD}
-    exec(quoted("how-to/failover.md", "redis.Sentinel").replace("ca.pem", authority), sentinel)
-    clients = [sentinel["client"], redis.from_url(url, ssl_ca_certs=authority),
-               redis.Redis("localhost", password=PASSWORD, ssl=True, ssl_ca_certs=authority)]
+    exec(quoted("how-to/failover.md", "redis.Sentinel").replace("ca.pem", ca_file), sentinel)
+    clients = [sentinel["client"], redis.from_url(url, ssl_ca_certs=ca_file),
+               redis.Redis("localhost", password=PASSWORD, ssl=True, ssl_ca_certs=ca_file)]
     (shell.folder / "list.js").write_text(f"""
         const [fs, Redis, password] = [require("fs"), require("ioredis"), "{PASSWORD}"];
         {quoted("how-to/failover.md", "new Redis(")}
@@ -190,7 +190,7 @@ def failover(shell, first_node):
     until(balancer.output, "tombolo/n1 succeeded, reason: Layer7")
     for server in ("n2", "n3"):
         until(balancer.output, f"tombolo/{server} failed, reason: Layer7")
-    spread = redis.Redis("localhost", 6380, password=PASSWORD, ssl=True, ssl_ca_certs=authority)
+    spread = redis.Redis("localhost", 6380, password=PASSWORD, ssl=True, ssl_ca_certs=ca_file)
     nodes_of_one_machine = {reached(spread) for _ in range(6)}
     assert nodes_of_one_machine in [{node} for node in NODES], nodes_of_one_machine
     for node in ("node-1", "node-2"):

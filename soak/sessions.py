@@ -226,7 +226,7 @@ def play(nodes, store, options):
     store.phase = "heal"
     for node in range(3):
         nodes.heal(node)
-    report(nodes, f"healed in {wait_for(nodes.whole, 'the heal', 180):.1f} s")
+    report(nodes, f"healed in {wait_for(nodes.is_healthy, 'the heal', 180):.1f} s")
     store.phase = "after"
     time.sleep(2 * options.ttl)
     report(nodes, "after the heal")

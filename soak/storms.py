@@ -111,7 +111,7 @@ class Storm:
     def check(self, fault):
         self.paused.set()
         wait_for(lambda: all(self.idle) or self.problem, f"the clients pause after {fault}")
-        wait_for(self.nodes.whole, f"the cluster is whole after {fault}")
+        wait_for(self.nodes.is_healthy, f"the cluster is whole after {fault}")
         clients = [connect(port) for port in self.nodes.ports]
         prints = lambda: {client.execute_command("TOMBOLO", "FINGERPRINT") for client in clients}
         wait_for(lambda: len(prints()) == 1, f"the nodes are equal after {fault}")
@@ -138,12 +138,12 @@ class Storm:
                 yield f"{read} has grown by {found}, and must by {least} to {most}"
 
     def check_queue(self, client):
-        held = client.execute_command("LRANGE", "queue", 0, -1)
-        if len(set(held)) < len(held) or not set(held) <= self.perhaps_pushed:
+        queued = client.execute_command("LRANGE", "queue", 0, -1)
+        if len(set(queued)) < len(queued) or not set(queued) <= self.perhaps_pushed:
             yield "the queue has elements twice, or some that nobody has pushed"
-        if back := set(held) & self.popped.keys():
+        if back := set(queued) & self.popped.keys():
             yield f"elements are in the queue again after they were taken: {back}"
-        lost = self.pushed - self.popped.keys() - set(held)
+        lost = self.pushed - self.popped.keys() - set(queued)
         if len(lost) > self.unclear_pops:
             yield f"{len(lost)} elements are lost, and {self.unclear_pops} pops got no answer"
         for element, rounds in self.popped.items():

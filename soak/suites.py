@@ -24,7 +24,7 @@ LEFT_OUT = """needs:debug needs:repl needs:config-maxmemory needs:save needs:pfd
 # These units ask for a server of their own. This many of their first ones can be a node.
 ENABLED = {"acl": 1, "acl-v2": 1, "info": 1, "pubsubshard": 1, "type/hash-field-expire": 2}
 # Seconds after which a test that makes no progress ends its unit.
-PATIENCE = 300
+TEST_TIMEOUT = 300
 UNKNOWN = "NOT LISTED in soak/suites.txt"
 
 
@@ -65,7 +65,7 @@ def run_unit(binary, folder, unit, hanging):
         tags = " ".join(f"-{tag}" for tag in LEFT_OUT.split())
         ended = subprocess.run(
             ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(follower),
-             "--baseport", str(BASE + 90), "--timeout", str(PATIENCE), "--durable",
+             "--baseport", str(BASE + 90), "--timeout", str(TEST_TIMEOUT), "--durable",
              "--ignore-encoding", "--ignore-digest", "--tags", tags, "--single", f"unit/{unit}",
              *(word for name in hanging for word in ("--skiptest", name))],
             cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 
-from checker import examples, verdict
+from checker import checks, examples
 from checker.cluster import RESET, SILENT, Cluster, spawn
 from checker.history import OK, Client, History
 from checker.nemesis import Nemesis
@@ -28,8 +28,8 @@ BASE = int(os.environ.get("PORTS", "8560"))
 PROGRAM = "api"
 MERGING = [Ids, Transfers, Appends, Queue, Types]
 # The tables are named after their consistency.
-TABLES = {"strict": (WORKLOADS + [Types], verdict.strict), "ordered": (MERGING, verdict.merged),
-          "eventual": (MERGING, verdict.merged)}
+TABLES = {"strict": (WORKLOADS + [Types], checks.strict), "ordered": (MERGING, checks.merged),
+          "eventual": (MERGING, checks.merged)}
 
 
 def require(holds, what):
@@ -56,13 +56,13 @@ class Load:
         self.threads = [spawn(self.work, it, random.Random(f"{seed} {table} {it.node}"))
                         for it in self.clients]
 
-    def work(self, client, dice):
+    def work(self, client, rng):
         try:
-            while not self.has_ended.wait(0.3 * dice.random()):
-                workload = dice.choice(self.workloads)
-                if dice.random() < 0.2:
+            while not self.has_ended.wait(0.3 * rng.random()):
+                workload = rng.choice(self.workloads)
+                if rng.random() < 0.2:
                     workload.read(client, workload.generation())
-                workload.step(client, workload.generation(), dice)
+                workload.step(client, workload.generation(), rng)
                 # A transfer may leave a WATCH, which would abort the next workload's transaction.
                 if isinstance(workload, Transfers):
                     client.close()
@@ -83,8 +83,8 @@ class Load:
                          f"all nodes hold the same in {self.table}, {workload.name}:{generation}")
         yield from self.violations
         yield from self.promise(self.workloads, self.history)
-        yield from verdict.unexpected(self.history)
-        yield from verdict.vacuous(self.workloads, self.history)
+        yield from checks.unexpected(self.history)
+        yield from checks.vacuous(self.workloads, self.history)
 
 
 class Program:
@@ -145,10 +145,10 @@ class Mixed(Cluster):
 
 class Upgrade:
     def __init__(self, old, new, count, seed):
-        self.old, self.new, self.seed, self.dice = old, new, seed, random.Random(seed)
+        self.old, self.new, self.seed, self.rng = old, new, seed, random.Random(seed)
         self.folder = tempfile.mkdtemp(prefix="tombolo-upgrade-")
         self.cluster = Mixed(old, self.folder, count)
-        self.nemesis = Nemesis(self.cluster, None, self.dice)
+        self.nemesis = Nemesis(self.cluster, None, self.rng)
         self.program = Program(self.cluster.seeds)
         self.loads = []
         # Each step leaves a user and a function with its number.
@@ -188,7 +188,7 @@ class Upgrade:
         goals = [(keys, len(keys) + 1) for keys in self.program.acknowledged.values()]
         self.wait_for_writes(self.loads, cluster.all, f"after {after}")
         wait_for(lambda: all(len(keys) >= goal for keys, goal in goals), "writes of the program")
-        wait_for(cluster.whole, f"a whole cluster after {after}")
+        wait_for(cluster.is_healthy, f"a whole cluster after {after}")
         for status in cluster.ask_all():
             refusals = [it["reason"] for it in status["refusals"]]
             require(not any("blocked for a minute" in it for it in refusals),
@@ -200,22 +200,22 @@ class Upgrade:
         cluster, nemesis = self.cluster, self.nemesis
         down = nemesis.others(node)[0]
         with self.fault(f"{name} while n{down + 1} is down"):
-            self.dice.choice([nemesis.stop, nemesis.kill])(down)
+            self.rng.choice([nemesis.stop, nemesis.kill])(down)
             act()
             running = nemesis.others(down)
             self.wait_for_writes(self.loads, running, f"after {name}")
             self.leave_marks(node if node in running else running[0])
-        ones = self.dice.sample(cluster.all, len(cluster.all) // 2)
+        ones = self.rng.sample(cluster.all, len(cluster.all) // 2)
         others = [it for it in cluster.all if it not in ones]
         with self.fault(f"a split of {[cluster.names[it] for it in ones]}"):
-            nemesis.separate(ones, others, self.dice.choice([RESET, SILENT]))
+            nemesis.separate(ones, others, self.rng.choice([RESET, SILENT]))
             for one in ones:
                 cluster.http(one, f"/api/v1/fault-injection/cut?peer={PROGRAM}", "POST")
             self.wait_for_writes(self.loads[:1], others, "in a majority")
             self.wait_for_writes(self.loads[1:], cluster.all, "on both sides of a split")
             for one in ones:
                 cluster.heal(one)
-        victim = self.dice.choice([cluster.leader(), self.dice.choice(cluster.all)])
+        victim = self.rng.choice([cluster.leader(), self.rng.choice(cluster.all)])
         with self.fault(f"a kill of n{victim + 1}"):
             nemesis.kill(victim)
             self.wait_for_writes(self.loads, nemesis.others(victim), "after a kill")
@@ -239,24 +239,26 @@ class Upgrade:
             name = f"{PROGRAM if node == PROGRAM else self.cluster.names[node]} gets {binary}"
             self.step(name, node, functools.partial(self.restart, node, binary))
 
-    def check(self, after, level):
-        """Checks the level, the users, the functions and the program's writes on every daemon."""
+    def check(self, after, version):
+        """Checks the protocol version, the users, the functions and the program's writes on every daemon."""
         cluster = self.cluster
         for node in cluster.all:
-            wait_for(lambda: cluster.status(node)["protocol_version"] == level, f"n{node + 1} at level {level}")
+            wait_for(lambda: cluster.status(node)["protocol_version"] == version,
+                     f"n{node + 1} at protocol version {version}")
             for step in range(1, self.steps + 1):
                 cluster.expect(node, step, ["AUTH", *[f"step{step}"] * 2], ["FCALL", f"step{step}", 0])
             for table in ["ordered", "strict"]:
                 keys = list(self.program.acknowledged[table])
                 cluster.expect(node, len(keys), ["SELECT", table], ["EXISTS", *keys])
         counts = ", ".join(f"{len(it.history.ops)} in {it.table}" for it in self.loads)
-        print(f"{after}: {self.loads[0].history.now():.0f} s, level {level}, requests: {counts}", flush=True)
+        print(f"{after}: {self.loads[0].history.now():.0f} s, protocol version {version}, "
+              f"requests: {counts}", flush=True)
 
     def cannot_finish(self, node, because):
         answer = self.cluster.run(node, "upgrade", "finish")
         require(answer.returncode != 0 and because in answer.stdout, f"refused: {answer.stdout}")
 
-    def overlook_nobody(self, last):
+    def check_old_node_blocks_finish(self, last):
         """The daemon `last` has the old release. It holds up the finish also after it has ended,
         and all other nodes have restarted."""
         name, others = self.cluster.names[last], self.nemesis.others(last)
@@ -271,7 +273,7 @@ class Upgrade:
                     self.cannot_finish(node, name)
 
     def finish(self, node):
-        # The member that is down has announced the new version. It learns the level on its return.
+        # The member that is down has announced the new version. It learns the new version on its return.
         answer = self.cluster.run(node, "upgrade", "finish")
         require(answer.returncode == 0, f"the upgrade can be finished: {answer.stdout}")
 
@@ -290,8 +292,8 @@ class Upgrade:
         cluster.binary = self.old
         Nodes.start(cluster, node, ["--data-dir", data])
         require(cluster.processes[node].wait(30) != 0, "the old release refuses the files")
-        said = pathlib.Path(cluster.path(node, "log")).read_text().splitlines()[-1]
-        require("start that release" in said and files() == before, f"it changes no file: {said}")
+        printed = pathlib.Path(cluster.path(node, "log")).read_text().splitlines()[-1]
+        require("start that release" in printed and files() == before, f"it changes no file: {printed}")
         Nodes.start(cluster, node)
         wait_for(refusals, "the cluster refuses the old release without files")
         require(not cluster.ready(node), "the refused node serves nobody")
@@ -300,25 +302,25 @@ class Upgrade:
     def play(self):
         cluster = self.cluster
         self.begin()
-        level = cluster.status(0)["protocol_version"]
+        version = cluster.status(0)["protocol_version"]
         nodes = [PROGRAM, *cluster.all]
         for name, binary in [("forward", self.new), ("back", self.old)]:
-            self.roll(self.dice.sample(nodes, len(nodes)), binary)
-            self.check(f"rolled {name}", level)
+            self.roll(self.rng.sample(nodes, len(nodes)), binary)
+            self.check(f"rolled {name}", version)
         self.roll(nodes[:-1], self.new)
-        self.overlook_nobody(nodes[-1])
+        self.check_old_node_blocks_finish(nodes[-1])
         self.roll(nodes[-1:], self.new)
-        self.check("rolled forward again", level)
+        self.check("rolled forward again", version)
         self.step("the finish", 0, functools.partial(self.finish, 0))
         with self.fault("a return of the old release"):
             self.refuse_old(nodes[-1])
-        self.check("finished", level + 1)
+        self.check("finished", version + 1)
         for load in self.loads:
             load.end()
         self.program.end()
         cluster.end(cluster.all, signal.SIGTERM)
         cluster.start_all()
-        self.check("restarted all", level + 1)
+        self.check("restarted all", version + 1)
         violations = [f"{load.table}: {it}" for load in self.loads for it in load.check()]
         wait_for(lambda: cluster.run(0, "verify").returncode == 0, "all copies are equal")
         for node in cluster.all:
@@ -346,7 +348,7 @@ class Upgrade:
 
 def main():
     old, new = (os.path.abspath(f"{folder}/tombolo") for folder in sys.argv[1:])
-    verdict.build()
+    checks.build()
     examples.check()
     for count in os.environ.get("NODES", "3 5").split():
         Upgrade(old, new, int(count), int(os.environ.get("SEED", random.randrange(100_000)))).run()

@@ -124,8 +124,8 @@ class Cluster(Nodes):
                 self.violations.append(f"n{node + 1} has ended with {process.returncode}")
             self.proxies.pop(node).close()
             # libfaketime removes these files only at a normal exit.
-            for leftover in glob.glob(f"/dev/shm/*faketime_s??_{process.pid}"):
-                os.remove(leftover)
+            for file in glob.glob(f"/dev/shm/*faketime_s??_{process.pid}"):
+                os.remove(file)
 
     def rename(self, node):
         """Gives a node the next letter of the alphabet. Returns its former name."""
@@ -169,5 +169,5 @@ class Cluster(Nodes):
         """True if every node votes with the log that it has now, and nobody else does."""
         groups = [(status["strict"] or {}).get("nodes", []) for status in self.ask_all()]
         return bool(groups) and all(
-            [member["votes"] and member["up"] for member in group] == [True] * len(self.all)
+            [voter["votes"] and voter["up"] for voter in group] == [True] * len(self.all)
             for group in groups)

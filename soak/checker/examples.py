@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from . import verdict
+from . import checks
 from .history import OK, REFUSED, UNKNOWN, History, Op
 from .workloads import Appends, Expiry, Ids, Locks, Queue, Register, Transfers, Types
 
@@ -76,7 +76,7 @@ STRICT = {
     "a job overtakes another": (Queue, [
         ("push", 1, 1), ("push", 2, 2), ("final", None, [Either([1, 2], [2, 1]), []])]),
 }
-WHOLE = {
+ORDERED = {
     "an id is given twice, and a read may be stale": (Ids, [
         ("incr", None, 1), ("read", None, [None]), ("incr", None, Either(2, 1)),
         ("final", None, [2])]),
@@ -112,7 +112,7 @@ def history_of(workload, requests):
 
 def check():
     """Fails unless the checker accepts each right history, and rejects each wrong one."""
-    promises = {verdict.strict: STRICT, verdict.whole: WHOLE, verdict.merged: MERGED}
+    promises = {checks.strict: STRICT, checks.ordered_while_healthy: ORDERED, checks.merged: MERGED}
     for promise, examples in promises.items():
         for name, (kind, requests) in examples.items():
             for twin in ["right", "wrong"]:
@@ -120,6 +120,6 @@ def check():
                 if bool(found) != (twin == "wrong"):
                     raise SystemExit(f"the checker misjudges the {twin} twin of `{name}`: {found}")
     refusals = history_of(Ids(), [("incr", None, None, REFUSED), ("read", None, [None])] * 100)
-    if not any(verdict.vacuous([Ids()], refusals)):
+    if not any(checks.vacuous([Ids()], refusals)):
         raise SystemExit("the checker accepts a history in which every write was refused")
     print(f"histories: {sum(map(len, promises.values())) + 1} wrong ones made by hand are rejected")

@@ -6,16 +6,16 @@ from .history import OK, REFUSED, Client, History
 
 
 class Churn:
-    def __init__(self, ports, dice, has_ended):
+    def __init__(self, ports, rng, has_ended):
         # A node that is behind may say that there is no such table, which no workload may be told.
         history = History()
         self.clients = [Client(history, node, port) for node, port in enumerate(ports)]
-        self.dice, self.has_ended = dice, has_ended
+        self.rng, self.has_ended = rng, has_ended
         # Number of tables that have taken a write, and were dropped.
-        self.lives = 0
+        self.dropped_tables = 0
 
     def ask(self, command):
-        client = self.dice.choice(self.clients)
+        client = self.rng.choice(self.clients)
         op = client.ask("tables", 0, "change", None, command)
         # The connection may have selected the table that is dropped next.
         client.close()
@@ -34,7 +34,7 @@ class Churn:
                 counted = yield from self.count(name)
                 if not self.insist("TOMBOLO", "DROP", name):
                     break
-                self.lives += counted > 0
+                self.dropped_tables += counted > 0
                 if self.has_ended.wait(0.5):
                     return
             if self.has_ended.wait(0.5):
@@ -44,7 +44,7 @@ class Churn:
         """Checks that a new table counts from 1, and loses no count. Returns the last one."""
         last = tries = 0
         for _ in range(8):
-            client = self.dice.choice(self.clients)
+            client = self.rng.choice(self.clients)
             if client.ask("tables", 0, "select", None, ["SELECT", name]).outcome != OK:
                 continue
             op = client.ask("tables", 0, "incr", None, ["INCR", "count"])

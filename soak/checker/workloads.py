@@ -422,12 +422,12 @@ class Types(Workload):
         final = select(ops, OK, "final")[-1]
         found = dict(zip(final.argument, final.result))
         removed = {op.argument for op in select(ops, OK, "remove") if op.result}
-        doubtful = {op.argument for op in ops if op.outcome == UNKNOWN and not op.is_read()}
+        uncertain = {op.argument for op in ops if op.outcome == UNKNOWN and not op.is_read()}
         for op in ops:
             if op.kind in self.KINDS:
                 once = self.FOUND.get(op.kind, op.argument[1])
                 is_gone = op.outcome == REFUSED or op.argument in removed
-                right = [0] if is_gone else [0, once] if op.argument in doubtful else [once]
+                right = [0] if is_gone else [0, once] if op.argument in uncertain else [once]
                 if (found[op.argument] or 0) not in right:
                     yield f"{found[op.argument]} is found in place of {right} after {op}"
 

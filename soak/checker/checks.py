@@ -25,7 +25,7 @@ def strict(workloads, history):
     return linearizable(workloads, history, lambda op, ops: True)
 
 
-def whole(workloads, history):
+def ordered_while_healthy(workloads, history):
     """The writes of an ordered table in a whole cluster are linearizable. Its reads are local."""
     return linearizable(workloads, history, lambda op, ops: not op.is_read() or op is ops[-1])
 
