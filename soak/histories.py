@@ -163,7 +163,7 @@ def until_an_id_is_repeated(run):
 def merged_but_not_strict(workloads, history):
     yield from checks.merged(workloads, history)
     if not any(checks.ordered_while_healthy(workloads, history)):
-        yield "both sides of a split took writes, and the checker finds them linearizable"
+        yield "both sides of a partition took writes, and the checker finds them linearizable"
 
 
 def rounds(text):

@@ -48,5 +48,5 @@ def run(nodes):
         raise Wrong("the elements of the sorted set are not in their order")
     clients[1].execute_command("DEL", *[f"large:{type}" for type in SIZES])
     wait_for(lambda: all(client.dbsize() == 0 for client in clients), "the collections are gone")
-    print(f"4 collections of {ELEMENTS} elements were whole again after {took:.1f} s; a PING waited "
+    print(f"4 collections of {ELEMENTS} elements were complete again after {took:.1f} s; a PING waited "
           f"{longest * 1000:.0f} ms at most", flush=True)

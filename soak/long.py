@@ -96,7 +96,7 @@ def run(nodes, seconds):
             f"{name} {rounds[-1][USED, name]:.1f} MiB used, {rounds[-1][RESIDENT, name]:.0f} "
             f"resident, {rounds[-1][TIME, name]:.1f} µs;" for name in MEASURED),
             f"{shop.unanswered - unanswered} calls unanswered", flush=True)
-    wait_for(nodes.is_healthy, "the cluster is whole")
+    wait_for(nodes.is_healthy, "the cluster is healthy")
     for port in nodes.ports:
         shop.check_totals(redis.Redis(port=port, protocol=2, decode_responses=True))
     print(f"{shop.commands} commands; all results are right")
@@ -112,7 +112,7 @@ def report_trends(rounds):
     for title, (factor, margin) in FLAT.items():
         for name in MEASURED:
             start = median((title, name), START)
-            for when, part in [("with a dead member", WHILE_DEAD), ("at the end", END)]:
+            for when, part in [("with a dead node", WHILE_DEAD), ("at the end", END)]:
                 slowdown = median(CLIENT, part) / median(CLIENT, START) if title == TIME else 1
                 waiting = WAITING if title != TIME and part == WHILE_DEAD else 0
                 limit = start * factor * max(1, slowdown) + margin + waiting

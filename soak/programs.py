@@ -273,13 +273,13 @@ def check_job_ids_in_split(nodes):
 
     def heal():
         nodes.heal()
-        wait_for(nodes.is_healthy, "the split is healed")
+        wait_for(nodes.is_healthy, "the partition has healed")
     steps = [lambda: nodes.cut_off(leader), heal]
     lines, _ = run(["node", "bullmq_split.js"], BALANCER, NODES, "", lambda: steps.pop(0)())
     consistency = "strict" if nodes.strict else "ordered"
     print(f"BullMQ on both sides, {consistency} | {lines[-1]}", flush=True)
     if lines[-1].endswith(": 0 ids twice, 0 lost") != nodes.strict or "ids twice" not in lines[-1]:
-        raise SystemExit("docs/reference/libraries.md is wrong about BullMQ in a split")
+        raise SystemExit("docs/reference/libraries.md is wrong about BullMQ in a partition")
 
 
 def try_with_sentinel(nodes, _server, command, name):
@@ -294,7 +294,7 @@ def try_with_sentinel(nodes, _server, command, name):
     nodes.wait_for_master(0)
     records = lambda: [table["fingerprint"] for table in nodes.status(0)["tables"]]
     # Freeing these changes the fingerprint, as a write of the program would.
-    wait_for(lambda: int(records()[0], 16) == 0, "the leftovers of FLUSHALL are freed")
+    wait_for(lambda: int(records()[0], 16) == 0, "the garbage of FLUSHALL is freed")
     at_split = []
 
     def split():
@@ -305,7 +305,7 @@ def try_with_sentinel(nodes, _server, command, name):
     in_split, _ = run(command, SENTINELS[0], SENTINELS, name, split)
     has_moved = compare_outputs(expected, in_split)[0] == "works" and records() == at_split
     nodes.heal()
-    wait_for(nodes.is_healthy, "the split is healed")
+    wait_for(nodes.is_healthy, "the partition has healed")
     verb = "follows" if has_moved else "does not follow"
     return expected, found, f"{verb} the majority in a partition"
 
@@ -322,7 +322,7 @@ def check_balancer_in_split(nodes):
     nodes.cut_off(0)
     wait_for(lambda: reached() == {"n2"}, "HAProxy uses the master of the majority")
     nodes.heal()
-    wait_for(nodes.is_healthy, "the split is healed")
+    wait_for(nodes.is_healthy, "the partition has healed")
     wait_for(lambda: reached() == {"n1"}, "HAProxy returns to the first master")
 
 
@@ -367,7 +367,7 @@ def try_with_splits(nodes, command, name):
         found, _ = run(command, node, [node], name, split)
         healer.cancel()
         nodes.heal()
-        wait_for(nodes.is_healthy, "the split is healed")
+        wait_for(nodes.is_healthy, "the partition has healed")
         result, remark = compare_outputs(expected, found)
         side = "majority" if is_in_majority else "minority"
         print(f"{name} in the {side} | {result} | {remark}", flush=True)

@@ -294,7 +294,7 @@ def main():
         raise SystemExit("FAILED")
     late = sum(count for what, count in outcomes[0].items() if what.startswith("late"))
     if late > options.sessions / 10:
-        raise SystemExit("no verdict: the clients were too slow; try a longer --ttl")
+        raise SystemExit("inconclusive: the clients were too slow; try a longer --ttl")
     if outcomes[0]["evicted by its own side"] > options.sessions * options.pages:
         raise SystemExit("FAILED: more sessions were evicted than the pages can explain")
     print("every session that was kept alive is complete")

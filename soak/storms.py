@@ -111,7 +111,7 @@ class Storm:
     def check(self, fault):
         self.paused.set()
         wait_for(lambda: all(self.idle) or self.problem, f"the clients pause after {fault}")
-        wait_for(self.nodes.is_healthy, f"the cluster is whole after {fault}")
+        wait_for(self.nodes.is_healthy, f"the cluster is healthy after {fault}")
         clients = [connect(port) for port in self.nodes.ports]
         prints = lambda: {client.execute_command("TOMBOLO", "FINGERPRINT") for client in clients}
         wait_for(lambda: len(prints()) == 1, f"the nodes are equal after {fault}")
@@ -121,7 +121,7 @@ class Storm:
         if problems:
             raise Wrong(f"after {fault}:\n" + "\n".join(map(str, problems)))
         print(f"{fault}: {sum(self.counted.values())} increments, "
-              f"{sum(self.uncounted.values())} without an answer, {len(self.popped)} elements taken",
+              f"{sum(self.uncounted.values())} without a reply, {len(self.popped)} elements taken",
               flush=True)
         self.counted.clear()
         self.uncounted.clear()
@@ -145,10 +145,10 @@ class Storm:
             yield f"elements are in the queue again after they were taken: {back}"
         lost = self.pushed - self.popped.keys() - set(queued)
         if len(lost) > self.unclear_pops:
-            yield f"{len(lost)} elements are lost, and {self.unclear_pops} pops got no answer"
+            yield f"{len(lost)} elements are lost, and {self.unclear_pops} pops got no reply"
         for element, rounds in self.popped.items():
             if len(rounds) > 1 and not self.splits & set(rounds):
-                yield f"{element} was taken {len(rounds)} times without a split"
+                yield f"{element} was taken {len(rounds)} times without a partition"
 
 
 def run(nodes, chance, until):

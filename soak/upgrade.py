@@ -140,7 +140,7 @@ class Mixed(Cluster):
             def holds():
                 op = client.ask("", 0, "", None, *commands)
                 return op.outcome == OK and op.result == result
-            wait_for(holds, f"n{node + 1} answers {result} to {commands!s:.200}")
+            wait_for(holds, f"n{node + 1} replies {result} to {commands!s:.200}")
 
 
 class Upgrade:
@@ -188,7 +188,7 @@ class Upgrade:
         goals = [(keys, len(keys) + 1) for keys in self.program.acknowledged.values()]
         self.wait_for_writes(self.loads, cluster.all, f"after {after}")
         wait_for(lambda: all(len(keys) >= goal for keys, goal in goals), "writes of the program")
-        wait_for(cluster.is_healthy, f"a whole cluster after {after}")
+        wait_for(cluster.is_healthy, f"a healthy cluster after {after}")
         for status in cluster.ask_all():
             refusals = [it["reason"] for it in status["refusals"]]
             require(not any("blocked for a minute" in it for it in refusals),
@@ -207,12 +207,12 @@ class Upgrade:
             self.leave_marks(node if node in running else running[0])
         ones = self.rng.sample(cluster.all, len(cluster.all) // 2)
         others = [it for it in cluster.all if it not in ones]
-        with self.fault(f"a split of {[cluster.names[it] for it in ones]}"):
+        with self.fault(f"a partition of {[cluster.names[it] for it in ones]}"):
             nemesis.separate(ones, others, self.rng.choice([RESET, SILENT]))
             for one in ones:
                 cluster.http(one, f"/api/v1/fault-injection/cut?peer={PROGRAM}", "POST")
             self.wait_for_writes(self.loads[:1], others, "in a majority")
-            self.wait_for_writes(self.loads[1:], cluster.all, "on both sides of a split")
+            self.wait_for_writes(self.loads[1:], cluster.all, "on both sides of a partition")
             for one in ones:
                 cluster.heal(one)
         victim = self.rng.choice([cluster.leader(), self.rng.choice(cluster.all)])
@@ -255,8 +255,8 @@ class Upgrade:
               f"requests: {counts}", flush=True)
 
     def cannot_finish(self, node, because):
-        answer = self.cluster.run(node, "upgrade", "finish")
-        require(answer.returncode != 0 and because in answer.stdout, f"refused: {answer.stdout}")
+        result = self.cluster.run(node, "upgrade", "finish")
+        require(result.returncode != 0 and because in result.stdout, f"refused: {result.stdout}")
 
     def check_old_node_blocks_finish(self, last):
         """The daemon `last` has the old release. It holds up the finish also after it has ended,
@@ -274,8 +274,8 @@ class Upgrade:
 
     def finish(self, node):
         # The member that is down has announced the new version. It learns the new version on its return.
-        answer = self.cluster.run(node, "upgrade", "finish")
-        require(answer.returncode == 0, f"the upgrade can be finished: {answer.stdout}")
+        result = self.cluster.run(node, "upgrade", "finish")
+        require(result.returncode == 0, f"the upgrade can be finished: {result.stdout}")
 
     def refuse_old(self, node):
         cluster = self.cluster

@@ -88,8 +88,8 @@ MERGED = {
         ("append", [(0, 1)], [1]), ("append", [(0, 2)], [1]),
         ("final", ALL, [Either([2, 1], [2]), [], []])]),
     "money appears": (Transfers, [("final", None, [-40, 20, Either(20, 40)])]),
-    "a member is lost": (Types, [("set", SEVEN, 1), ("final", [SEVEN], [Either(1, 0)])]),
-    "a removed member returns": (Types, [
+    "an element is lost": (Types, [("set", SEVEN, 1), ("final", [SEVEN], [Either(1, 0)])]),
+    "a removed element returns": (Types, [
         ("set", SEVEN, 1), ("remove", SEVEN, 1), ("final", [SEVEN], [Either(0, 1)])]),
     "a score is added twice": (Types, [
         ("sorted", ("sorted", 7), None, UNKNOWN), ("final", [("sorted", 7)], [Either(7, 14)])]),
