@@ -1,4 +1,4 @@
-"""A fuzzer that looks for cost. Users with few rights send the requests of `attacks.py` to a
+"""Searches for costly requests. Users with few permissions send the requests of `attacks.py` to a
 follower of three nodes, while other clients watch every node."""
 
 import argparse

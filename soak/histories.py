@@ -150,8 +150,8 @@ def until_jobs_are_claimed(run):
 
 
 def until_an_id_is_repeated(run):
-    """Splits the cluster until both sides have written one key. Clients whose requests were in
-    flight wait for the end of a split, so one split may leave each key to one side."""
+    """Partitions the cluster until both sides have written one key. Clients whose requests were in
+    flight wait for the heal, so a single partition may leave each key to one side."""
     for _ in range(20):
         run.nemesis.play(["reset-leader"], 0.5)
         ids = [(op.generation, op.result) for op in list(run.history.ops)

@@ -20,7 +20,7 @@ COMMAND_TIMEOUT = 4 * 3600
 @dataclasses.dataclass
 class Check:
     name: str
-    # Gives the commands of the shell. Its argument returns the result of one that it has given.
+    # Yields shell commands. Its argument is a function that returns an earlier command's result.
     commands: Callable[[Callable[[str], dict]], Iterable[str]]
     # Sums up the output of the commands, once all have passed.
     summary: Callable[[str], str]
@@ -37,7 +37,7 @@ def clean_commit():
 
 
 def execute(command, log):
-    """Returns true if the command passes. No process of it outlives it, or this program."""
+    """Returns true if the command passes. Its processes end with the command or this program."""
     # The guard's input ends with this process, even by `kill -9`.
     with subprocess.Popen(["sh", "-c", "read _; kill -KILL 0"], stdin=subprocess.PIPE,
                           preexec_fn=os.setpgrp) as guard, open(log, "w") as output:

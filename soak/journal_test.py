@@ -15,7 +15,7 @@ COMMIT = "git -c user.name=a -c user.email=a@b commit -q --no-gpg-sign --allow-e
 
 
 def run(*commands):
-    """Runs one check, whose details are its output. Returns its verdict."""
+    """Runs one check, whose details are its output. Returns its result."""
     check = Check("check", lambda _: commands, lambda output: " ".join(output.split()))
     journal = Journal("target", [check])
     with journal.lock, contextlib.redirect_stdout(io.StringIO()):

@@ -1,4 +1,4 @@
-"""Collections of 100,000 elements, written on both sides of a split."""
+"""Collections of 100,000 elements, written on both sides of a partition."""
 
 import time
 

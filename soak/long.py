@@ -1,8 +1,8 @@
-"""A steady load on three nodes for a long time. Memory and processor time must not grow.
+"""A constant load on three nodes for a long time. Memory and processor time must not grow.
 
-In each round the leader n1 is restarted, by turns in order and by a kill. In the middle rounds n2
-is dead. Only two of those have a restart, because sums are not folded while a member is down. The
-client talks to n3, which runs throughout.
+Each round restarts the leader n1, alternately by a clean stop and by a kill. In the middle rounds
+n2 is dead. Only two of those rounds have a restart, because every restart adds counter shards, which
+are not compacted while a node is down. The client talks to n3, which runs throughout.
 """
 
 import argparse
@@ -29,8 +29,8 @@ WHILE_DEAD, END = (0.6, 0.75), (0.85, 1)
 USED, RESIDENT, TIME = "used memory, MiB", "resident memory, MiB", "processor time per command, µs"
 # A figure is flat if it stays below its start times the factor, plus the margin.
 FLAT = {USED: (1.2, 1), RESIDENT: (1.2, 8), TIME: (1.5, 0)}
-# Memory in MiB that may wait for a dead member, by docs/reference/data-types.md: 2 of leftovers, and 3 of deletes
-# that are remembered.
+# Memory in MiB that a dead node may keep from being freed (docs/reference/data-types.md): 2 of
+# garbage, and 3 of remembered deletes.
 WAITING = 5
 # The client does the same work in every round, so its processor time shows the machine's speed.
 CLIENT = (TIME, "client")

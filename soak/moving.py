@@ -1,5 +1,5 @@
 """A server under random writes is imported while links and nodes fail. Then both sides are compared
-by ordinary commands, so that no code of the import is the judge."""
+by ordinary commands, so that the check does not rely on the import's code."""
 
 import argparse
 import os
@@ -121,7 +121,7 @@ def read(client, names, has_field_expiries):
 
 
 def compare(source, target):
-    """Returns the number of keys that differ. A key that expires meanwhile gets another look."""
+    """Returns the number of keys that differ. A key that expires meanwhile is compared again."""
     differing = total = 0
     has_field_expiries = bool(connect(source).execute_command("COMMAND", "INFO", "HPEXPIRE")[0])
     for database in DATABASES:

@@ -1,4 +1,4 @@
-"""Nodes as real processes of this machine: started, killed, cut apart and joined again."""
+"""Nodes as real processes of this machine: starts, kills, partitions and heals."""
 
 import json
 import os

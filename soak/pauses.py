@@ -1,4 +1,4 @@
-"""The longest PING of a node while it works on a whole table, beside that of an idle Redis server.
+"""The longest PING of a node while it works on an entire table, beside that of an idle Redis server.
 
 The second column shows the delays that the machine itself causes for both servers.
 """
@@ -96,7 +96,7 @@ class Cluster:
             process.wait()
 
     def lost_links(self):
-        """Returns the log messages about peers that went silent."""
+        """Returns the log messages about peers that became unresponsive."""
         logs = [os.path.join(self.folder, f"n{node}.log") for node in range(3)]
         lines = [line for log in logs for line in open(log, errors="replace")]
         return [line.strip() for line in lines if "no reply for" in line]

@@ -11,7 +11,7 @@ is cut off.
 
 Programs with streams also run through a follower, and the leader is killed.
 
-Programs with locks or queues also run on strict databases, through two splits.
+Programs with locks or queues also run on strict databases, through two partitions.
 """
 
 import argparse
@@ -62,7 +62,7 @@ STREAMS = ["RQ", "taskiq (streams)", "FastStream (streams)", "socket.io (streams
            "Symfony Messenger"]
 # Programs whose probes make up for a loss that comes only now and then, with that loss.
 PARTLY = {"socket.io (streams)": "can drop a message when the leader dies"}
-# Words of the remarks on programs that work, but not through a split.
+# Words of the remarks on programs that work, but not through a partition.
 WEAKNESSES = ["fails in the majority", "fails in the minority", "does not follow"]
 # Seconds for which a program's node is cut off: long enough for it to refuse a request.
 CUT_FOR = 3
@@ -214,7 +214,7 @@ def run(command, server, nodes, name, in_between=None):
 
 
 def compare_outputs(expected, found):
-    """Compares a program's output with Redis and with Tombolo. Returns the verdict as text."""
+    """Compares a program's output with Redis and with Tombolo. Returns the result as text."""
     repeated = sum(int(line.split()[1]) for line in found if line.startswith("REPEATED"))
     expected, found = ([line for line in lines if not line.startswith("REPEATED")]
                        for lines in (expected, found))
@@ -283,7 +283,7 @@ def check_job_ids_in_split(nodes):
 
 
 def try_with_sentinel(nodes, _server, command, name):
-    """Returns a program's output with Redis and with Tombolo, and a remark on a split."""
+    """Returns a program's output with Redis and with Tombolo, and a remark on a partition."""
     expected, _ = run(command, REDIS_SENTINEL, [REDIS_SENTINEL], name, break_connections)
     nodes.wait_for_master(0)
     found, _ = run(command, SENTINELS[0], SENTINELS, name, lambda: nodes.kill(0))

@@ -1,5 +1,5 @@
 """A real server loads a data file. Tombolo imports the same file and exports it, and a real server
-loads the export. Then the two real servers are compared, so that no code of Tombolo is the judge."""
+loads the export. Then the two real servers are compared, without any code of Tombolo."""
 
 import argparse
 import contextlib
@@ -28,7 +28,7 @@ def connect(port, database=0):
 
 
 def attempt(client, *command):
-    """Returns the reply, or None if the server lacks the command or does not answer yet."""
+    """Returns the reply, or None if the server lacks the command or does not reply yet."""
     with contextlib.suppress(redis.ResponseError, redis.ConnectionError):
         return client.execute_command(*command)
 

@@ -12,7 +12,7 @@ before the heal, so all sessions fit then.
 Every node runs in a control group whose limit is what a container would get for its `max-memory`.
 
 On a busy machine a client may renew a session too late. Such a session is counted as late, and not
-as lost. The run gives no verdict if more than a tenth of the sessions are late.
+as lost. The run is inconclusive if more than a tenth of the sessions are late.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The steady load of a web shop: limiters, sessions, a queue and a leaderboard.
+"""The constant load of a web shop: limiters, sessions, a queue and a leaderboard.
 
 Keys come and go all the time, but the live data stays the same size. Every reply is checked.
 """
@@ -35,7 +35,7 @@ class Shop:
         self.client = redis.Redis(port=port, protocol=2, decode_responses=True, socket_timeout=60)
         self.numbers, self.players = itertools.count(), itertools.cycle(range(PLAYERS))
         self.commands = self.unanswered = 0
-        # Increments of each player: all that were sent, and those that were answered.
+        # Increments of each player: all that were sent, and those that got a reply.
         self.sent, self.counted = collections.Counter(), collections.Counter()
         # Jobs that must be in the queue, oldest first.
         self.queued = collections.deque(next(self.numbers) for _ in range(BACKLOG))
@@ -44,7 +44,7 @@ class Shop:
         self.client.mset({f"account:{number}": PROFILE for number in range(ACCOUNTS)})
 
     def send(self, commands, transaction=False):
-        """Returns the replies, or None if a command had no answer."""
+        """Returns the replies, or None if a command got no reply."""
         pipeline = self.client.pipeline(transaction)
         for command in commands:
             pipeline.execute_command(*command)
@@ -113,7 +113,7 @@ class Shop:
             self.counted.update(players)
 
     def check_totals(self, client):
-        """Checks on one node that each increment counts once, or at most once if unanswered."""
+        """Checks on one node that each increment counts once, or at most once without a reply."""
         board = dict(client.zrange("board", 0, -1, withscores=True))
         for totals in (board, client.hgetall("games")):
             for player, sent in self.sent.items():

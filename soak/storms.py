@@ -1,5 +1,5 @@
 """Clients write on all nodes while nodes are killed and cut off. The data is checked after each
-fault. A command that got no answer may or may not have been executed.
+fault. A command that got no reply may or may not have been executed.
 """
 
 import collections
@@ -24,12 +24,12 @@ class Storm:
     def __init__(self, nodes):
         self.nodes = nodes
         self.lock = threading.Lock()
-        # Increments of this round by their command, with an answer and without.
+        # Increments of this round by their command, with a reply and without.
         self.counted, self.uncounted = collections.Counter(), collections.Counter()
         # The numbers at the end of the last round, by the command that reads them.
         self.before = collections.Counter()
-        # Elements of the queue: those that must be in it, those that may be, and each answer to a
-        # pop with the round that it came in.
+        # Elements of the queue: those that must be in it, those that may be, and each reply to a pop
+        # with the round that it came in.
         self.pushed, self.perhaps_pushed = set(), set()
         self.popped, self.unclear_pops = collections.defaultdict(list), 0
         self.round, self.splits = 0, set()

@@ -1,5 +1,5 @@
 """A rolling upgrade of daemons and a Rust program: forward, back, forward, the finish, and a restart
-of all. Each step is made while another node is down, and a split and a kill follow it.
+of all. Each step is made while another node is down, and a partition and a kill follow it.
 
 Clients of all daemons record their histories in a strict, an ordered and an eventual table.
 """
@@ -183,7 +183,7 @@ class Upgrade:
                      f"writes to {table} {when}")
 
     def settle(self, after):
-        """Waits until all nodes are well, and every client has got further writes through."""
+        """Waits until all nodes are healthy, and every client has got further writes through."""
         cluster = self.cluster
         goals = [(keys, len(keys) + 1) for keys in self.program.acknowledged.values()]
         self.wait_for_writes(self.loads, cluster.all, f"after {after}")
@@ -196,7 +196,7 @@ class Upgrade:
             require(not status["strict"]["alarms"], f"no alarm: {status['strict']['alarms']}")
 
     def step(self, name, node, act):
-        """Acts on a node while another one is down. Then splits the cluster, and kills a daemon."""
+        """Acts on a node while another one is down. Then causes a partition, and kills a daemon."""
         cluster, nemesis = self.cluster, self.nemesis
         down = nemesis.others(node)[0]
         with self.fault(f"{name} while n{down + 1} is down"):
@@ -240,7 +240,7 @@ class Upgrade:
             self.step(name, node, functools.partial(self.restart, node, binary))
 
     def check(self, after, version):
-        """Checks the protocol version, the users, the functions and the program's writes on every daemon."""
+        """Checks protocol version, users, functions and the program's writes on every daemon."""
         cluster = self.cluster
         for node in cluster.all:
             wait_for(lambda: cluster.status(node)["protocol_version"] == version,
@@ -259,8 +259,8 @@ class Upgrade:
         require(result.returncode != 0 and because in result.stdout, f"refused: {result.stdout}")
 
     def check_old_node_blocks_finish(self, last):
-        """The daemon `last` has the old release. It holds up the finish also after it has ended,
-        and all other nodes have restarted."""
+        """The daemon `last` has the old release. It must block `upgrade finish` even after it has
+        ended and all other nodes have restarted."""
         name, others = self.cluster.names[last], self.nemesis.others(last)
         self.cannot_finish(others[0], name)
         for end in [self.nemesis.stop, self.nemesis.kill]:
@@ -273,7 +273,7 @@ class Upgrade:
                     self.cannot_finish(node, name)
 
     def finish(self, node):
-        # The member that is down has announced the new version. It learns the new version on its return.
+        # The node that is down has announced support for the new version, and switches on return.
         result = self.cluster.run(node, "upgrade", "finish")
         require(result.returncode == 0, f"the upgrade can be finished: {result.stdout}")
 

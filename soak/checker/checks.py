@@ -1,4 +1,4 @@
-"""The three promises that a history is held to. Each function yields the violations."""
+"""Checks a recorded history against a consistency guarantee. Each function yields violations."""
 
 import collections
 import pathlib
@@ -26,12 +26,12 @@ def strict(workloads, history):
 
 
 def ordered_while_healthy(workloads, history):
-    """The writes of an ordered table in a whole cluster are linearizable. Its reads are local."""
+    """The writes of an ordered table in a healthy cluster are linearizable. Its reads are local."""
     return linearizable(workloads, history, lambda op, ops: not op.is_read() or op is ops[-1])
 
 
 def merged(workloads, history):
-    """An ordered table keeps the increments and the elements of both sides of a split."""
+    """An ordered table keeps the increments and the elements of both sides of a partition."""
     for workload, ops in generations(workloads, history):
         for violation in workload.check_merged(ops):
             yield f"in {workload.name}: {violation}"

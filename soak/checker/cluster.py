@@ -83,7 +83,7 @@ class Cluster(Nodes):
         self.cuts = {}
         # The proxy of each node that runs.
         self.proxies = {}
-        # Nodes that have ended by themselves, or badly.
+        # Nodes that have exited unexpectedly, or with an error.
         self.violations = []
         for node in self.all:
             self.set_clock(node, 0)
@@ -134,7 +134,7 @@ class Cluster(Nodes):
         return old
 
     def remove(self, name):
-        """Tries to take a node out of the cluster. Returns true if it is no member afterwards."""
+        """Tries to take a node out of the cluster. Returns true if the cluster has removed it."""
         try:
             self.http(self.leader(), f"/api/v1/nodes/remove?name={name}", "POST")
         except OSError as error:
@@ -147,7 +147,7 @@ class Cluster(Nodes):
         os.replace(self.path(node, "next"), self.path(node, "clock"))
 
     def ask_all(self):
-        """Returns the status of every node, or nothing if one does not answer."""
+        """Returns the status of every node, or nothing if a node does not reply."""
         try:
             return [self.status(node) for node in self.all]
         except OSError:
@@ -166,7 +166,7 @@ class Cluster(Nodes):
         return int(names.pop()[1:]) - 1
 
     def all_vote(self):
-        """True if every node votes with the log that it has now, and nobody else does."""
+        """True if the Raft voters are exactly these nodes, each with its current log."""
         groups = [(status["strict"] or {}).get("nodes", []) for status in self.ask_all()]
         return bool(groups) and all(
             [voter["votes"] and voter["up"] for voter in group] == [True] * len(self.all)

@@ -1,4 +1,4 @@
-"""Histories made by hand, which test the checker. Each wrong one has a right twin."""
+"""Hand-written histories that test the checker. Each illegal history has a legal twin."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""What clients asked and were told, and the clients that record it."""
+"""The history of all requests and replies, and the clients that record it."""
 
 import collections
 import dataclasses
@@ -13,7 +13,7 @@ OK, REFUSED, UNKNOWN = "ok", "refused", "unknown"
 # The outcome that each error stands for. Any other error is a violation.
 ERRORS = {"TRYAGAIN": REFUSED, "LOADING": REFUSED, "EXECABORT": REFUSED,
           "UNCERTAIN": UNKNOWN, "NOACK": UNKNOWN}
-# Seconds after which a client gives up. That is longer than the nodes' own timeout.
+# Seconds after which a client times out. That is longer than the nodes' own timeout.
 TIMEOUT = 3
 
 

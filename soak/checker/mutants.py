@@ -1,4 +1,4 @@
-"""Shows that the checker catches servers that are wrong on purpose.
+"""Shows that the checker catches servers with deliberate bugs.
 
 Each mutant is the server with one line changed. The repository is copied to `target/wrong-builds`,
 where each mutant is built in turn. Arguments choose mutants by parts of their names.

@@ -1,4 +1,4 @@
-"""The faults. A round injects one or several, lets the clients go on, and repairs everything."""
+"""Injects faults. A round injects one or several while the clients run, and then repairs them."""
 
 import shutil
 import signal
@@ -8,7 +8,7 @@ from nodes import wait_for
 
 from .cluster import RESET, SILENT
 
-# Faults that strike one node. With the ending `-leader` that is the leader, else any node.
+# Faults that affect one node. With the ending `-leader` that is the leader, else any node.
 LOSSES = ["lose-disk", "replace"]
 OF_ONE = LOSSES + ["kill", "stop", "pause", "clock", "cut", "reset", "deaf", "mute", "link"]
 FAULTS = [fault + ending for fault in OF_ONE for ending in ["", "-leader"]]
@@ -22,7 +22,7 @@ class Nemesis:
         self.cluster, self.history, self.random = cluster, history, random
         # Seconds by which all clocks are ahead.
         self.ahead = 0
-        # Names of the nodes that were replaced, and are still members.
+        # Names of the nodes that were replaced, but not yet removed from the cluster.
         self.replaced = []
 
     def random_round(self, faults):
@@ -35,7 +35,7 @@ class Nemesis:
         """Injects the faults for `seconds`. With `must_go_on`, a single fault first lasts until the
         nodes that must still take writes have taken one."""
         cluster = self.cluster
-        # A group survives one lost disk at a time. Two faults that lose one strike the same node.
+        # A group survives one lost disk at a time. So two such faults hit the same node.
         losses = [fault for fault in faults if fault.removesuffix("-leader") in LOSSES]
         if losses:
             wait_for(cluster.all_vote, "all nodes vote")
@@ -52,7 +52,7 @@ class Nemesis:
         for fault, node in victims.items():
             getattr(self, fault.removesuffix("-leader").replace("-", "_"))(node)
         if must_go_on and len(faults) == 1 and name != "kill-all":
-            # Each side of a split goes on in an ordered table.
+            # In an ordered table, each side of a partition keeps taking writes.
             self.wait_for_writes(any if cluster.is_strict else all, f"during {name}")
         time.sleep(seconds)
         self.repair()
@@ -95,7 +95,7 @@ class Nemesis:
         self.cluster.end(self.cluster.all)
 
     def restart_others(self, node):
-        """Kills all other nodes, and starts them again while this one is silent."""
+        """Kills all other nodes, and starts them again while this node is unresponsive."""
         self.pause(node)
         self.cluster.end(self.others(node))
         for other in self.others(node):

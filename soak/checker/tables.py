@@ -7,7 +7,7 @@ from .history import OK, REFUSED, Client, History
 
 class Churn:
     def __init__(self, ports, rng, has_ended):
-        # A node that is behind may say that there is no such table, which no workload may be told.
+        # A lagging node may reply that the table does not exist. Only this client allows that.
         history = History()
         self.clients = [Client(history, node, port) for node, port in enumerate(ports)]
         self.rng, self.has_ended = rng, has_ended

@@ -2,7 +2,7 @@
 
 Each workload's `check` takes the requests to one set of keys. It yields a text for each violation
 that it sees itself, and `Transaction`s on a few numbers, which must be linearizable together.
-`check_merged` yields the violations of what an ordered table promises after a split.
+`check_merged` yields the violations of what an ordered table promises after a partition.
 """
 
 import collections
