@@ -10,7 +10,7 @@
 //! rule "At most once".
 
 use crate::coverage::Situation;
-use crate::requests::{ReceivedRequest, RequestState, UnansweredRequest};
+use crate::requests::{PendingReply, ReceivedRequest, RequestState};
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,15 +22,15 @@ use tombolo_data::{AtomicOp, Call, Edit, Expect, Expiry};
 
 impl World {
     /// Sends a random atomic operation as a client of `process`.
-    pub(crate) fn some_request(&mut self, process: usize) {
+    pub(crate) fn random_request(&mut self, process: usize) {
         // A bag has no single value that could be compared.
-        if self.config.tables.iter().any(|declared| declared.kind == Kind::Bag) {
+        if self.config.tables.iter().any(|table_config| table_config.kind == Kind::Bag) {
             return;
         }
         if self.rng.chance(30) {
-            return self.some_call(process);
+            return self.random_call(process);
         }
-        let wanted = self.wanted(process);
+        let wanted = self.draw_write(process);
         let expect = match self.rng.below(10) {
             0..6 => Expect::Absent,
             6..8 => Expect::Present,
@@ -57,12 +57,14 @@ impl World {
         let operation = AtomicOp { key: key.into(), expect, edit, tell_previous };
         let mut argument = Vec::new();
         let call = Call::of_operations(std::slice::from_ref(&operation), &mut argument);
-        self.ask(process, table, &call, |asked| asked.operation = Some(operation))
+        self.send_call(process, table, &call, |request_state| {
+            request_state.operation = Some(operation)
+        })
     }
 
     /// Sends a call as a client of `process`. `describe` fills in the `RequestState` that the
     /// checks will read. Returns false, and sends nothing, if the table is not open on the process.
-    pub(crate) fn ask(
+    pub(crate) fn send_call(
         &mut self,
         process: usize,
         table: TableId,
@@ -73,22 +75,23 @@ impl World {
         if !self.procs[process].writable.contains(&table) {
             return false;
         }
-        let now = self.steady();
-        let after = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
-        let asking = NewRequest { call: call.encode(), copies: None, timeout: u32::MAX, after };
-        let (id, effects) = self.procs[process].node.request(now, table, asking);
+        let now = self.monotonic();
+        let after = self.procs[process].with_table(table, |t| t.last_written()).unwrap_or(0);
+        let new_request =
+            NewRequest { call: call.encode(), copies: None, timeout: u32::MAX, after };
+        let (id, effects) = self.procs[process].node.request(now, table, new_request);
         self.cover(Situation::RequestSent);
-        let mut asked = RequestState {
+        let mut request_state = RequestState {
             process,
             table,
             operation: None,
-            work: None,
-            answers: BTreeMap::new(),
-            carried: Vec::new(),
+            batch: None,
+            payloads: BTreeMap::new(),
+            executed_by: Vec::new(),
             reply: None,
         };
-        describe(&mut asked);
-        self.requests.insert(id, asked);
+        describe(&mut request_state);
+        self.requests.insert(id, request_state);
         self.carry_out(process, effects);
         true
     }
@@ -109,8 +112,8 @@ impl World {
             }
         }
         self.procs[process].to_serve.splice(..0, waiting);
-        if !self.procs[process].serving.is_empty() {
-            self.answer_served(process);
+        if !self.procs[process].pending_replies.is_empty() {
+            self.reply_to_served(process);
         }
     }
 
@@ -119,23 +122,28 @@ impl World {
     pub(crate) fn note_executed(&mut self, process: usize, id: RequestId, dots: &[Dot]) {
         let table = self.requests[&id].table;
         if let Err(violation) = self.check_served(process, table, id, dots[0]) {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
-        let asked = self.requests.get_mut(&id).expect("a client has asked");
-        asked.carried.extend(dots.iter().map(|dot| (*dot, process)));
+        let request_state = self.requests.get_mut(&id).expect("a client has asked");
+        request_state.executed_by.extend(dots.iter().map(|dot| (*dot, process)));
         self.cover(Situation::RequestExecuted);
     }
 
     /// Replies to a request, or queues the reply until the peers have the write.
     fn conclude(&mut self, process: usize, received: &ReceivedRequest, served: ServeResult) {
-        let ReceivedRequest { table, asker, request: Request { id, attempt, .. }, .. } = *received;
-        self.trace.say(self.now, &[self.procs[process].slot], || format!("serves {served:?}"));
+        let ReceivedRequest { table, requester, request: Request { id, attempt, .. }, .. } =
+            *received;
+        self.trace
+            .record(self.now, &[self.procs[process].node_index], || format!("serves {served:?}"));
         match served {
-            ServeResult::Executed { dot, payload: told, is_payload_lost: lost } => {
-                let serving = UnansweredRequest { table, asker, id, dot, told, lost, attempt };
-                self.procs[process].serving.push(serving);
+            ServeResult::Executed { dot, payload, is_payload_lost } => {
+                let pending_replies =
+                    PendingReply { table, requester, id, dot, payload, is_payload_lost, attempt };
+                self.procs[process].pending_replies.push(pending_replies);
             }
-            ServeResult::Reply(reply) => self.reply(process, table, asker, (id, attempt), reply),
+            ServeResult::Reply(reply) => {
+                self.reply(process, table, requester, (id, attempt), reply)
+            }
             _ => {}
         }
     }
@@ -144,26 +152,26 @@ impl World {
         &mut self,
         process: usize,
         table: TableId,
-        asker: Incarnation,
+        requester: Incarnation,
         (id, attempt): (RequestId, u32),
         reply: Reply,
     ) {
         // The network has no link from a process to itself.
-        if asker == self.procs[process].incarnation {
+        if requester == self.procs[process].incarnation {
             self.event(process, Event::Replied { table, id, attempt, reply });
         } else {
             let body = AtomicMessage::Reply { id, attempt, reply };
-            self.send(process, asker, &Message::Atomic { table, body });
+            self.send(process, requester, &Message::Atomic { table, body });
         }
     }
 
     /// Replies to the executed requests whose writes all linked peers have applied. Peers in other
     /// sites of a zonal table are not waited for.
-    fn answer_served(&mut self, process: usize) {
-        let serving = std::mem::take(&mut self.procs[process].serving);
-        for one in serving {
+    fn reply_to_served(&mut self, process: usize) {
+        let pending_replies = std::mem::take(&mut self.procs[process].pending_replies);
+        for one in pending_replies {
             let me = &self.procs[process];
-            let there = me.look(one.table, |t| {
+            let there = me.with_table(one.table, |t| {
                 let is_here = t.has_applied(one.dot);
                 let mut near = t.attached_peers().filter(|(peer, _)| !t.is_remote(*peer));
                 (is_here, is_here && near.all(|(peer, _)| t.peer_has(peer, one.dot)))
@@ -171,65 +179,67 @@ impl World {
             match there {
                 Some((true, true)) => {}
                 Some((true, false)) => {
-                    self.procs[process].serving.push(one);
+                    self.procs[process].pending_replies.push(one);
                     continue;
                 }
                 // The table is gone, or the write arrived after a gap that no node can fill any
                 // more.
                 _ => {
-                    let asked = (one.id, one.attempt);
-                    self.reply(process, one.table, one.asker, asked, Reply::Uncertain);
+                    let request_state = (one.id, one.attempt);
+                    self.reply(process, one.table, one.requester, request_state, Reply::Uncertain);
                     continue;
                 }
             }
-            let UnansweredRequest { table, asker, id, dot, told, lost, attempt } = one;
+            let PendingReply { table, requester, id, dot, payload, is_payload_lost, attempt } = one;
             let done = tombolo_core::ExecutedReply {
                 dot: Some(dot),
-                payload: told,
-                is_payload_lost: lost,
+                payload,
+                is_payload_lost,
                 ..Default::default()
             };
-            self.reply(process, table, asker, (id, attempt), Reply::Executed(done));
+            self.reply(process, table, requester, (id, attempt), Reply::Executed(done));
         }
     }
 
     /// Hands a reply to the client that made the request, and checks that the reply is truthful.
-    pub(crate) fn answered(&mut self, process: usize, id: RequestId, reply: Reply) {
-        let Some(table) = self.requests.get(&id).map(|asked| asked.table) else { return };
+    pub(crate) fn deliver_reply(&mut self, process: usize, id: RequestId, reply: Reply) {
+        let Some(table) = self.requests.get(&id).map(|request_state| request_state.table) else {
+            return;
+        };
         if let Err(violation) = self.check_own_write(process, table, &reply) {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
-        let Some(asked) = self.requests.get_mut(&id) else { return };
+        let Some(request_state) = self.requests.get_mut(&id) else { return };
         if let Reply::Executed(tombolo_core::ExecutedReply {
             dot: Some(dot),
-            payload: told,
-            is_payload_lost: lost,
+            payload,
+            is_payload_lost,
             ..
         }) = &reply
         {
-            let carried = asked.carried.iter().any(|(known, _)| known == dot);
-            let mut answers = asked.answers.range(*dot..).map(|(_, answer)| answer);
+            let executed_by = request_state.executed_by.iter().any(|(known, _)| known == dot);
+            let mut payloads = request_state.payloads.range(*dot..).map(|(_, output)| output);
             // The reply must name a write that really executed this request, and carry the payload
             // of that execution.
-            if !carried || !lost && told.as_ref() != answers.next() {
-                let slots = vec![self.procs[process].slot];
+            if !executed_by || !is_payload_lost && payload.as_ref() != payloads.next() {
+                let involved = vec![self.procs[process].node_index];
                 let text = format!("{id:?} is said to be done by {dot:?}, which did not");
                 let invariant = Invariant::HonestReplies;
-                self.found.get_or_insert(Violation { invariant, slots, text });
+                self.violation.get_or_insert(Violation { invariant, involved, text });
             }
         }
-        if asked.process == process && asked.reply.replace(reply).is_some() {
-            let slots = vec![self.procs[process].slot];
+        if request_state.process == process && request_state.reply.replace(reply).is_some() {
+            let involved = vec![self.procs[process].node_index];
             let text = format!("{id:?} on {table:?} was answered twice");
             let invariant = Invariant::HonestReplies;
-            self.found.get_or_insert(Violation { invariant, slots, text });
+            self.violation.get_or_insert(Violation { invariant, involved, text });
         }
         self.cover(Situation::ReplyReceived);
     }
 
     /// Returns true if `leader` and `other` are still merging after a partition, so that `other`
     /// may still follow the leader of its own side. A copy that has just opened has no such leader.
-    fn may_lead_apart(&self, leader: usize, other: usize, table: TableId) -> bool {
+    fn may_lead_separately(&self, leader: usize, other: usize, table: TableId) -> bool {
         let [leader, other] = [leader, other].map(|at| &self.procs[at]);
         leader.node.is_merging_with(table, other.incarnation)
             && !other.node.awaits_first_merge(table, leader.incarnation)
@@ -245,45 +255,52 @@ impl World {
     /// table, only the processes of the leader's site count.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = Invariant::ExecutedOnce;
-        let asked = &self.requests[&id];
-        let is_near = |other: &usize| !self.are_apart(process, *other, table);
-        let near: Vec<usize> = self.alive().into_iter().filter(is_near).collect();
-        let whole = near.iter().copied().filter(|other| *other != process).all(|other| {
+        let request_state = &self.requests[&id];
+        let shares_leader = |other: &usize| !self.have_separate_leaders(process, *other, table);
+        let near: Vec<usize> = self.alive().into_iter().filter(shares_leader).collect();
+        let is_fully_linked = near.iter().copied().filter(|other| *other != process).all(|other| {
             let both = self.network.up(process, other).zip(self.network.up(other, process));
             let carries = |at: usize, to: usize| {
                 let to = self.procs[to].incarnation;
                 // A peer whose merge is blocked may be attached, but its writes do not reach the
                 // leader.
-                let is_apart = self.procs[at].node.is_merge_blocked_with(table, to);
-                self.procs[at].look(table, |t| t.is_attached(to)) == Some(true) && !is_apart
+                let is_blocked = self.procs[at].node.is_merge_blocked_with(table, to);
+                self.procs[at].with_table(table, |t| t.is_attached(to)) == Some(true) && !is_blocked
             };
             both.is_some_and(|(one, two)| one == two)
                 && carries(process, other)
                 && carries(other, process)
-                && !self.may_lead_apart(process, other, table)
+                && !self.may_lead_separately(process, other, table)
         });
         // A requester that has ended is not among the running processes above. Before its end it
         // may have lost its leader or its table, and have got the reply `Uncertain`.
         let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;
         let may_be_done =
             |reply: &Reply| reply.has_written() || has_ended && *reply == Reply::Uncertain;
-        if whole && !asked.reply.as_ref().is_none_or(may_be_done) {
-            let text = format!("{id:?} was answered {:?} and is done by {by:?}", asked.reply);
-            return Err(Violation { invariant, slots: vec![self.procs[process].slot], text });
+        if is_fully_linked && !request_state.reply.as_ref().is_none_or(may_be_done) {
+            let text =
+                format!("{id:?} was answered {:?} and is done by {by:?}", request_state.reply);
+            return Err(Violation {
+                invariant,
+                involved: vec![self.procs[process].node_index],
+                text,
+            });
         }
         let has = |at: usize, dot: Dot| self.procs[at].has(table, dot);
-        let slots = || vec![self.procs[process].slot];
-        if let Some((dot, _)) = asked.carried.first() {
+        let involved = || vec![self.procs[process].node_index];
+        if let Some((dot, _)) = request_state.executed_by.first() {
             let text = format!("{id:?} was done by {dot:?} and is done again by {by:?}");
-            return Err(Violation { invariant, slots: slots(), text });
+            return Err(Violation { invariant, involved: involved(), text });
         }
-        let Some(AtomicOp { key, expect: Expect::Absent, .. }) = &asked.operation else {
+        let Some(AtomicOp { key, expect: Expect::Absent, .. }) = &request_state.operation else {
             return Ok(());
         };
-        if !whole {
+        if !is_fully_linked {
             return Ok(());
         }
-        for other in self.requests.values().filter(|it| it.table == table && is_near(&it.process)) {
+        for other in
+            self.requests.values().filter(|it| it.table == table && shares_leader(&it.process))
+        {
             let puts = matches!(
                 &other.operation,
                 Some(AtomicOp { key: of, edit: Edit::Put { .. }, .. }) if of == key
@@ -291,10 +308,10 @@ impl World {
             if !puts {
                 continue;
             }
-            for (dot, _) in &other.carried {
+            for (dot, _) in &other.executed_by {
                 let live = |at: usize| {
                     let log = self.oracle.logs.get(&table).and_then(|log| log.find(*dot));
-                    log.is_some_and(|op| op.expires.is_none() && self.procs[at].holds(table, op))
+                    log.is_some_and(|op| op.expires.is_none() && self.procs[at].stores(table, op))
                 };
                 // A write of an ended process may come back from a snapshot. No leader waits for
                 // that.
@@ -306,7 +323,7 @@ impl World {
                 let hidden = has(process, *dot) || is_restored;
                 if !hidden && near.iter().any(|at| has(*at, *dot) && live(*at)) {
                     let text = format!("{by:?} expected nothing, and {dot:?} is there");
-                    return Err(Violation { invariant, slots: slots(), text });
+                    return Err(Violation { invariant, involved: involved(), text });
                 }
             }
         }
@@ -315,17 +332,20 @@ impl World {
 
     /// Checks at the end that every request of a running process has its reply.
     pub(crate) fn check_replied(&self) -> Checked {
-        let waits = self.requests.iter().find(|(_, asked)| {
-            let me = &self.procs[asked.process];
+        let waits = self.requests.iter().find(|(_, request_state)| {
+            let me = &self.procs[request_state.process];
             // A crashed process waits for no reply.
-            asked.reply.is_none() && me.alive
+            request_state.reply.is_none() && me.alive
         });
         match waits {
             None => Ok(()),
-            Some((id, asked)) => Err(Violation {
+            Some((id, request_state)) => Err(Violation {
                 invariant: Invariant::RequestsGetReplies,
-                slots: vec![self.procs[asked.process].slot],
-                text: format!("{id:?} of n{} has no answer", self.procs[asked.process].slot),
+                involved: vec![self.procs[request_state.process].node_index],
+                text: format!(
+                    "{id:?} of n{} has no answer",
+                    self.procs[request_state.process].node_index
+                ),
             }),
         }
     }

@@ -16,16 +16,16 @@ use tombolo_data::{Transaction, Value};
 use tombolo_store::{CowSnapshot, SnapshotUnit};
 
 /// The encoded pieces of each key.
-type Saved = BTreeMap<Vec<u8>, Vec<u8>>;
+type SavedKeys = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A backup that is being made.
 pub(crate) struct Backup {
-    capture: CowSnapshot,
+    snapshot: CowSnapshot,
     at: Millis,
     /// The keys that were read from the snapshot so far, each with its encoded pieces.
     saved: Vec<(Vec<u8>, Vec<u8>)>,
     /// The keys that readers saw when the backup began.
-    shown: Saved,
+    shown: SavedKeys,
 }
 
 impl fmt::Debug for Backup {
@@ -43,10 +43,10 @@ impl World {
             let begun = tables.write(id, begin).map(|(backup, _)| ((process, id), backup));
             return self.disks.backups.extend(begun);
         };
-        if let Some(captured) = backup.capture.next() {
-            let Backup { capture, at, saved, .. } = &mut backup;
-            let captured = captured.expect("the capture has no limit");
-            capture.for_each_value(captured, *at, ClockOffset::NONE, |key, value| {
+        if let Some(next_key) = backup.snapshot.next() {
+            let Backup { snapshot, at, saved, .. } = &mut backup;
+            let next_key = next_key.expect("the capture has no limit");
+            snapshot.for_each_value(next_key, *at, ClockOffset::NONE, |key, value| {
                 saved.push((key.into(), pieces(key, value)))
             });
             self.disks.backups.insert((process, id), backup);
@@ -62,8 +62,8 @@ impl World {
             Some((Invariant::BackupIsOneMoment, text))
         };
         if let Some((invariant, text)) = broken {
-            let slots = vec![self.procs[process].slot];
-            self.found.get_or_insert(Violation { invariant, slots, text });
+            let involved = vec![self.procs[process].node_index];
+            self.violation.get_or_insert(Violation { invariant, involved, text });
         }
     }
 }
@@ -74,8 +74,8 @@ fn begin(writer: &mut SimWriter<'_>) -> Backup {
     transaction.for_each_key(|key| keys.push(key.into()));
     let mut read = |key: Vec<u8>| (key.clone(), transaction.value(&key, |it| pieces(&key, it)));
     let shown = keys.into_iter().map(&mut read).collect();
-    let capture = writer.table.store_mut().shipped.cow_snapshot(SnapshotUnit::Keys, usize::MAX);
-    Backup { capture, at: millis_at(transaction.now()), saved: Vec::new(), shown }
+    let snapshot = writer.table.store_mut().production.cow_snapshot(SnapshotUnit::Keys, usize::MAX);
+    Backup { snapshot, at: millis_at(transaction.now()), saved: Vec::new(), shown }
 }
 
 fn pieces(key: &[u8], value: Value<'_>) -> Vec<u8> {

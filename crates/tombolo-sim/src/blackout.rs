@@ -15,7 +15,7 @@ pub(crate) struct Blackout {
     /// Number of the first process that started after the crash.
     pub(crate) first: usize,
     /// The state of each snapshot that a node restarted from.
-    pub(crate) moments: BTreeMap<TableId, Vec<TableState>>,
+    pub(crate) states: BTreeMap<TableId, Vec<TableState>>,
     /// True if one leader had ordered all writes. Each snapshot is then a prefix of the newest one.
     pub(crate) was_ordered: bool,
 }
@@ -25,17 +25,18 @@ impl World {
     /// bootstrap the cluster before the others have started.
     pub(crate) fn black_out(&mut self) -> Checked {
         self.cover(Situation::Blackout);
-        let was_calm = std::mem::take(&mut self.config.calm);
-        let was_ordered = was_calm && self.config.tables[0].consistency == Consistency::Ordered;
+        let was_fault_free = std::mem::take(&mut self.config.fault_free);
+        let was_ordered =
+            was_fault_free && self.config.tables[0].consistency == Consistency::Ordered;
         for process in self.alive() {
-            self.fault(Fault::Crash, &[self.procs[process].slot]);
+            self.fault(Fault::Crash, &[self.procs[process].node_index]);
             self.crash(process);
         }
         // A restarted node ignores snapshot files that were not completed.
         self.disks.open.clear();
         self.network.cut.clear();
         let first = self.procs.len();
-        self.disks.blackout = Some(Blackout { first, moments: BTreeMap::new(), was_ordered });
+        self.disks.blackout = Some(Blackout { first, states: BTreeMap::new(), was_ordered });
         let mut down: Vec<usize> = (0..self.config.nodes).collect();
         while !down.is_empty() {
             let next = self.rng.below(down.len());

@@ -9,7 +9,7 @@
 use crate::coverage::Situation;
 use crate::database::{self, AttemptResult};
 use crate::oracle::Cause;
-use crate::requests::{ReceivedRequest, Running};
+use crate::requests::{ReceivedRequest, RunningCall};
 use crate::tables::SimWriter;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -23,17 +23,17 @@ use tombolo_data::{Call, Transaction};
 const PROCEDURE: &str = "rewrite";
 
 /// Number of keys that a call may use.
-const KEYS: usize = 3;
+const MAX_KEYS: usize = 3;
 
 impl World {
     /// Calls the procedure as a client of `process`, with random keys of one table.
-    pub(crate) fn some_call(&mut self, process: usize) {
-        let mut wanted: Vec<_> = (0..KEYS).map(|_| self.wanted(process)).collect();
+    pub(crate) fn random_call(&mut self, process: usize) {
+        let mut wanted: Vec<_> = (0..MAX_KEYS).map(|_| self.draw_write(process)).collect();
         let table = wanted[0].table;
         wanted.retain(|wanted| wanted.table == table);
         let keys: Vec<u8> = wanted.iter().map(|wanted| wanted.key[0]).collect();
         let call = Call { procedure: PROCEDURE, is_long: true, argument: &keys, ..Call::default() };
-        self.ask(process, table, &call, |_| ());
+        self.send_call(process, table, &call, |_| ());
     }
 
     /// Takes the next step of a request on a process that may be the leader. Returns the result, or
@@ -46,7 +46,7 @@ impl World {
         let ReceivedRequest { table, ref request, ref mut running, .. } = *received;
         let bytes = &request.call;
         let call = Call::decode(bytes).expect("a call of ours");
-        if self.procs[process].look(table, |_| ()).is_none() {
+        if self.procs[process].with_table(table, |_| ()).is_none() {
             return Some(ServeResult::Reply(Reply::Retry));
         }
         if !call.is_long {
@@ -61,19 +61,20 @@ impl World {
                 Err(served) => return Some(served),
             }
         }
-        let Running { draft, answer, time, reads } = running.take_if(|_| self.rng.chance(30))?;
+        let RunningCall { read_write_set, output, time, reads } =
+            running.take_if(|_| self.rng.chance(30))?;
         let is_stale = |(key, read): &_| *read != self.shown(process, table, *key, time);
         let stale = reads.into_iter().find(is_stale);
-        let before = self.requests[&request.id].carried.len();
+        let before = self.requests[&request.id].executed_by.len();
         let served = self.commit(process, (request, &call), Some(time), |writer| {
-            writer.commit_request(request, &call, draft, answer)
+            writer.commit_request(request, &call, read_write_set, output)
         });
-        let has_written = self.requests[&request.id].carried.len() > before;
+        let has_written = self.requests[&request.id].executed_by.len() > before;
         if let Some(stale) = stale.filter(|_| has_written) {
-            let slots = vec![self.procs[process].slot];
+            let involved = vec![self.procs[process].node_index];
             let text = format!("{:?} read {stale:?}, which has changed", request.id);
             let invariant = Invariant::ReadsAreValidated;
-            self.found.get_or_insert(Violation { invariant, slots, text });
+            self.violation.get_or_insert(Violation { invariant, involved, text });
         }
         self.cover(if served.is_some() { Situation::CallExecuted } else { Situation::CallRetried });
         served
@@ -89,30 +90,30 @@ impl World {
         execute: impl FnOnce(&mut SimWriter<'_>) -> Option<ServeResult>,
     ) -> Option<ServeResult> {
         let table = self.requests[&request.id].table;
-        let work = self.requests[&request.id].work.clone();
-        let watched = work.map(|work| (work, self.before_commit(process, time)));
+        let batch = self.requests[&request.id].batch.clone();
+        let watched = batch.map(|batch| (batch, self.before_commit(process, time)));
         let by = (Cause::Client, Some(request.id.origin));
         let (served, packets) = self.with_writer(process, table, by, execute)?;
-        let ending = match &served {
-            Some(ServeResult::Executed { dot, payload: Some(answer), .. })
+        let result = match &served {
+            Some(ServeResult::Executed { dot, payload: Some(output), .. })
                 if !packets.is_empty() =>
             {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
-                let asked = self.requests.get_mut(&request.id).expect("a client has asked");
-                asked.answers.insert(*dot, answer.clone());
-                AttemptResult::Executed { answer, has_written: true }
+                let request_state = self.requests.get_mut(&request.id).expect("a client has asked");
+                request_state.payloads.insert(*dot, output.clone());
+                AttemptResult::Executed { output, has_written: true }
             }
             Some(ServeResult::Reply(Reply::Executed(ExecutedReply {
-                payload: Some(answer),
+                payload: Some(output),
                 ..
-            }))) => AttemptResult::Executed { answer, has_written: false },
+            }))) => AttemptResult::Executed { output, has_written: false },
             Some(ServeResult::Reply(Reply::Refused(Refused::Changed))) => AttemptResult::Changed,
             Some(ServeResult::Reply(Reply::Refused(Refused::Memory))) => AttemptResult::Full,
             _ => AttemptResult::Nothing,
         };
-        if let Some((work, mut before)) = watched {
+        if let Some((batch, mut before)) = watched {
             before.pressure = before.pressure.max(call.pressure);
-            self.check_attempt(process, &work, before, ending, packets);
+            self.check_attempt(process, &batch, before, result, packets);
         }
         served
     }
@@ -125,8 +126,8 @@ impl World {
         table: TableId,
         request: &Request,
         call: &Call<'_>,
-    ) -> Result<Running, ServeResult> {
-        self.local(process);
+    ) -> Result<RunningCall, ServeResult> {
+        self.refresh_time(process);
         let tables = self.procs[process].node.tables();
         let begun = tables.write(table, |writer| match writer.early_result(request, call) {
             Some(served) => Err(served),
@@ -137,28 +138,38 @@ impl World {
         let mut transaction = Transaction::optimistic(&reader, start);
         let time = millis_at(transaction.now());
         if call.procedure != PROCEDURE {
-            let answer = call.run(&mut transaction, &serve_commands);
-            return Ok(Running { draft: transaction.finish(), answer, time, reads: Vec::new() });
+            let output = call.run(&mut transaction, &serve_commands);
+            return Ok(RunningCall {
+                read_write_set: transaction.finish(),
+                output,
+                time,
+                reads: Vec::new(),
+            });
         }
         let state = RefCell::new((self, Vec::new()));
-        let answer = call.run(&mut transaction, &|transaction, keys| {
+        let output = call.run(&mut transaction, &|transaction, keys| {
             let (world, reads) = &mut *state.borrow_mut();
             for key in keys {
                 transaction.exists(&[*key]);
                 reads.push((*key, world.shown(process, table, *key, time)));
                 // Another thread may write between two reads.
                 if world.rng.chance(15) {
-                    world.some_write(process);
+                    world.random_write(process);
                 }
             }
             Ok(rewrite(transaction, keys, request.id.number))
         });
-        Ok(Running { draft: transaction.finish(), answer, time, reads: state.into_inner().1 })
+        Ok(RunningCall {
+            read_write_set: transaction.finish(),
+            output,
+            time,
+            reads: state.into_inner().1,
+        })
     }
 
     /// Returns the entry that a one-letter key shows at `time`.
     fn shown(&self, process: usize, table: TableId, key: u8, time: Millis) -> Option<Entry> {
-        self.procs[process].look(table, |t| t.visible(&[key], time).pop()).flatten()
+        self.procs[process].with_table(table, |t| t.visible(&[key], time).pop()).flatten()
     }
 }
 

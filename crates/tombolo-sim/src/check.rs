@@ -25,9 +25,9 @@ use tombolo_store::{Resolution, Resolver, Sibling};
 struct TestSibling {
     value: Vec<u8>,
     /// The logical time of the write. Higher is later.
-    stamp: u64,
+    timestamp: u64,
     /// True if the value is the resolution of an earlier conflict.
-    outcome: bool,
+    is_resolution: bool,
 }
 
 /// Treatment of a conflict function that is not associative. In a three-way conflict, the result of
@@ -81,7 +81,7 @@ pub struct CheckedResolver {
     /// Number of schedules in which a result of the function was written at least once.
     pub resolved: u64,
     /// Number of results of the function that were written, in all schedules together.
-    pub outcomes: u64,
+    pub resolutions: u64,
     /// Properties of the function that are allowed but may surprise its author.
     pub warnings: Vec<String>,
 }
@@ -160,7 +160,7 @@ impl std::error::Error for LawBroken {}
 /// let settings =
 ///     CheckSettings { values: values.to_vec(), schedules: 20, ..CheckSettings::default() };
 /// let checked = check_resolver(union, &settings).expect("a union keeps every law");
-/// assert!(checked.outcomes > 0 && checked.warnings.is_empty());
+/// assert!(checked.resolutions > 0 && checked.warnings.is_empty());
 /// ```
 pub fn check_resolver(
     resolver: impl Resolver,
@@ -169,10 +169,10 @@ pub fn check_resolver(
     let mut checked = CheckedResolver::default();
     let resolver = Rc::new(resolver);
     // Check the laws first: a broken law names the values at fault, a failed schedule only a seed.
-    laws::check(&|key, siblings| ask(&*resolver, key, siblings), settings, &mut checked)?;
-    let judge: ConflictFn = Rc::new(move |key, entries| {
+    laws::check(&|key, siblings| call_resolver(&*resolver, key, siblings), settings, &mut checked)?;
+    let conflict_fn: ConflictFn = Rc::new(move |key, entries| {
         let siblings: Vec<TestSibling> = entries.iter().map(written).collect();
-        match ask(&*resolver, key, &siblings) {
+        match call_resolver(&*resolver, key, &siblings) {
             Some(Resolution::Value(value)) => Decision::Value(value),
             Some(Resolution::Delete) => Decision::Delete,
             Some(Resolution::KeepBoth) => Decision::KeepBoth,
@@ -185,29 +185,33 @@ pub fn check_resolver(
         // The seed also determines the parameters, so that it reproduces the whole schedule.
         let config = Config::for_resolver(&mut rng, settings.steps, &settings.values);
         let mut world: World = World::new(config, rng, false);
-        world.resolver = Some(Rc::clone(&judge));
-        let outcome = run_in(world, seed);
-        if let Some(failure) = outcome.failure {
+        world.resolver = Some(Rc::clone(&conflict_fn));
+        let result = run_in(world, seed);
+        if let Some(failure) = result.failure {
             let text = failure.violation.to_string();
             return Err(LawBroken { law: Law::Converges, seed: Some(seed), text });
         }
-        let (outcomes, resolved) = outcome.counts.situations.of(Situation::ConflictResolved);
+        let (resolutions, resolved) = result.counts.situations.of(Situation::ConflictResolved);
         checked.schedules += 1;
-        checked.outcomes += outcomes;
+        checked.resolutions += resolutions;
         checked.resolved += resolved;
     }
     Ok(checked)
 }
 
 /// Calls the function with siblings, the newest last. Returns `None` if it panics.
-fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[TestSibling]) -> Option<Resolution> {
+fn call_resolver(
+    resolver: &impl Resolver,
+    key: &[u8],
+    siblings: &[TestSibling],
+) -> Option<Resolution> {
     let mut siblings: Vec<Sibling<'_>> = siblings
         .iter()
         .map(|one| Sibling {
             value: &one.value,
-            written: moment(Millis(one.stamp)),
+            written: moment(Millis(one.timestamp)),
             expires: None,
-            outcome: one.outcome,
+            outcome: one.is_resolution,
         })
         .collect();
     siblings.sort_by_key(|sibling| sibling.written);
@@ -218,7 +222,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[TestSibling]) -> Option
 fn written(entry: &Entry) -> TestSibling {
     TestSibling {
         value: entry.value.as_deref().unwrap_or_default().to_vec(),
-        stamp: entry.timestamp.0,
-        outcome: entry.meta.is_resolution,
+        timestamp: entry.timestamp.0,
+        is_resolution: entry.meta.is_resolution,
     }
 }

@@ -25,7 +25,7 @@ pub(crate) enum SendMode {
 /// Commands that a client sends at once.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientBatch {
-    pub(crate) form: SendMode,
+    pub(crate) mode: SendMode,
     pub(crate) commands: Vec<Command>,
     pub(crate) watch: Option<Watch>,
     /// For a proposal: the time at which it ran on the client's node, and its encoded replies.
@@ -55,7 +55,7 @@ pub(crate) struct TtlUpdate {
     pub(crate) process: usize,
     pub(crate) dot: Dot,
     /// The elements that the process showed afterwards. The new TTL keeps these alive.
-    pub(crate) members: Vec<Dot>,
+    pub(crate) elements: Vec<Dot>,
 }
 
 /// The clients of the database, and everything that they have written.
@@ -70,9 +70,9 @@ pub(crate) struct Clients {
     pub(crate) writes: Vec<Vec<Dot>>,
     /// For each dot in `writes`, the number of its transaction.
     pub(crate) by_dot: BTreeMap<Dot, usize>,
-    pub(crate) renewals: Vec<TtlUpdate>,
+    pub(crate) ttl_updates: Vec<TtlUpdate>,
     /// For each key, the writes of the transactions that have compacted its counter shards.
-    pub(crate) folds: BTreeMap<String, Vec<Dot>>,
+    pub(crate) compactions: BTreeMap<String, Vec<Dot>>,
     /// For each key, the dots that one node has reclaimed and another may have kept alive.
     pub(crate) contested: BTreeMap<String, Vec<Dot>>,
     /// The content just before an idle node returned, if the schedule had such an absence.

@@ -2,7 +2,7 @@
 
 use crate::coverage::SITUATIONS;
 use crate::fault::FAULTS;
-use crate::run::{Outcome, run_filtered};
+use crate::run::{ScheduleResult, run_filtered};
 use crate::violation::{Invariant, InvariantFilter};
 use crate::world::Counts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +23,13 @@ simulate --seed S [--steps K]
 Both take --only INVARIANT, such as NoLoss, to ignore violations of the other invariants.";
 
 /// Default number of random steps in a schedule.
-const STEPS: usize = 600;
+const DEFAULT_STEPS: usize = 600;
 
 /// Number of trace lines that are printed for a violation.
-const LINES: usize = 60;
+const TRACE_LINES: usize = 60;
 
 /// Number of seeds that are printed for each broken invariant.
-const SEEDS: usize = 5;
+const MAX_PRINTED_SEEDS: usize = 5;
 
 /// Minimum number of schedules for which every kind of fault must have occurred at least once.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 1500;
@@ -77,7 +77,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
         first: RandomState::new().hash_one(()) >> 16,
         every: 1,
         one: None,
-        steps: STEPS,
+        steps: DEFAULT_STEPS,
         threads: cores,
         keep_going: false,
         filter: InvariantFilter::default(),
@@ -126,10 +126,10 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if seed >= end {
                         break;
                     }
-                    let outcome = run_filtered(seed, arguments.steps, false, arguments.filter);
+                    let result = run_filtered(seed, arguments.steps, false, arguments.filter);
                     let mut found = found.lock().expect("no holder panics");
-                    found.note(&outcome);
-                    if outcome.failure.is_some() && !arguments.keep_going {
+                    found.note(&result);
+                    if result.failure.is_some() && !arguments.keep_going {
                         stop.store(true, Ordering::Relaxed);
                     }
                 }
@@ -140,14 +140,15 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let Totals { counts, broken } = found.into_inner().expect("no holder panics");
     report(&counts, begun, arguments.threads);
     for (invariant, seeds) in &broken {
-        let shown: Vec<String> = seeds.iter().take(SEEDS).map(ToString::to_string).collect();
+        let shown: Vec<String> =
+            seeds.iter().take(MAX_PRINTED_SEEDS).map(ToString::to_string).collect();
         let times = seeds.len();
         let first = shown.join(", ");
         println!("broken by {times} schedules, first by the seeds {first}: {invariant}");
     }
     // Show the lowest failing seed, so that repeated runs tend to show the same failure.
     if let Some(first) = broken.values().filter_map(BTreeSet::first).min() {
-        show_failure(arguments, *first, LINES);
+        show_failure(arguments, *first, TRACE_LINES);
         return ExitCode::FAILURE;
     }
     // A run proves nothing about a fault that never occurred. Short runs are exempt, because they
@@ -168,13 +169,13 @@ fn sweep(arguments: &Arguments) -> ExitCode {
 }
 
 impl Totals {
-    fn note(&mut self, outcome: &Outcome) {
-        self.counts.add(&outcome.counts);
-        if let Some(failure) = &outcome.failure {
+    fn note(&mut self, result: &ScheduleResult) {
+        self.counts.add(&result.counts);
+        if let Some(failure) = &result.failure {
             // A long run may be ended before its report. `cargo xtask mutants` parses this line.
             let invariant = failure.violation.invariant;
-            println!("seed {} fails: {invariant:?}: {invariant}", outcome.seed);
-            self.broken.entry(invariant).or_default().insert(outcome.seed);
+            println!("seed {} fails: {invariant:?}: {invariant}", result.seed);
+            self.broken.entry(invariant).or_default().insert(result.seed);
         }
     }
 }
@@ -205,15 +206,15 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
 }
 
 /// Plays a failed schedule again, this time with a trace, and prints the end of the trace.
-fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
+fn show_failure(arguments: &Arguments, seed: u64, limit: usize) {
     // Trace only on replay, because tracing takes longer than the schedule itself.
     let Some(failure) = run_filtered(seed, arguments.steps, true, arguments.filter).failure else {
         println!("VIOLATION with seed {seed}, and none when it is played again: not repeatable");
         return;
     };
     // After a run of many seeds, show only the nodes involved: other events would hide the cause.
-    let concerned: &[usize] = if most == usize::MAX { &[] } else { &failure.violation.slots };
-    for line in failure.trace.last(concerned, most) {
+    let concerned: &[usize] = if limit == usize::MAX { &[] } else { &failure.violation.involved };
+    for line in failure.trace.last(concerned, limit) {
         println!("{}", failure.trace.readable(&line.to_string()));
     }
     let steps = arguments.steps;
@@ -224,12 +225,12 @@ fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
 
 fn replay(arguments: &Arguments, seed: u64) -> ExitCode {
     let begun = Instant::now();
-    let outcome = run_filtered(seed, arguments.steps, true, arguments.filter);
-    if outcome.failure.is_some() {
+    let result = run_filtered(seed, arguments.steps, true, arguments.filter);
+    if result.failure.is_some() {
         show_failure(arguments, seed, usize::MAX);
         return ExitCode::FAILURE;
     }
-    report(&outcome.counts, begun, 1);
+    report(&result.counts, begun, 1);
     println!("0 violations");
     ExitCode::SUCCESS
 }

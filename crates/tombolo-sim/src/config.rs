@@ -55,11 +55,11 @@ pub struct Config {
     /// Enables alterations of tables while clients write.
     pub altering: bool,
     /// Enables alterations between ordered and zonal.
-    pub rescoping: bool,
+    pub toggles_zonal: bool,
     /// Enables atomic operations, which are forwarded to the leader.
-    pub serial: bool,
+    pub atomic_operations: bool,
     /// Allows two processes with the same node name at the same time.
-    pub twins: bool,
+    pub duplicate_names: bool,
     /// Makes links break for a few milliseconds, again and again.
     pub short_losses: bool,
     /// Milliseconds without a response from any peer after which a node bootstraps a cluster.
@@ -70,7 +70,7 @@ pub struct Config {
     /// the network behind the proxy is cut.
     pub proxied: bool,
     /// Probability, in percent, that a dialled process accepts the connection but never responds.
-    pub mute: usize,
+    pub hang_percent: usize,
     /// The node that receives everything late, if any.
     pub slow: Option<usize>,
     /// Probability, in thousandths, that a step cuts or repairs the network.
@@ -98,12 +98,12 @@ pub struct Config {
     /// Lets ops and messages overtake the pieces of syncs, as they do on a congested link.
     pub separate_pieces: bool,
     /// Lets an application create a table with another configuration than the other nodes have.
-    pub disagree: bool,
+    pub config_mismatches: bool,
     /// Enables drops of tables.
     pub dropping: bool,
     /// Makes syncs scan the production store, which takes one step for a small table. Otherwise
     /// they scan the reference store, which takes many steps.
-    pub shipped_walks: bool,
+    pub scans_production_store: bool,
     /// Makes the only table a database, whose clients send the commands of Redis.
     pub database: bool,
     /// Makes the keys of the database streams.
@@ -111,9 +111,9 @@ pub struct Config {
     /// Makes the clients of the only table write with leases.
     pub leases: bool,
     /// Disables faults: messages are delayed and clocks differ, but nothing breaks.
-    pub calm: bool,
+    pub fault_free: bool,
     /// Enables memory pressure on the nodes.
-    pub short_of_memory: bool,
+    pub memory_pressure: bool,
     /// The memory limit that syncs must respect until the end phase, in bytes of records
     /// (rule "Memory for a sync").
     pub sync_limit: Option<u64>,
@@ -122,51 +122,51 @@ pub struct Config {
 impl Config {
     /// Draws the parameters of a random schedule.
     pub fn of(rng: &mut Rng, steps: usize) -> Config {
-        let crowd = rng.below(150) == 0;
+        let is_large = rng.below(150) == 0;
         let tables = 1 + usize::from(rng.chance(25));
         let config = Config {
-            nodes: if crowd { 9 + rng.below(4) } else { [2, 3, 3, 3, 4, 4, 5][rng.below(7)] },
+            nodes: if is_large { 9 + rng.below(4) } else { [2, 3, 3, 3, 4, 4, 5][rng.below(7)] },
             sites: 1,
             keys: 3 + rng.below(4),
-            tables: (0..tables).map(|_| some_table_config(rng)).collect(),
+            tables: (0..tables).map(|_| random_table_config(rng)).collect(),
             values: Vec::new(),
             steps,
             crashes: rng.chance(60),
             expiry: rng.chance(50),
             forgetting: rng.chance(10),
             altering: rng.chance(20),
-            rescoping: false,
-            serial: rng.chance(35),
-            twins: rng.chance(8),
+            toggles_zonal: false,
+            atomic_operations: rng.chance(35),
+            duplicate_names: rng.chance(8),
             short_losses: rng.chance(10),
             bootstrap_timeout: 120,
             expect: None,
             proxied: false,
-            mute: [0, 10, 50][rng.below(3)],
+            hang_percent: [0, 10, 50][rng.below(3)],
             slow: rng.chance(15).then_some(1),
             flapping: [8, 20, 45][rng.below(3)],
             max_drift: [10, 40, 40, 300][rng.below(4)],
             // 1,000 bytes hold a few entries, so that the conflict log overflows.
             conflict_log_bytes: if rng.chance(15) { 1_000 } else { 1 << 20 },
             waiting_bytes: TableLimits::default().waiting_bytes,
-            restarts_all_at_end: crowd || rng.chance(60),
+            restarts_all_at_end: is_large || rng.chance(60),
             snapshots: rng.chance(40),
             damaged_disks: true,
             flipped_bits: rng.chance(10),
-            disagree: rng.chance(12),
+            config_mismatches: rng.chance(12),
             // Drawn from a copy of the generator, so that the other parameters of a seed stay the
             // same.
             dropping: rng.clone().chance(12),
             // These limits allow no record, a few records, or all records in one step.
             one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
             small_key_entries: [0, 3, 128, 128, 128][rng.clone().below(1_000) % 5],
-            shipped_walks: rng.chance(8),
+            scans_production_store: rng.chance(8),
             separate_pieces: rng.clone().below(1_000).is_multiple_of(2),
             database: false,
             streams: false,
             leases: false,
-            calm: false,
-            short_of_memory: false,
+            fault_free: false,
+            memory_pressure: false,
             sync_limit: Some(rng.clone().below(6_000) as u64).filter(|bytes| *bytes < 1_200),
         };
         // Dropping a tombstone early has the same effect as forgetting a node. So only schedules
@@ -181,34 +181,36 @@ impl Config {
     pub fn with_database(rng: &mut Rng, steps: usize) -> Config {
         let is_ordered = rng.chance(60);
         let consistency = if is_ordered { Consistency::Ordered } else { Consistency::Eventual };
-        let mut declaration = TableConfig::database(consistency);
-        let short_of_memory = rng.chance(25);
-        if short_of_memory {
-            declaration.evict = EVICTIONS[rng.below(EVICTIONS.len())];
-            declaration.max_memory = rng.chance(70).then(|| 600 + rng.below(2_000) as u64);
+        let mut table_config = TableConfig::database(consistency);
+        let memory_pressure = rng.chance(25);
+        if memory_pressure {
+            table_config.evict = EVICTIONS[rng.below(EVICTIONS.len())];
+            table_config.max_memory = rng.chance(70).then(|| 600 + rng.below(2_000) as u64);
         }
-        let calm = rng.chance(if is_ordered { 40 } else { 15 });
-        let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
-        let cache_limit = (short_of_memory && !calm).then(|| 100 + rng.clone().below(400) as u64);
+        let fault_free = rng.chance(if is_ordered { 40 } else { 15 });
+        let faults = if fault_free { Config::scripted(0) } else { Config::of(rng, steps) };
+        let cache_limit =
+            (memory_pressure && !fault_free).then(|| 100 + rng.clone().below(400) as u64);
         Config {
             nodes: [2, 2, 3, 3, 3, 4][rng.below(6)],
             keys: [1, 2, 2, 3, 3, 5][rng.below(6)],
-            tables: vec![declaration],
+            tables: vec![table_config],
             // The cluster forms before the first step, so fewer steps are needed for as many
             // writes.
             steps: steps * 2 / 3,
             expiry: rng.chance(60),
             altering: false,
-            disagree: false,
+            config_mismatches: false,
             dropping: false,
-            one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
-            snapshots: faults.snapshots || calm && rng.chance(50),
+            one_step_bytes: if fault_free { 1 << 20 } else { faults.one_step_bytes },
+            snapshots: faults.snapshots || fault_free && rng.chance(50),
             damaged_disks: true,
             database: true,
-            calm,
-            short_of_memory,
+            fault_free,
+            memory_pressure,
             // Only a scan of the production store sends pages.
-            shipped_walks: faults.shipped_walks || rng.clone().below(1_000).is_multiple_of(4),
+            scans_production_store: faults.scans_production_store
+                || rng.clone().below(1_000).is_multiple_of(4),
             // A cache is usually full, so give it a low limit.
             sync_limit: cache_limit.or(faults.sync_limit),
             waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),
@@ -224,21 +226,25 @@ impl Config {
             keys: 2,
             tables,
             // Some steps play an episode of many events, so fewer steps are enough.
-            steps: if config.calm { config.steps } else { config.steps * 2 / 3 },
-            one_step_bytes: if config.calm || rng.chance(25) { config.one_step_bytes } else { 0 },
+            steps: if config.fault_free { config.steps } else { config.steps * 2 / 3 },
+            one_step_bytes: if config.fault_free || rng.chance(25) {
+                config.one_step_bytes
+            } else {
+                0
+            },
             // Most rules for streams matter only if a sync brings a stream in pieces.
             small_key_entries: if rng.clone().chance(50) { 0 } else { config.small_key_entries },
             streams: true,
-            short_of_memory: false,
+            memory_pressure: false,
             ..config
         }
     }
 
     /// Draws the parameters of a random schedule whose clients write with leases.
     pub fn with_leases(rng: &mut Rng, steps: usize) -> Config {
-        let calm = rng.chance(25);
-        let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
-        let mut table = TableConfig { owner_down: OwnerDown::Hide, ..some_table_config(rng) };
+        let fault_free = rng.chance(25);
+        let faults = if fault_free { Config::scripted(0) } else { Config::of(rng, steps) };
+        let mut table = TableConfig { owner_down: OwnerDown::Hide, ..random_table_config(rng) };
         if table.check().is_err() {
             table.policy = Policy::Newest;
         }
@@ -249,21 +255,21 @@ impl Config {
             nodes: [2, 3, 3, 3, 4][rng.below(5)],
             tables: vec![table],
             steps,
-            forgetting: !calm && rng.chance(35),
+            forgetting: !fault_free && rng.chance(35),
             altering: false,
-            serial: false,
-            twins: false,
-            disagree: false,
+            atomic_operations: false,
+            duplicate_names: false,
+            config_mismatches: false,
             dropping: false,
             // A node frees a lease `max_drift` after its term has ended. That must be short enough
             // to happen during a partition.
             max_drift: [10, 40][rng.below(2)],
             waiting_bytes: TableLimits::default().waiting_bytes,
-            one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
-            restarts_all_at_end: calm || rng.chance(60),
+            one_step_bytes: if fault_free { 1 << 20 } else { faults.one_step_bytes },
+            restarts_all_at_end: fault_free || rng.chance(60),
             leases: true,
-            calm,
-            short_of_memory: !calm && rng.chance(15),
+            fault_free,
+            memory_pressure: !fault_free && rng.chance(15),
             sync_limit: None,
             ..faults
         }
@@ -273,7 +279,7 @@ impl Config {
     pub fn in_sites(mut self, rng: &mut Rng) -> Config {
         self.sites = 2 + rng.below(2);
         self.nodes = self.nodes.max(self.sites + rng.below(3));
-        self.rescoping = !self.calm && !self.leases && rng.chance(25);
+        self.toggles_zonal = !self.fault_free && !self.leases && rng.chance(25);
         self.proxied = self.snapshots && rng.clone().chance(70);
         for table in &mut self.tables {
             let zonal = TableConfig { consistency: Consistency::Zonal, ..table.clone() };
@@ -285,8 +291,8 @@ impl Config {
     }
 
     /// Returns the site of a node.
-    pub fn site_of(&self, slot: usize) -> String {
-        if self.sites > 1 { format!("s{}", slot % self.sites) } else { String::new() }
+    pub fn site_of(&self, node_index: usize) -> String {
+        if self.sites > 1 { format!("s{}", node_index % self.sites) } else { String::new() }
     }
 
     /// Draws the parameters of a schedule that tests a user's conflict function: one table with the
@@ -318,14 +324,14 @@ impl Config {
             expiry: false,
             forgetting: false,
             altering: false,
-            rescoping: false,
-            serial: false,
-            twins: false,
+            toggles_zonal: false,
+            atomic_operations: false,
+            duplicate_names: false,
             short_losses: false,
             bootstrap_timeout: 40,
             expect: None,
             proxied: false,
-            mute: 0,
+            hang_percent: 0,
             slow: None,
             flapping: 0,
             max_drift: 40,
@@ -338,14 +344,14 @@ impl Config {
             damaged_disks: false,
             flipped_bits: false,
             separate_pieces: false,
-            disagree: false,
+            config_mismatches: false,
             dropping: true,
-            shipped_walks: false,
+            scans_production_store: false,
             database: false,
             streams: false,
             leases: false,
-            calm: false,
-            short_of_memory: false,
+            fault_free: false,
+            memory_pressure: false,
             sync_limit: None,
         }
     }
@@ -356,14 +362,14 @@ impl Config {
     }
 
     /// Tests if the schedule has many nodes that all join at once.
-    pub fn is_crowd(&self) -> bool {
+    pub fn is_large_cluster(&self) -> bool {
         self.nodes > 8
     }
 
     /// Settings of each node. The intervals are about forty times shorter than in production.
-    pub fn settings(&self, id: NodeId, slot: usize) -> Settings {
+    pub fn settings(&self, id: NodeId, node_index: usize) -> Settings {
         Settings {
-            site: self.site_of(slot),
+            site: self.site_of(node_index),
             report_interval: 15,
             sync_interval: SYNC_INTERVAL,
             sync_timeout: 80,
@@ -383,7 +389,7 @@ impl Config {
                 suspicion_timeout: std::time::Duration::from_millis(30),
                 ..LivenessTimeouts::default()
             },
-            ..Settings::new(id, format!("n{slot}:1"))
+            ..Settings::new(id, format!("n{node_index}:1"))
         }
     }
 
@@ -417,16 +423,16 @@ impl Config {
 }
 
 /// Draws a valid config. Last-writer-wins is the most frequent policy, as in practice.
-fn some_table_config(rng: &mut Rng) -> TableConfig {
+fn random_table_config(rng: &mut Rng) -> TableConfig {
     let kind = match rng.below(10) {
         0..6 => Kind::Set,
         6..8 => Kind::OrderedSet,
         _ => Kind::Bag,
     };
     let per = (kind == Kind::Bag && rng.chance(50)).then(|| "/id".to_string());
-    let mut declaration = TableConfig {
+    let mut table_config = TableConfig {
         kind,
-        policy: some_policy(rng, per),
+        policy: random_policy(rng, per),
         owner_down: if rng.chance(25) { OwnerDown::Hide } else { OwnerDown::Keep },
         merge: if rng.chance(8) { Merge::Manual } else { Merge::Auto },
         ttl: None,
@@ -437,18 +443,18 @@ fn some_table_config(rng: &mut Rng) -> TableConfig {
         },
         ..TableConfig::last_writer_wins()
     };
-    if kind == Kind::Bag && matches!(declaration.policy, Policy::Resolve(_)) {
-        declaration.policy = Policy::Newest;
+    if kind == Kind::Bag && matches!(table_config.policy, Policy::Resolve(_)) {
+        table_config.policy = Policy::Newest;
     }
     // Not all draws are valid: hiding and last-writer-wins exclude each other
     // (rule "Hidden owners").
-    if declaration.check().is_err() {
-        declaration.owner_down = OwnerDown::Keep;
+    if table_config.check().is_err() {
+        table_config.owner_down = OwnerDown::Keep;
     }
-    declaration
+    table_config
 }
 
-fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
+fn random_policy(rng: &mut Rng, per: Option<String>) -> Policy {
     // Only these two policies support a second key in a bag.
     if per.is_some() {
         return if rng.chance(50) {
@@ -469,13 +475,13 @@ fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
     }
 }
 
-/// Draws an alteration of `declaration`. The kind of table and its storage cannot be altered.
-pub(crate) fn some_alteration(rng: &mut Rng, declaration: &TableConfig) -> TableConfig {
-    let mut altered = some_table_config(rng);
-    altered.kind = declaration.kind;
+/// Draws an alteration of `table_config`. The kind of table and its storage cannot be altered.
+pub(crate) fn random_alteration(rng: &mut Rng, table_config: &TableConfig) -> TableConfig {
+    let mut altered = random_table_config(rng);
+    altered.kind = table_config.kind;
     // `per` decides under which key of a bag an object is stored, so it cannot change either.
-    if altered.policy.per() != declaration.policy.per() {
-        let per = declaration.policy.per().map(str::to_string);
+    if altered.policy.per() != table_config.policy.per() {
+        let per = table_config.policy.per().map(str::to_string);
         altered.policy = match per {
             None => Policy::Newest,
             per => Policy::LastModified { per },

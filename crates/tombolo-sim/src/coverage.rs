@@ -166,7 +166,7 @@ listed! {
     /// Garbage collection deleted elements, because their type had lost a conflict.
     TypeLost,
     /// A node that was catching up wrote to a stream.
-    StreamWithHoles,
+    StreamWrittenWhileCatchingUp,
     /// A writer compacted those runs of a stream that had no entries left.
     RunsCompacted,
     /// At the end, a group delivered an entry below one that it had delivered before.

@@ -8,10 +8,10 @@
 //! Frames are really encoded and decoded, so the wire format is tested too.
 
 use crate::coverage::Situation;
-use crate::driver::table_to_hold;
+use crate::driver::table_to_block;
 use crate::fault::Fault;
 use crate::invariant::{blocked_merge, check_idle_tick, sync_memory};
-use crate::network::{Channel, Lane};
+use crate::network::{Channel, FrameClass};
 use crate::oracle::Cause;
 use crate::process::Process;
 use crate::tables::PlannedWrite;
@@ -30,27 +30,27 @@ enum Delivered {
 }
 
 impl World {
-    /// Delivers the next frame of a channel. If it has ops, up to `most` consecutive frames of ops
+    /// Delivers the next frame of a channel. If it has ops, up to `limit` consecutive frames of ops
     /// are delivered, followed by one acknowledgement.
-    pub fn deliver(&mut self, channel: Channel, most: usize) {
+    pub fn deliver(&mut self, channel: Channel, limit: usize) {
         let mut acks: Vec<TableId> = Vec::new();
-        for _ in 0..most {
+        for _ in 0..limit {
             let Some(bytes) = self.take(channel) else { break };
-            if self.config.flipped_bits && !self.ending && self.rng.chance(1) {
+            if self.config.flipped_bits && !self.in_end_phase && self.rng.chance(1) {
                 self.flip_a_bit(channel, &bytes);
                 break;
             }
-            self.set_silent(channel.to, channel.from, false);
-            let held = blocked_merge::before(self, channel.to, channel.from);
+            self.set_unresponsive(channel.to, channel.from, false);
+            let blocked = blocked_merge::before(self, channel.to, channel.from);
             let memory = sync_memory::before(self, channel.to);
             let to = &mut self.procs[channel.to];
             to.used_before_frame = to.node.tables().memory().map_or(0, |memory| memory.used);
             let delivered = self.arrive(channel, &bytes);
-            let checked = blocked_merge::after(self, channel.to, channel.from, &held);
+            let checked = blocked_merge::after(self, channel.to, channel.from, &blocked);
             let checked =
                 checked.and_then(|()| sync_memory::after(self, channel.to, channel.from, memory));
             if let Err(violation) = checked {
-                self.found.get_or_insert(violation);
+                self.violation.get_or_insert(violation);
             }
             match delivered {
                 Delivered::Op(table) if !acks.contains(&table) => acks.push(table),
@@ -68,11 +68,11 @@ impl World {
 
     /// Tells `process` that `peer` has become unresponsive, or responds again. Does nothing if the
     /// state is unchanged.
-    pub(crate) fn set_silent(&mut self, process: usize, peer: usize, is_silent: bool) {
+    pub(crate) fn set_unresponsive(&mut self, process: usize, peer: usize, is_unresponsive: bool) {
         let Some(link) = self.network.link_mut(process, peer) else { return };
         let side = link.side(process);
-        if std::mem::replace(&mut link.skips[side], is_silent) != is_silent {
-            let probe_age = if is_silent { u64::MAX } else { 0 };
+        if std::mem::replace(&mut link.skips[side], is_unresponsive) != is_unresponsive {
+            let probe_age = if is_unresponsive { u64::MAX } else { 0 };
             let sample = LinkSample { probe_age, ..LinkSample::default() };
             self.event(process, Event::LinksSampled(vec![(self.procs[peer].incarnation, sample)]));
         }
@@ -101,7 +101,7 @@ impl World {
         assert!(split_packet(&flipped).is_err(), "a flipped bit was not found");
         self.fault(
             Fault::FlippedBit,
-            &[self.procs[channel.to].slot, self.procs[channel.from].slot],
+            &[self.procs[channel.to].node_index, self.procs[channel.from].node_index],
         );
         // A sync over the next link recovers the lost ops.
         self.close_end(channel.to, channel.from);
@@ -124,14 +124,17 @@ impl World {
                 Delivered::Op(ops.table())
             }
             Frame::Message(message) => {
-                let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
-                self.trace.say(self.now, &slots, || format!("gets {message:?}"));
+                let involved =
+                    [self.procs[channel.to].node_index, self.procs[channel.from].node_index];
+                self.trace.record(self.now, &involved, || format!("gets {message:?}"));
                 if matches!(message, Message::Sync { .. }) {
                     self.clients.synced_at.insert(channel.to, self.clients.history.len());
                 }
-                let held = table_to_hold(&message);
+                let blocked = table_to_block(&message);
                 self.event(channel.to, Event::Received { from, message });
-                held.into_iter().for_each(|table| self.parted(channel.to, table, channel.from));
+                blocked
+                    .into_iter()
+                    .for_each(|table| self.detach_if_blocked(channel.to, table, channel.from));
                 Delivered::Message
             }
             // The connection layer handles these frames itself. The core never sees them.
@@ -173,10 +176,10 @@ impl World {
     /// Applies the records of one transaction.
     fn arrive_ops(&mut self, channel: Channel, table: TableId, ops: &[OpRef<'_>]) {
         let from = self.procs[channel.from].incarnation;
-        let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
-        self.trace.say(self.now, &slots, || format!("gets {ops:?}"));
+        let involved = [self.procs[channel.to].node_index, self.procs[channel.from].node_index];
+        self.trace.record(self.now, &involved, || format!("gets {ops:?}"));
         // Tables use the last time that was set, so set the time before each arrival.
-        self.local(channel.to);
+        self.refresh_time(channel.to);
         let origin = ops[0].entry.dot.origin;
         let taken = self.procs[channel.to].node.tables().write(table, |writer| {
             let attached = writer.table.is_attached(from);
@@ -187,15 +190,17 @@ impl World {
             (attached, arrival, writer.table.relays(origin, from, arrival).to_vec())
         });
         let Some(((attached, arrival, children), _)) = taken else { return };
-        if !children.is_empty() && self.are_far(channel.to, self.by_incarnation[&origin]) {
+        if !children.is_empty()
+            && self.are_in_different_sites(channel.to, self.by_incarnation[&origin])
+        {
             self.cover(Situation::RemoteOpRelayed);
         }
         self.pass_on(channel, &children, table, ops);
         if arrival == OpArrival::Paused {
             self.cover(Situation::OpAtPausedTable);
         } else if attached {
-            let truth = self.procs[channel.to].truth.entry(table).or_default();
-            truth.early.extend(ops.iter().map(|op| (from, op.entry.dot)));
+            let replica_log = self.procs[channel.to].replica_logs.entry(table).or_default();
+            replica_log.early.extend(ops.iter().map(|op| (from, op.entry.dot)));
             self.note_applied(channel.to);
         }
         // After a gap, the node requests a sync from the peer (rule "Applying ops").
@@ -207,14 +212,16 @@ impl World {
     /// Updates the oracle for ops that had arrived early and no longer wait. Each was either
     /// applied, or dropped with its link.
     pub(crate) fn note_applied(&mut self, process: usize) {
-        let Process { node, truth, .. } = &mut self.procs[process];
+        let Process { node, replica_logs, .. } = &mut self.procs[process];
         let mut waits = false;
-        for (id, truth) in truth.iter_mut().filter(|(_, truth)| !truth.early.is_empty()) {
-            node.tables().look(*id, |t| {
+        for (id, replica_log) in
+            replica_logs.iter_mut().filter(|(_, replica_log)| !replica_log.early.is_empty())
+        {
+            node.tables().with_table(*id, |t| {
                 let waiting: Vec<_> = t.waiting_ops().collect();
-                let over = truth.early.extract_if(.., |op| !waiting.contains(op));
+                let over = replica_log.early.extract_if(.., |op| !waiting.contains(op));
                 let applied = over.filter(|(from, _)| t.is_attached(*from));
-                truth.applied.extend(applied.map(|(_, dot)| dot));
+                replica_log.applied.extend(applied.map(|(_, dot)| dot));
                 waits |= !waiting.is_empty();
             });
         }
@@ -224,18 +231,18 @@ impl World {
     }
 
     fn acknowledge(&mut self, process: usize, table: TableId, to: Incarnation) {
-        let seq = self.procs[process].look(table, |t| t.ack_for(to)).flatten();
+        let seq = self.procs[process].with_table(table, |t| t.ack_for(to)).flatten();
         if let Some(seq) = seq {
             self.send(process, to, &Message::Ack { table, seq });
         }
     }
 
     /// Makes `process` take one step of its sync responses to `to`.
-    pub fn answer(&mut self, process: usize, to: usize) {
+    pub fn respond_step(&mut self, process: usize, to: usize) {
         let incarnation = self.procs[to].incarnation;
         // One step at a time, so that writes and faults can come between the steps.
-        let answer = self.procs[process].node.respond_step(incarnation);
-        if let ResponseProgress::Send(message) = answer {
+        let progress = self.procs[process].node.respond_step(incarnation);
+        if let ResponseProgress::Send(message) = progress {
             self.send(process, incarnation, &message);
         }
         self.dirty.insert(process);
@@ -245,31 +252,31 @@ impl World {
     /// steps after which it runs. This simulates another thread that gets the table's lock during
     /// the tick.
     pub fn tick(&mut self, process: usize, between: Option<(usize, PlannedWrite)>) {
-        self.local(process);
-        let steady = self.steady();
+        self.refresh_time(process);
+        let monotonic = self.monotonic();
         let between = between.filter(|(_, w)| self.procs[process].writable.contains(&w.table));
         // Check idle tables only at some ticks: the check wakes them, so they would hardly ever be
         // idle. Skip it with an interleaved write, which legitimately wakes its table.
         let checks = between.is_none() && self.now.is_multiple_of(4);
-        let resting = if checks { self.procs[process].node.wake_resting() } else { Vec::new() };
+        let idle = if checks { self.procs[process].node.wake_resting() } else { Vec::new() };
         if let Some((steps, wanted)) = between {
             self.procs[process].node.tables().plan(steps, wanted);
         }
         // A forgotten node is detected by a drop in the number of awaited nodes.
         let awaited = self.procs[process].node.nodes().awaited().len();
         let wall = self.wall(process);
-        let effects = self.procs[process].node.handle(steady, Event::Tick { wall });
-        if let Err(violation) = check_idle_tick(self.procs[process].slot, &resting, &effects) {
-            self.found.get_or_insert(violation);
+        let effects = self.procs[process].node.handle(monotonic, Event::Tick { wall });
+        if let Err(violation) = check_idle_tick(self.procs[process].node_index, &idle, &effects) {
+            self.violation.get_or_insert(violation);
         }
         if self.procs[process].node.nodes().awaited().len() < awaited {
-            self.fault(Fault::NodeForgotten, &[self.procs[process].slot]);
+            self.fault(Fault::NodeForgotten, &[self.procs[process].node_index]);
         }
         if let Some(reading) = self.procs[process].node.tables().before_planned.take() {
             self.observe_reading(process, reading);
         }
         for sent in self.procs[process].node.tables().take_done() {
-            self.fault(Fault::WriteDuringTick, &[self.procs[process].slot]);
+            self.fault(Fault::WriteDuringTick, &[self.procs[process].node_index]);
             self.send_ops(process, sent, Cause::Client, None);
         }
         self.carry_out(process, effects);
@@ -277,8 +284,8 @@ impl World {
 
     /// Runs one step of a sync's final phase. Returns false if no sync is in that phase.
     pub fn finish(&mut self, process: usize) -> bool {
-        self.local(process);
-        let now = self.steady();
+        self.refresh_time(process);
+        let now = self.monotonic();
         let effects = self.procs[process].node.finish_sync_step(now);
         let worked = effects.is_some();
         self.carry_out(process, effects.unwrap_or_default());
@@ -287,14 +294,14 @@ impl World {
 
     /// Runs up to `steps` steps of garbage collection on each table. `usize::MAX` finishes the
     /// work.
-    pub fn upkeep(&mut self, process: usize, steps: usize) {
-        let now = self.steady();
-        let time = self.local(process);
+    pub fn collect_garbage(&mut self, process: usize, steps: usize) {
+        let now = self.monotonic();
+        let time = self.refresh_time(process);
         let node = &self.procs[process].node;
         let tables = node.tables();
         let may_sweep = node.may_sweep(now);
         for id in tables.ids() {
-            let step = || tables.look(id, |table| table.gc(now, time, may_sweep));
+            let step = || tables.with_table(id, |table| table.gc(now, time, may_sweep));
             (0..steps).take_while(|_| step() == Some(true)).for_each(drop);
         }
         if self.config.database {
@@ -310,14 +317,17 @@ impl World {
     /// taken yet are dropped, except the first `kept`. No more ops are sent until the queue is
     /// empty.
     pub fn overflow(&mut self, process: usize, peer: usize, kept: usize) {
-        let channel = Channel { from: process, to: peer, lane: Lane::Ops };
+        let channel = Channel { from: process, to: peer, class: FrameClass::Ops };
         let Some(queue) = self.network.queue_mut(channel) else { return };
         queue.packets.truncate(kept);
         if let Some(link) = self.network.link_mut(process, peer) {
             let side = link.side(process);
             link.suspended[side] = true;
         }
-        self.fault(Fault::QueueOverflow, &[self.procs[process].slot, self.procs[peer].slot]);
+        self.fault(
+            Fault::QueueOverflow,
+            &[self.procs[process].node_index, self.procs[peer].node_index],
+        );
     }
 
     /// Returns the links whose queue has overflowed and is empty again, from sender to receiver.
@@ -325,9 +335,9 @@ impl World {
         let mut drained = Vec::new();
         for link in self.network.links() {
             for side in 0..2 {
-                let lanes = &link.queues[side];
-                let is_empty = |lane: Lane| lanes[lane as usize].packets.is_empty();
-                let empty = is_empty(Lane::Messages) && is_empty(Lane::Ops);
+                let queues = &link.queues[side];
+                let is_empty = |class: FrameClass| queues[class as usize].packets.is_empty();
+                let empty = is_empty(FrameClass::Messages) && is_empty(FrameClass::Ops);
                 if link.up[side] && link.suspended[side] && empty {
                     drained.push((link.ends[side], link.ends[1 - side]));
                 }
@@ -348,7 +358,7 @@ impl World {
         for table in tables.iter().copied() {
             // `Attach` announces where the ops resume, so that the peer notices the gap
             // (rule "Slow peers").
-            let seq = self.procs[process].look(table, |t| t.resume()).unwrap_or(0);
+            let seq = self.procs[process].with_table(table, |t| t.resume()).unwrap_or(0);
             self.send(process, to, &Message::Attach { table, seq });
             self.acknowledge(process, table, to);
         }
@@ -357,9 +367,9 @@ impl World {
             // (rule "Requests to the leader").
             let me = &mut self.procs[process];
             if me.node.is_merging_with(table, to)
-                && let Some(truth) = me.truth.get_mut(&table)
+                && let Some(replica_log) = me.replica_logs.get_mut(&table)
             {
-                for (_, links) in &mut truth.waiting {
+                for (_, links) in &mut replica_log.waiting {
                     links.retain(|(awaited, _)| *awaited != peer);
                 }
             }

@@ -10,8 +10,8 @@
 
 use crate::coverage::Situation;
 use crate::fault::Fault;
-use crate::invariant::{check_begin, check_lost, check_open, check_site_restart};
-use crate::network::{Channel, Lane};
+use crate::invariant::{check_bootstrap, check_lost, check_open, check_site_restart};
+use crate::network::{Channel, FrameClass};
 use crate::process::Process;
 use crate::requests::ReceivedRequest;
 use crate::tables::SimTables;
@@ -24,24 +24,25 @@ use tombolo_core::{
 
 impl World {
     /// Starts a node as a new process with empty memory.
-    pub fn start(&mut self, slot: usize) -> usize {
+    pub fn start(&mut self, node_index: usize) -> usize {
         let process = self.procs.len();
         // A node's later process gets a later start time, by the true time. A clock that was set
         // back is the operator's problem, and is not simulated.
         let id = NodeId {
-            name: format!("n{slot}"),
+            name: format!("n{node_index}"),
             // Two processes may start in the same millisecond, and need different identities.
-            started: self.steady().0 * 1000 + process as u64,
+            started: self.monotonic().0 * 1000 + process as u64,
         };
         let incarnation = id.incarnation();
-        let settings = self.config.settings(id.clone(), slot);
-        let tables = SimTables::new(incarnation, self.config.limits(), self.config.shipped_walks);
-        tables.limit.set(self.config.sync_limit.filter(|_| !self.ending));
-        let born = self.steady();
+        let settings = self.config.settings(id.clone(), node_index);
+        let tables =
+            SimTables::new(incarnation, self.config.limits(), self.config.scans_production_store);
+        tables.limit.set(self.config.sync_limit.filter(|_| !self.in_end_phase));
+        let born = self.monotonic();
         self.procs.push(Process {
             has_restored: false,
             has_zonal_snapshot: false,
-            slot,
+            node_index,
             id,
             incarnation,
             node: Node::new(settings, tables, born),
@@ -50,32 +51,32 @@ impl World {
             opened: BTreeSet::new(),
             early_tables: BTreeSet::new(),
             fan_out: BTreeSet::new(),
-            truth: BTreeMap::new(),
+            replica_logs: BTreeMap::new(),
             discovered: false,
-            met: BTreeMap::new(),
+            dial_results: BTreeMap::new(),
             joined: false,
             joined_peers: BTreeMap::new(),
             checked: BTreeMap::new(),
             superseded: false,
-            may_hold: false,
-            short: BTreeSet::new(),
+            may_block_merge: false,
+            blocked_by_memory: BTreeSet::new(),
             used_before_frame: 0,
             added_by_evictions: 0,
             ended: Millis(0),
-            looked: None,
+            first_gc_at: None,
             dropped: BTreeSet::new(),
             paused: BTreeMap::new(),
-            fills: BTreeSet::new(),
+            initial_syncs: BTreeSet::new(),
             to_serve: Vec::new(),
-            serving: Vec::new(),
+            pending_replies: Vec::new(),
         });
         self.clients.synced_at.insert(process, self.clients.history.len());
         self.by_incarnation.insert(incarnation, process);
         // The address of a node leads to its latest process.
-        self.current[slot] = Some(process);
-        let nth = self.procs.iter().filter(|process| process.slot == slot).count();
-        self.trace.name(format!("{incarnation:?}"), format!("n{slot}.{nth}"));
-        self.trace.say(self.now, &[slot], || format!("starts as {incarnation:?}"));
+        self.current[node_index] = Some(process);
+        let nth = self.procs.iter().filter(|process| process.node_index == node_index).count();
+        self.trace.name(format!("{incarnation:?}"), format!("n{node_index}.{nth}"));
+        self.trace.record(self.now, &[node_index], || format!("starts as {incarnation:?}"));
         if self.alive().len() > 8 {
             self.cover(Situation::LargeCluster);
         }
@@ -85,16 +86,16 @@ impl World {
 
     /// Crashes a process, without a goodbye message. Its peers notice later.
     pub fn crash(&mut self, process: usize) {
-        let slot = self.procs[process].slot;
-        self.trace.say(self.now, &[slot], || "ends".to_string());
+        let node_index = self.procs[process].node_index;
+        self.trace.record(self.now, &[node_index], || "ends".to_string());
         self.procs[process].alive = false;
-        self.procs[process].ended = self.local(process);
-        self.procs.iter_mut().for_each(|other| other.looked = None);
+        self.procs[process].ended = self.refresh_time(process);
+        self.procs.iter_mut().for_each(|other| other.first_gc_at = None);
         // If another process of the same node is running, the node's address now leads to that
         // process.
         let others = self.procs.iter().enumerate().rev();
-        let mut others = others.filter(|(_, other)| other.alive && other.slot == slot);
-        self.current[slot] = others.next().map(|(other, _)| other);
+        let mut others = others.filter(|(_, other)| other.alive && other.node_index == node_index);
+        self.current[node_index] = others.next().map(|(other, _)| other);
         for peer in self.network.peers(process) {
             // The last frames of the process may or may not have left its machine.
             let lose = self.rng.chance(50);
@@ -124,28 +125,28 @@ impl World {
         if !self.procs[process].alive {
             return;
         }
-        self.local(process);
-        let now = self.steady();
+        self.refresh_time(process);
+        let now = self.monotonic();
         let effects = self.procs[process].node.handle(now, event);
         self.carry_out(process, effects);
     }
 
     /// Creates the table `number` on a process, with the configuration from `Config::tables`.
     pub fn create(&mut self, process: usize, number: usize) {
-        let declaration = self.config.tables[number].clone();
-        self.declare(process, number, declaration);
+        let table_config = self.config.tables[number].clone();
+        self.create_with(process, number, table_config);
     }
 
     /// Creates a table on a process. The process refuses if it has the table with another
     /// configuration.
-    pub fn declare(&mut self, process: usize, number: usize, declaration: TableConfig) {
-        self.local(process);
-        let now = self.steady();
+    pub fn create_with(&mut self, process: usize, number: usize, table_config: TableConfig) {
+        self.refresh_time(process);
+        let now = self.monotonic();
         let name = World::table_name(number);
-        self.trace.say(self.now, &[self.procs[process].slot], || {
-            format!("creates {name}: {declaration}")
+        self.trace.record(self.now, &[self.procs[process].node_index], || {
+            format!("creates {name}: {table_config}")
         });
-        match self.procs[process].node.create(now, &name, declaration) {
+        match self.procs[process].node.create(now, &name, table_config) {
             Ok((_, effects)) => self.carry_out(process, effects),
             Err(_) => self.cover(Situation::ConfigMismatch),
         }
@@ -164,7 +165,7 @@ impl World {
             match effect {
                 Effect::Adopt { .. } => self.adopt(process, &effect),
                 Effect::ResolveConflicts { table, rank } => {
-                    self.judge(process, table, rank == Some(0))
+                    self.resolve_conflicts(process, table, rank == Some(0))
                 }
                 Effect::Override { table, exclusive } => {
                     self.override_writes(process, table, &exclusive)
@@ -176,14 +177,18 @@ impl World {
                 Effect::PathsChanged => {}
                 Effect::Dial { address } => {
                     // A simulated address has the form `n3:1`.
-                    let slot = address[1..].split(':').next().and_then(|slot| slot.parse().ok());
-                    self.attempts.push((process, slot.expect("an address of this world")));
+                    let node_index = address[1..]
+                        .split(':')
+                        .next()
+                        .and_then(|node_index| node_index.parse().ok());
+                    self.pending_dials
+                        .push((process, node_index.expect("an address of this world")));
                 }
                 Effect::Writable { table } => self.opened(process, table),
                 Effect::Serve { table, to, request } => {
                     self.procs[process].to_serve.push(ReceivedRequest::new(table, to, request));
                 }
-                Effect::Replied { id, reply, .. } => self.answered(process, id, reply),
+                Effect::Replied { id, reply, .. } => self.deliver_reply(process, id, reply),
                 Effect::Notice(notice) => self.noticed(process, notice),
             }
         }
@@ -194,41 +199,41 @@ impl World {
         let Some(peer) = self.by_incarnation.get(&to).copied() else {
             return;
         };
-        let slots = [self.procs[process].slot, self.procs[peer].slot];
-        self.trace.say(self.now, &slots, || format!("sends {message:?}"));
-        if let Message::Sync { table, body: SyncBody::Request(ask), .. } = message
-            && ask.purpose != SyncPurpose::Merge
-            && ask.purpose != SyncPurpose::Preview
+        let involved = [self.procs[process].node_index, self.procs[peer].node_index];
+        self.trace.record(self.now, &involved, || format!("sends {message:?}"));
+        if let Message::Sync { table, body: SyncBody::Request(request), .. } = message
+            && request.purpose != SyncPurpose::Merge
+            && request.purpose != SyncPurpose::Preview
         {
             self.cover(Situation::ParallelInitialSync);
-            self.procs[process].fills.insert((*table, peer));
+            self.procs[process].initial_syncs.insert((*table, peer));
         }
-        if let Some(table) = table_to_hold(message) {
-            self.parted(process, table, peer);
+        if let Some(table) = table_to_block(message) {
+            self.detach_if_blocked(process, table, peer);
         }
         let mut bytes = Vec::new();
         tombolo_wire::packet(&mut bytes, |out| tombolo_wire::encode_message(out, message));
-        let lane = match Lane::of(message) {
-            Lane::Pieces if !self.config.separate_pieces => Lane::Messages,
-            lane => lane,
+        let class = match FrameClass::of(message) {
+            FrameClass::Pieces if !self.config.separate_pieces => FrameClass::Messages,
+            class => class,
         };
         // Like ops, atomic requests and replies are dropped after a queue overflow. The node
         // retries.
         if message.goes_with_ops() && self.is_suspended(process, peer) {
             return;
         }
-        self.network.push(Channel { from: process, to: peer, lane }, bytes.into());
+        self.network.push(Channel { from: process, to: peer, class }, bytes.into());
     }
 
     fn attach(&mut self, process: usize, table: TableId, to: Incarnation) {
         let peer = self.by_incarnation[&to];
-        let base = self.procs[process].look(table, |t| t.attach(to));
+        let base = self.procs[process].with_table(table, |t| t.attach(to));
         let seq = base.expect("the node attaches tables that it made");
         self.send(process, to, &Message::Attach { table, seq });
         self.procs[process].fan_out.insert((table, peer));
-        self.procs[process].short.remove(&(table, peer));
-        if let Some(truth) = self.procs[process].truth.get_mut(&table) {
-            truth.held_up_to.remove(&to);
+        self.procs[process].blocked_by_memory.remove(&(table, peer));
+        if let Some(replica_log) = self.procs[process].replica_logs.get_mut(&table) {
+            replica_log.acked_up_to.remove(&to);
         }
     }
 
@@ -238,35 +243,36 @@ impl World {
         self.procs[process].writable.insert(table);
         self.procs[process].opened.insert(table);
         // A new zonal table gets its initial sync only from its own site (rule "Sites").
-        let feeds = |peer: usize| !(opens_in_site && self.are_far(process, peer));
-        let alone = self.procs[process].look(table, |t| {
+        let feeds = |peer: usize| !(opens_in_site && self.are_in_different_sites(process, peer));
+        let alone = self.procs[process].with_table(table, |t| {
             !t.attached_peers().any(|(peer, _)| feeds(self.by_incarnation[&peer]))
         });
         let opening = check_open(&self.procs[process], table, feeds);
-        let truth = self.procs[process].truth.entry(table).or_default();
-        truth.opened_alone = alone.expect("the table exists");
-        self.trace.say(self.now, &[self.procs[process].slot], || {
+        let replica_log = self.procs[process].replica_logs.entry(table).or_default();
+        replica_log.opened_alone = alone.expect("the table exists");
+        self.trace.record(self.now, &[self.procs[process].node_index], || {
             format!("may write {table:?}, alone {alone:?}")
         });
         if let Err(violation) = opening {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
     }
 
     fn noticed(&mut self, process: usize, notice: Notice) {
-        self.trace.say(self.now, &[self.procs[process].slot], || format!("notes {notice:?}"));
+        self.trace
+            .record(self.now, &[self.procs[process].node_index], || format!("notes {notice:?}"));
         match notice {
             Notice::Joined { begun } => {
                 self.procs[process].joined = true;
-                if begun && let Err(violation) = check_begin(self, process) {
-                    self.found.get_or_insert(violation);
+                if begun && let Err(violation) = check_bootstrap(self, process) {
+                    self.violation.get_or_insert(violation);
                 }
             }
             Notice::SiteRestarted => {
                 self.procs[process].joined = true;
                 self.cover(Situation::SiteRestart);
                 if let Err(violation) = check_site_restart(self, process) {
-                    self.found.get_or_insert(violation);
+                    self.violation.get_or_insert(violation);
                 }
             }
             Notice::Synced { table, peer, .. } => {
@@ -274,21 +280,24 @@ impl World {
                 let peer = self.by_incarnation[&peer];
                 // The peer may have dropped its open copy since it sent the response.
                 let open = self.procs[peer].opened.contains(&table);
-                let truth = self.procs[process].truth.entry(table).or_default();
-                truth.synced = true;
-                truth.synced_open |= open;
+                let replica_log = self.procs[process].replica_logs.entry(table).or_default();
+                replica_log.synced = true;
+                replica_log.synced_open |= open;
             }
             Notice::Lost { table, missing } => {
                 self.cover(Situation::WritesLost);
                 self.oracle.logs.entry(table).or_default().lost.join(&missing);
                 if let Err(violation) = check_lost(self, process, table, &missing) {
-                    self.found.get_or_insert(violation);
+                    self.violation.get_or_insert(violation);
                 }
             }
             Notice::Down { node, cause: DownCause::Silent } => {
                 let about = &self.procs[self.by_incarnation[&node.incarnation()]];
                 if about.alive {
-                    self.fault(Fault::WrongSuspicion, &[self.procs[process].slot, about.slot]);
+                    self.fault(
+                        Fault::WrongSuspicion,
+                        &[self.procs[process].node_index, about.node_index],
+                    );
                 }
             }
             Notice::Superseded { .. } => self.procs[process].superseded = true,
@@ -299,7 +308,7 @@ impl World {
             Notice::Clock { wrong: true, .. } => self.cover(Situation::WrongClock),
             Notice::MergeBlocked { .. } => self.cover(Situation::MergeBlocked),
             Notice::NotEnoughMemory { table, peer, .. } => {
-                self.held_for_memory(process, table, peer)
+                self.note_blocked_by_memory(process, table, peer)
             }
             Notice::Overruled(_) => self.cover(Situation::ConfigOverruled),
             Notice::Dropped { .. } => self.cover(Situation::DropLearned),
@@ -308,18 +317,18 @@ impl World {
         }
     }
 
-    fn held_for_memory(&mut self, process: usize, table: TableId, peer: Incarnation) {
+    fn note_blocked_by_memory(&mut self, process: usize, table: TableId, peer: Incarnation) {
         self.cover(Situation::MergeBlockedByMemory);
         let peer = self.by_incarnation[&peer];
-        self.procs[process].short.insert((table, peer));
+        self.procs[process].blocked_by_memory.insert((table, peer));
         self.detach(process, table, peer);
     }
 
     /// Detaches `peer` in the simulator too, if the node has detached it to block a merge
     /// (rule "Siblings").
-    pub(crate) fn parted(&mut self, process: usize, table: TableId, peer: usize) {
+    pub(crate) fn detach_if_blocked(&mut self, process: usize, table: TableId, peer: usize) {
         let other = self.procs[peer].incarnation;
-        if self.procs[process].look(table, |t| t.is_attached(other)) == Some(false) {
+        if self.procs[process].with_table(table, |t| t.is_attached(other)) == Some(false) {
             self.detach(process, table, peer);
         }
     }
@@ -329,7 +338,8 @@ impl World {
     fn detach(&mut self, process: usize, table: TableId, peer: usize) {
         let me = &mut self.procs[process];
         me.fan_out.remove(&(table, peer));
-        for (_, links) in me.truth.get_mut(&table).into_iter().flat_map(|it| &mut it.waiting) {
+        for (_, links) in me.replica_logs.get_mut(&table).into_iter().flat_map(|it| &mut it.waiting)
+        {
             links.retain(|(to, _)| *to != peer);
         }
     }
@@ -337,9 +347,9 @@ impl World {
     /// Records the configs of the tables that a process has created.
     fn note_tables(&mut self, process: usize) {
         let tables = self.procs[process].node.tables();
-        for (id, declaration, epochs) in tables.take_made() {
-            self.oracle.logs.entry(id).or_default().declared(&declaration, &epochs);
-            self.procs[process].may_hold |= declaration.holds();
+        for (id, table_config, history) in tables.take_made() {
+            self.oracle.logs.entry(id).or_default().note_config(&table_config, &history);
+            self.procs[process].may_block_merge |= table_config.holds();
             if !self.procs[process].joined {
                 self.procs[process].early_tables.insert(id);
             }
@@ -348,6 +358,6 @@ impl World {
 }
 
 /// Returns the table whose merge with the sender the receiver of `message` must block, if any.
-pub(crate) fn table_to_hold(message: &Message) -> Option<TableId> {
+pub(crate) fn table_to_block(message: &Message) -> Option<TableId> {
     message.table().filter(|_| matches!(message, Message::MergeBlocked { must_block: true, .. }))
 }

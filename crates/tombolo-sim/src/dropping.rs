@@ -16,7 +16,7 @@ impl World {
     }
 
     /// Drops a random table, or creates it again if the process does not have it.
-    pub(crate) fn some_drop(&mut self, process: usize) {
+    pub(crate) fn random_drop(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
         if !self.drop_table(process, number) {
             self.create(process, number);
@@ -39,12 +39,13 @@ impl World {
         let me = &mut self.procs[process];
         let ids = me.node.tables().ids();
         let is_there = |id: &TableId| ids.binary_search(id).is_ok();
-        let gone: Vec<TableId> = me.truth.keys().copied().filter(|id| !is_there(id)).collect();
+        let gone: Vec<TableId> =
+            me.replica_logs.keys().copied().filter(|id| !is_there(id)).collect();
         me.writable.retain(is_there);
         me.fan_out.retain(|(id, _)| is_there(id));
-        me.truth.retain(|id, _| is_there(id));
+        me.replica_logs.retain(|id, _| is_there(id));
         me.paused.retain(|id, _| is_there(id));
-        me.fills.retain(|(id, _)| is_there(id));
+        me.initial_syncs.retain(|(id, _)| is_there(id));
         me.joined_peers.values_mut().for_each(|open| open.retain(is_there));
         me.dropped.extend(gone);
         self.record_dropped(process);
@@ -56,7 +57,7 @@ impl World {
         let procs = &self.procs;
         self.oracle.logs.retain(|id, _| {
             let dropped = procs.iter().any(|process| process.dropped.contains(id));
-            !dropped || alive.iter().any(|at| procs[*at].look(*id, |_| ()).is_some())
+            !dropped || alive.iter().any(|at| procs[*at].with_table(*id, |_| ()).is_some())
         });
     }
 }

@@ -9,7 +9,7 @@ use crate::world::World;
 use tombolo_core::{Consistency, Reply, TableId};
 
 /// Number of rounds, each of ten milliseconds, in which connected nodes must find their leader.
-const ROUNDS: usize = 100;
+const ELECTION_ROUNDS: usize = 100;
 
 impl World {
     /// Lets time pass with the cuts as they are, until every group of connected nodes has one
@@ -18,7 +18,7 @@ impl World {
         if self.config.tables.iter().all(|table| table.consistency == Consistency::Eventual) {
             return Ok(());
         }
-        for _ in 0..ROUNDS {
+        for _ in 0..ELECTION_ROUNDS {
             self.round()?;
             if self.check_leaders().is_ok() {
                 break;
@@ -38,13 +38,14 @@ impl World {
                 if !group.iter().copied().all(agrees) {
                     continue;
                 }
-                let leads = |at: &&usize| self.procs[**at].look(table, |t| t.leads()) == Some(true);
+                let leads =
+                    |at: &&usize| self.procs[**at].with_table(table, |t| t.leads()) == Some(true);
                 let leaders = group.iter().filter(leads).count();
                 if leaders != 1 {
-                    let slots = group.iter().map(|at| self.procs[*at].slot).collect();
-                    let text = format!("{table:?} has {leaders} leaders among {slots:?}");
+                    let involved = group.iter().map(|at| self.procs[*at].node_index).collect();
+                    let text = format!("{table:?} has {leaders} leaders among {involved:?}");
                     let invariant = Invariant::OneLeader;
-                    return Err(Violation { invariant, slots, text });
+                    return Err(Violation { invariant, involved, text });
                 }
             }
         }
@@ -56,10 +57,10 @@ impl World {
     fn connected(&self, process: usize, table: TableId) -> Vec<usize> {
         let mut group = vec![process];
         let mut next = 0;
-        while let Some(member) = group.get(next).copied() {
+        while let Some(reached) = group.get(next).copied() {
             next += 1;
-            for peer in self.network.peers(member) {
-                if !group.contains(&peer) && !self.are_apart(process, peer, table) {
+            for peer in self.network.peers(reached) {
+                if !group.contains(&peer) && !self.have_separate_leaders(process, peer, table) {
                     group.push(peer);
                 }
             }
@@ -70,13 +71,13 @@ impl World {
     /// Tests if a process has an ordered table open, and replicates it with all its peers.
     fn takes_part(&self, process: usize, table: TableId) -> bool {
         let me = &self.procs[process];
-        let is_apart =
+        let is_blocked =
             |peer: &usize| me.node.is_merge_blocked_with(table, self.procs[*peer].incarnation);
-        let declared = me.node.tables().declared(table);
-        declared.is_some_and(|declared| declared.is_leased())
+        let table_config = me.node.tables().config_of(table);
+        table_config.is_some_and(|table_config| table_config.is_leased())
             && me.writable.contains(&table)
             && !me.paused.contains_key(&table)
-            && !self.network.peers(process).iter().any(is_apart)
+            && !self.network.peers(process).iter().any(is_blocked)
     }
 
     /// Checks that a process has the write that it reports to its client.
@@ -87,21 +88,23 @@ impl World {
             return Ok(());
         };
         let text = format!("{dot:?} is reported, and has not arrived");
-        let slots = vec![self.procs[process].slot];
-        Err(Violation { invariant: Invariant::OwnWrites, slots, text })
+        let involved = vec![self.procs[process].node_index];
+        Err(Violation { invariant: Invariant::OwnWrites, involved, text })
     }
 
     /// For scripts: checks that the latest request of a process has got the reply `Done`, or
     /// `Uncertain` if `is_done` is false.
     pub(crate) fn check_last_reply(&self, process: usize, is_done: bool) -> Checked {
-        let mut asked = self.requests.values().filter(|asked| asked.process == process);
-        let reply = asked.next_back().and_then(|asked| asked.reply.as_ref());
+        let mut request_state =
+            self.requests.values().filter(|request_state| request_state.process == process);
+        let reply =
+            request_state.next_back().and_then(|request_state| request_state.reply.as_ref());
         match reply {
             Some(Reply::Executed(_)) if is_done => Ok(()),
             Some(Reply::Uncertain) if !is_done => Ok(()),
             _ => Err(Violation {
                 invariant: Invariant::Script,
-                slots: vec![self.procs[process].slot],
+                involved: vec![self.procs[process].node_index],
                 text: format!("the reply to the last request is {reply:?}"),
             }),
         }

@@ -12,7 +12,7 @@
 //!
 //! - A *schedule* is one run: a configuration and a sequence of random steps, both drawn from a
 //!   seed. A *step* is one event, such as a write, the delivery of a frame, or a crash.
-//! - A *node* has a name, a clock and a disk. The code calls its number a `slot`. A *process* is
+//! - A *node* has a name, a clock and a disk. The code calls its number a `node_index`. A *process* is
 //!   one incarnation of a node, and a restart gives the node a new process. Process numbers are
 //!   indexes into [`World::procs`].
 //! - A *round* is ten simulated milliseconds in which every node gets a tick and all frames that
@@ -88,18 +88,18 @@ pub use check::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, c
 pub use config::Config;
 pub use coverage::{SITUATIONS, Situation, SituationCounts};
 pub use fault::{FAULTS, Fault, FaultCounts};
-pub use network::{Channel, Lane, Link, Network, Packet, Queue};
+pub use network::{Channel, FrameClass, Link, Network, Packet, Queue};
 pub use oracle::{Cause, Op, Oracle, ReplicaLog, WriteLog};
 pub use policies::{ConflictFn, Decision};
 pub use process::{PausedState, Process};
-pub use requests::{RequestState, Requests, UnansweredRequest};
+pub use requests::{PendingReply, RequestState, Requests};
 pub use rng::Rng;
-pub use run::{Failure, Outcome, run_seed};
+pub use run::{Failure, ScheduleResult, run_seed};
 pub use script::play;
 pub use store::SimStore;
 pub use tables::{PlannedWrite, SimTable, SimTables};
 pub use tombolo_store::{Resolution, Resolver, Sibling};
-pub use trace::{Line, Trace};
+pub use trace::{Trace, TraceLine};
 pub use violation::{Invariant, Violation};
 pub use watcher::{KeyFilter, Watcher};
 pub use world::{Counts, WallClock, World};

@@ -15,7 +15,7 @@ use tombolo_core::{Message, SyncBody};
 /// a message may overtake ops and pieces, but nothing overtakes a message. Ops and pieces overtake
 /// each other. The control lane has its own connection, unordered relative to the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Lane {
+pub enum FrameClass {
     /// The lane for table configs, attachments, acknowledgements and sync requests, which are never
     /// dropped.
     Messages = 0,
@@ -29,21 +29,22 @@ pub enum Lane {
 }
 
 /// All lanes.
-pub const LANES: [Lane; 4] = [Lane::Messages, Lane::Ops, Lane::Control, Lane::Pieces];
+pub const FRAME_CLASSES: [FrameClass; 4] =
+    [FrameClass::Messages, FrameClass::Ops, FrameClass::Control, FrameClass::Pieces];
 
-impl Lane {
+impl FrameClass {
     /// Returns the lane of a message.
-    pub fn of(message: &Message) -> Lane {
+    pub fn of(message: &Message) -> FrameClass {
         match message {
             Message::Membership(_)
             | Message::Report { .. }
             | Message::Sync { body: SyncBody::Offer, .. }
             | Message::ClockRequest { .. }
-            | Message::ClockReply { .. } => Lane::Control,
-            Message::Sync { body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => Lane::Pieces,
+            | Message::ClockReply { .. } => FrameClass::Control,
+            Message::Sync { body: SyncBody::Chunk(_) | SyncBody::End(_), .. } => FrameClass::Pieces,
             // Requests for atomic operations keep their place among the ops.
-            message if message.goes_with_ops() => Lane::Ops,
-            _ => Lane::Messages,
+            message if message.goes_with_ops() => FrameClass::Ops,
+            _ => FrameClass::Messages,
         }
     }
 }
@@ -63,7 +64,7 @@ pub struct Queue {
     /// Frames that were sent and have not arrived.
     pub packets: VecDeque<Packet>,
     /// Time before which no frame arrives.
-    pub held_until: u64,
+    pub blocked_until: u64,
 }
 
 /// A link between two processes. Each end may be open or closed.
@@ -110,7 +111,7 @@ pub struct Channel {
     /// The receiving process.
     pub to: usize,
     /// The lane.
-    pub lane: Lane,
+    pub class: FrameClass,
 }
 
 /// All links, and the cuts of the network.
@@ -189,7 +190,7 @@ impl Network {
         if let Some(link) = self.link_mut(channel.from, channel.to) {
             let side = link.side(channel.from);
             if link.up[side] {
-                let queue = &mut link.queues[side][channel.lane as usize];
+                let queue = &mut link.queues[side][channel.class as usize];
                 queue.packets.push_back(Packet { order, bytes });
             }
         }
@@ -207,11 +208,11 @@ impl Network {
                 if !link.up[1 - side] || self.cut.contains(&(node_of(from), node_of(to))) {
                     continue;
                 }
-                let lanes = &link.queues[side];
-                for lane in LANES {
-                    let queue = &lanes[lane as usize];
-                    let channel = Channel { from, to, lane };
-                    let is_due = !queue.packets.is_empty() && queue.held_until <= now;
+                let queues = &link.queues[side];
+                for class in FRAME_CLASSES {
+                    let queue = &queues[class as usize];
+                    let channel = Channel { from, to, class };
+                    let is_due = !queue.packets.is_empty() && queue.blocked_until <= now;
                     if is_due && !self.waits_for_message(channel) {
                         ready.push(channel);
                     }
@@ -222,13 +223,13 @@ impl Network {
 
     /// Tests if the next frame of a channel has to wait for an earlier message.
     pub fn waits_for_message(&self, channel: Channel) -> bool {
-        if !matches!(channel.lane, Lane::Ops | Lane::Pieces) {
+        if !matches!(channel.class, FrameClass::Ops | FrameClass::Pieces) {
             return false;
         }
         self.link(channel.from, channel.to).is_some_and(|link| {
-            let lanes = &link.queues[link.side(channel.from)];
-            let message = lanes[Lane::Messages as usize].packets.front();
-            let next = lanes[channel.lane as usize].packets.front();
+            let queues = &link.queues[link.side(channel.from)];
+            let message = queues[FrameClass::Messages as usize].packets.front();
+            let next = queues[channel.class as usize].packets.front();
             message.zip(next).is_some_and(|(message, next)| message.order < next.order)
         })
     }
@@ -237,7 +238,7 @@ impl Network {
     pub fn queue_mut(&mut self, channel: Channel) -> Option<&mut Queue> {
         let link = self.link_mut(channel.from, channel.to)?;
         let side = link.side(channel.from);
-        Some(&mut link.queues[side][channel.lane as usize])
+        Some(&mut link.queues[side][channel.class as usize])
     }
 
     /// Tests if a frame that was sent before `order` is still on its way to `to`.

@@ -34,11 +34,11 @@ pub struct Op {
     /// The unique id of the write.
     pub dot: Dot,
     /// The timestamp of the write, which orders concurrent writes.
-    pub stamp: Timestamp,
+    pub timestamp: Timestamp,
     /// Metadata of the write: its config version, its owner, the original write of a TTL update,
     /// and whether it is a resolution.
-    pub mark: WriteMeta,
-    /// The config version that the writer had. A TTL update may have an earlier one in `mark`.
+    pub meta: WriteMeta,
+    /// The config version that the writer had. A TTL update may have an earlier one in `meta`.
     pub written_in: u8,
     /// The reason for the write.
     pub cause: Cause,
@@ -67,7 +67,7 @@ pub struct Op {
     /// `seen` of the writer before the write, if it was the leader.
     pub leader_had: Option<VersionVector>,
     /// The peers that have acknowledged the op to its writer.
-    pub held_by: BTreeSet<Incarnation>,
+    pub acked_by: BTreeSet<Incarnation>,
 }
 
 impl Op {
@@ -79,10 +79,10 @@ impl Op {
 
     /// Returns the rank, which orders the versions of a key (rule "Last writer wins").
     pub fn rank(&self) -> Rank {
-        let own = OriginalWrite { timestamp: self.stamp, origin: self.dot.origin };
+        let own = OriginalWrite { timestamp: self.timestamp, origin: self.dot.origin };
         Rank(
-            self.mark.config_version,
-            Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot),
+            self.meta.config_version,
+            Recency(self.meta.original.unwrap_or(own), self.timestamp, self.dot),
         )
     }
 }
@@ -117,9 +117,9 @@ pub struct WriteLog {
     origins: BTreeSet<Incarnation>,
     /// The dot of each range tombstone, with the writes of its key that its writer had applied, as
     /// a version vector.
-    clears: Vec<(Dot, VersionVector)>,
+    range_tombstones: Vec<(Dot, VersionVector)>,
     /// All configs that any process ever had, by config version.
-    declared: BTreeMap<u8, Vec<TableConfig>>,
+    configs: BTreeMap<u8, Vec<TableConfig>>,
     /// The writes that some process has stopped waiting for, because no running process had them.
     /// That process may show parts of their transactions (rule "Catching up").
     pub lost: VersionVector,
@@ -129,60 +129,60 @@ pub struct WriteLog {
 
 impl WriteLog {
     /// Records the config that a process uses.
-    pub fn declared(&mut self, declaration: &TableConfig, epochs: &ConfigHistory) {
+    pub fn note_config(&mut self, table_config: &TableConfig, history: &ConfigHistory) {
         // Keep every config: two sides may alter a table differently within one config version.
-        let known = self.declared.entry(epochs.current()).or_default();
-        if !known.contains(declaration) {
-            known.push(declaration.clone());
+        let known = self.configs.entry(history.current()).or_default();
+        if !known.contains(table_config) {
+            known.push(table_config.clone());
         }
     }
 
     /// Tests if any process has had the table as a zonal one.
     pub fn was_zonal(&self) -> bool {
-        self.declared.values().flatten().any(TableConfig::is_zonal)
+        self.configs.values().flatten().any(TableConfig::is_zonal)
     }
 
     /// Tests if any process has had the table as a zonal one in the config version of `op`.
     pub fn is_zonal(&self, op: &Op) -> bool {
-        self.declared.get(&op.written_in).into_iter().flatten().any(TableConfig::is_zonal)
+        self.configs.get(&op.written_in).into_iter().flatten().any(TableConfig::is_zonal)
     }
 
     /// Tests if a newer version may remove a concurrent older one. That is so if some process had
     /// the policy last-writer-wins in a config version from `older` to `newer`.
     pub fn may_beat(&self, older: u8, newer: u8) -> bool {
         // Clamp the end, because a range that ends before it begins would panic.
-        let mut known = self.declared.range(older..=newer.max(older)).flat_map(|(_, all)| all);
-        known.any(|declaration| declaration.policy.is_last_writer_wins())
+        let mut known = self.configs.range(older..=newer.max(older)).flat_map(|(_, all)| all);
+        known.any(|table_config| table_config.policy.is_last_writer_wins())
     }
 
     /// Tests if a newer version must remove a concurrent older one. That is so if all processes had
     /// the policy last-writer-wins in some config version from `older` to `newer`.
     pub fn must_beat(&self, older: u8, newer: u8) -> bool {
         let is_lww = |all: &Vec<TableConfig>| all.iter().all(|d| d.policy.is_last_writer_wins());
-        self.declared.range(older..=newer.max(older)).any(|(_, all)| is_lww(all))
+        self.configs.range(older..=newer.max(older)).any(|(_, all)| is_lww(all))
     }
 
     /// Tests if the table has had the policy last-writer-wins in all its config versions.
     pub fn is_always_lww(&self) -> bool {
-        let mut all = self.declared.values().flatten();
-        all.all(|declaration| declaration.policy.is_last_writer_wins())
+        let mut all = self.configs.values().flatten();
+        all.all(|table_config| table_config.policy.is_last_writer_wins())
     }
 
     /// Tests if the table ever hid the records of owners that are down.
     pub fn ever_hid(&self) -> bool {
-        let mut all = self.declared.values().flatten();
-        all.any(|declaration| declaration.owner_down == OwnerDown::Hide)
+        let mut all = self.configs.values().flatten();
+        all.any(|table_config| table_config.owner_down == OwnerDown::Hide)
     }
 
     /// Tests if the table is a bag.
     pub fn is_bag(&self) -> bool {
-        let mut all = self.declared.values().flatten();
-        all.any(|declaration| declaration.kind == Kind::Bag)
+        let mut all = self.configs.values().flatten();
+        all.any(|table_config| table_config.kind == Kind::Bag)
     }
 
     /// Tests if the table was ever altered.
     pub fn was_altered(&self) -> bool {
-        self.declared.keys().any(|epoch| *epoch > 0)
+        self.configs.keys().any(|config_version| *config_version > 0)
     }
 
     /// Records an op.
@@ -197,41 +197,42 @@ impl WriteLog {
         let same_key = self.by_key.entry(op.key.clone()).or_default();
         // Keep the ops of a key sorted by rank, because every check asks for a key's newest
         // versions.
-        let place = same_key.partition_point(|other| self.ops[*other].rank() < op.rank());
-        same_key.insert(place, at);
+        let position = same_key.partition_point(|other| self.ops[*other].rank() < op.rank());
+        same_key.insert(position, at);
         self.ops.push(op);
     }
 
-    /// Records that the op `marker` is a range tombstone, which deletes an entire collection. `has`
+    /// Records that the op `range_tombstone` is a range tombstone, which deletes an entire collection. `has`
     /// tests if its writer had applied a write.
-    pub fn cleared(&mut self, marker: Dot, has: impl Fn(Dot) -> bool) {
-        let key = Subject::of(&self.ops[self.index[&marker]].key).key;
+    pub fn note_range_tombstone(&mut self, range_tombstone: Dot, has: impl Fn(Dot) -> bool) {
+        let key = Subject::of(&self.ops[self.index[&range_tombstone]].key).key;
         let of_key = self.ops.iter().filter(|op| Subject::of(&op.key).key == key && has(op.dot));
         // A TTL update contains its value. So a writer that has the update has seen the value, even
         // if the original write has not arrived.
         let saw = of_key.flat_map(|op| [op.dot, self.value_of(op)]);
         let saw = saw.map(|dot| (dot.origin, dot.seq)).collect();
-        self.clears.push((marker, saw));
+        self.range_tombstones.push((range_tombstone, saw));
     }
 
     /// Tests if `op` is a range tombstone, or an element that a range tombstone covers.
-    pub fn is_cleared(&self, op: &Op) -> bool {
+    pub fn is_range_deleted(&self, op: &Op) -> bool {
         let Subject { key, aspect } = Subject::of(&op.key);
-        self.clears.iter().any(|(marker, saw)| {
-            let is_member = matches!(aspect, Aspect::Element(..) | Aspect::Increments(..))
-                && Subject::of(&self.ops[self.index[marker]].key).key == key;
-            *marker == op.dot || is_member && saw.covers(self.value_of(op))
+        self.range_tombstones.iter().any(|(range_tombstone, saw)| {
+            let is_element = matches!(aspect, Aspect::Element(..) | Aspect::Increments(..))
+                && Subject::of(&self.ops[self.index[range_tombstone]].key).key == key;
+            *range_tombstone == op.dot || is_element && saw.covers(self.value_of(op))
         })
     }
 
     /// Returns the dot of the write that created the value of `op`. For a TTL update, that is the
     /// original write.
     fn value_of(&self, op: &Op) -> Dot {
-        let Some(OriginalWrite { timestamp: stamp, origin }) = op.mark.original else {
+        let Some(OriginalWrite { timestamp, origin }) = op.meta.original else {
             return op.dot;
         };
         let mut all = self.newest_first(&op.key);
-        all.find(|it| it.stamp == stamp && it.dot.origin == origin).map_or(op.dot, |it| it.dot)
+        all.find(|it| it.timestamp == timestamp && it.dot.origin == origin)
+            .map_or(op.dot, |it| it.dot)
     }
 
     /// Returns the op with the given dot.
@@ -240,9 +241,9 @@ impl WriteLog {
     }
 
     /// Records that `peer` has acknowledged `dot` to its writer.
-    pub fn held(&mut self, dot: Dot, peer: Incarnation) {
+    pub fn note_acked(&mut self, dot: Dot, peer: Incarnation) {
         if let Some(at) = self.index.get(&dot) {
-            self.ops[*at].held_by.insert(peer);
+            self.ops[*at].acked_by.insert(peer);
         }
     }
 
@@ -312,7 +313,7 @@ pub struct ReplicaLog {
     pub waiting: Vec<(u64, Vec<(usize, u64)>)>,
     /// For each peer, the sequence number up to which the peer was verified to have this process's
     /// writes.
-    pub held_up_to: BTreeMap<Incarnation, u64>,
+    pub acked_up_to: BTreeMap<Incarnation, u64>,
     /// The time since which each op of a peer has waited for earlier writes. The dot `None` stands
     /// for a complete sync response that waits (rule "Catching up").
     pub waits_since: BTreeMap<(Incarnation, Option<Dot>), u64>,

@@ -30,14 +30,14 @@ pub type ConflictFn = Rc<dyn Fn(&[u8], &[Entry]) -> Decision>;
 pub const RESOLVERS: [&str; 4] = ["merges", "deletes", "keeps", "throws"];
 
 /// Length of a generated value in bytes. Merged values consist of several such pieces.
-pub const PIECE: usize = 9;
+pub const PIECE_BYTES: usize = 9;
 
 /// Number of pieces that a merged value keeps, so that it does not grow without bound.
-const PIECES: usize = 6;
+const MAX_PIECES: usize = 6;
 
 /// Returns the decision of `policy` about `siblings`, which are sorted with the newest last. `own`
 /// is a user's function, which replaces the built-in ones in `RESOLVERS`.
-pub fn judge(
+pub fn decide(
     policy: &Policy,
     key: &[u8],
     siblings: &[Entry],
@@ -66,7 +66,7 @@ pub fn shown<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a [u8]> {
     preferred(policy, siblings).and_then(|entry| entry.value.as_deref())
 }
 
-/// Returns the sibling that the policy prefers. Readers see it at once, while [`judge`] may still
+/// Returns the sibling that the policy prefers. Readers see it at once, while [`decide`] may still
 /// wait for stability.
 #[deny(clippy::wildcard_enum_match_arm)]
 fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
@@ -105,12 +105,13 @@ fn resolve(name: &str, siblings: &[Entry]) -> Decision {
     match name {
         "merges" => {
             let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
-            let mut pieces: Vec<&[u8]> = values.flat_map(|value| value.chunks(PIECE)).collect();
+            let mut pieces: Vec<&[u8]> =
+                values.flat_map(|value| value.chunks(PIECE_BYTES)).collect();
             pieces.sort_unstable();
             // Deduplicate: siblings share the pieces of the values that both writers had seen.
             pieces.dedup();
             // Any choice of pieces would do, as long as it does not depend on the node.
-            let skipped = pieces.len().saturating_sub(PIECES);
+            let skipped = pieces.len().saturating_sub(MAX_PIECES);
             Decision::Value(pieces[skipped..].concat())
         }
         "deletes" => Decision::Delete,

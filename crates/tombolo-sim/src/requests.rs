@@ -11,36 +11,36 @@ use tombolo_data::{AtomicOp, ReadWriteSet};
 pub(crate) struct ReceivedRequest {
     pub(crate) table: TableId,
     /// The process that gets the reply.
-    pub(crate) asker: Incarnation,
+    pub(crate) requester: Incarnation,
     pub(crate) request: Request,
     /// The transaction of a long call that has run, and waits for its commit.
-    pub(crate) running: Option<Running>,
+    pub(crate) running: Option<RunningCall>,
 }
 
 /// The transaction of a long call, between its run and its commit.
-pub(crate) struct Running {
-    pub(crate) draft: ReadWriteSet,
-    pub(crate) answer: Result<Vec<u8>, Refused>,
+pub(crate) struct RunningCall {
+    pub(crate) read_write_set: ReadWriteSet,
+    pub(crate) output: Result<Vec<u8>, Refused>,
     pub(crate) time: Millis,
     /// The keys that the procedure read, each with the entry that the core showed at that moment.
     pub(crate) reads: Vec<(u8, Option<Entry>)>,
 }
 
 impl ReceivedRequest {
-    pub(crate) fn new(table: TableId, asker: Incarnation, request: Request) -> ReceivedRequest {
-        ReceivedRequest { table, asker, request, running: None }
+    pub(crate) fn new(table: TableId, requester: Incarnation, request: Request) -> ReceivedRequest {
+        ReceivedRequest { table, requester, request, running: None }
     }
 }
 
 /// A request that the leader has executed, and has not replied to yet.
 #[derive(Clone, Debug)]
-pub struct UnansweredRequest {
+pub struct PendingReply {
     pub(crate) table: TableId,
-    pub(crate) asker: Incarnation,
+    pub(crate) requester: Incarnation,
     pub(crate) id: RequestId,
     pub(crate) dot: Dot,
-    pub(crate) told: Option<Arc<[u8]>>,
-    pub(crate) lost: bool,
+    pub(crate) payload: Option<Arc<[u8]>>,
+    pub(crate) is_payload_lost: bool,
     pub(crate) attempt: u32,
 }
 
@@ -53,11 +53,11 @@ pub struct RequestState {
     /// The operation, if the request has only one.
     pub(crate) operation: Option<AtomicOp>,
     /// The commands, if the request is that of a database's client.
-    pub(crate) work: Option<ClientBatch>,
+    pub(crate) batch: Option<ClientBatch>,
     /// The reply payload of each execution, by the dot of its last write.
-    pub(crate) answers: BTreeMap<Dot, Arc<[u8]>>,
+    pub(crate) payloads: BTreeMap<Dot, Arc<[u8]>>,
     /// The writes that executed the request, each with the process that made it.
-    pub carried: Vec<(Dot, usize)>,
+    pub executed_by: Vec<(Dot, usize)>,
     /// The reply that the client got.
     pub(crate) reply: Option<Reply>,
 }

@@ -26,7 +26,7 @@ pub struct Failure {
 
 /// Result of a schedule.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct ScheduleResult {
     /// The seed of the schedule.
     pub seed: u64,
     /// Statistics of the schedule.
@@ -37,7 +37,7 @@ pub struct Outcome {
 
 /// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database,
 /// every sixteenth a database of streams, and two of 32 have leases. Three of thirteen have sites.
-pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
+pub fn run_seed(seed: u64, steps: usize, traced: bool) -> ScheduleResult {
     run_filtered(seed, steps, traced, InvariantFilter::default())
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn run_filtered(
     steps: usize,
     traced: bool,
     filter: InvariantFilter,
-) -> Outcome {
+) -> ScheduleResult {
     let mut rng = Rng::new(seed);
     let draw = match seed % 16 {
         0 | 4 | 8 | 12 => Config::with_database,
@@ -63,9 +63,9 @@ pub(crate) fn run_filtered(
 }
 
 /// Plays a schedule in a given world.
-pub(crate) fn run_in(mut world: World, seed: u64) -> Outcome {
+pub(crate) fn run_in(mut world: World, seed: u64) -> ScheduleResult {
     let traced = world.trace.is_wanted();
-    world.trace.say(0, &[], || format!("seed {seed}"));
+    world.trace.record(0, &[], || format!("seed {seed}"));
     // After a panic, the world is only read for its trace.
     let played = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         world.play().and_then(|()| world.settle())
@@ -77,7 +77,7 @@ pub(crate) fn run_in(mut world: World, seed: u64) -> Outcome {
         world.trace_state();
     }
     let trace = std::mem::take(&mut world.trace);
-    Outcome {
+    ScheduleResult {
         seed,
         counts: world.counts,
         failure: played.err().map(|violation| Failure { violation, trace }),
@@ -89,7 +89,7 @@ fn of_panic(panic: &(dyn std::any::Any + Send)) -> Violation {
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
     Violation {
         invariant: Invariant::NoPanic,
-        slots: Vec::new(),
+        involved: Vec::new(),
         text: text.unwrap_or_else(|| "something without words".to_string()),
     }
 }

@@ -4,7 +4,7 @@
 //! frames. Most others advance a sync, a tick or a dial, and about one in twenty injects a fault.
 //! [`World::settle_step`] follows each step, and checks the invariants.
 
-use crate::config::{Config, some_alteration};
+use crate::config::{Config, random_alteration};
 use crate::fault::Fault;
 use crate::invariant::{check, is_settled};
 use crate::network::Channel;
@@ -14,7 +14,7 @@ use crate::world::World;
 use tombolo_core::{Event, Kind, TableConfig};
 
 /// Number of rounds in which a cluster without faults must form.
-const WARM_UP: usize = 40;
+const WARM_UP_ROUNDS: usize = 40;
 
 impl World {
     /// Starts the nodes, and plays the random steps.
@@ -29,13 +29,13 @@ impl World {
         self.random_steps(self.config.steps)?;
         // Only plain tables get a blackout: after an alteration or a drop, the state depends on
         // more than the snapshots.
-        let Config { snapshots, altering, disagree, dropping, .. } = self.config;
-        let is_plain = !(altering || disagree || dropping || self.config.rescoping);
-        let Config { calm, expiry, streams, short_of_memory, .. } = self.config;
-        if calm && expiry && !streams && !short_of_memory && self.rng.chance(70) {
+        let Config { snapshots, altering, config_mismatches, dropping, .. } = self.config;
+        let is_plain = !(altering || config_mismatches || dropping || self.config.toggles_zonal);
+        let Config { fault_free, expiry, streams, memory_pressure, .. } = self.config;
+        if fault_free && expiry && !streams && !memory_pressure && self.rng.chance(70) {
             return self.idle_absence();
         }
-        if short_of_memory && !calm && self.rng.chance(50) {
+        if memory_pressure && !fault_free && self.rng.chance(50) {
             return self.heal_at_the_limit();
         }
         if snapshots && is_plain && self.rng.chance(50) { self.black_out() } else { Ok(()) }
@@ -63,9 +63,9 @@ impl World {
                 self.crash(process);
             }
         }
-        self.watch_some();
+        self.random_watcher_step();
         let filter = self.filter;
-        filter.apply(self.found.take().map_or(Ok(()), Err))?;
+        filter.apply(self.violation.take().map_or(Ok(()), Err))?;
         if self.config.leases {
             self.observe_leases();
             self.check_leases()?;
@@ -78,53 +78,54 @@ impl World {
     /// step on.
     fn warm_up(&mut self) -> Checked {
         self.alive().into_iter().for_each(|process| self.discover(process));
-        for _ in 0..WARM_UP {
+        for _ in 0..WARM_UP_ROUNDS {
             self.round()?;
             if is_settled(self) && self.procs[0].writable.contains(&self.database()) {
                 return Ok(());
             }
         }
-        assert!(!self.config.calm, "a cluster without faults does not form");
+        assert!(!self.config.fault_free, "a cluster without faults does not form");
         Ok(())
     }
 
     fn set_up(&mut self) {
-        if let Some(slot) = self.config.slow {
-            self.fault(Fault::SlowPeer, &[slot]);
+        if let Some(node_index) = self.config.slow {
+            self.fault(Fault::SlowPeer, &[node_index]);
         }
-        for slot in 0..self.config.nodes {
+        for node_index in 0..self.config.nodes {
             let bound = self.config.clock_bound();
-            self.clocks[slot].offset = self.rng.between(-bound, bound);
+            self.clocks[node_index].offset = self.rng.between(-bound, bound);
             if self.rng.chance(30) {
-                self.clocks[slot].drift = self.rng.between(-20, 20);
-                self.fault(Fault::ClockDrift, &[slot]);
+                self.clocks[node_index].drift = self.rng.between(-20, 20);
+                self.fault(Fault::ClockDrift, &[node_index]);
             }
             // Two nodes always start, because one alone would test nothing.
-            let starts_all = self.config.is_crowd() || self.config.calm || self.config.leases;
-            if slot < 2 || starts_all || self.rng.chance(60) {
-                self.bring_up(slot);
+            let starts_all =
+                self.config.is_large_cluster() || self.config.fault_free || self.config.leases;
+            if node_index < 2 || starts_all || self.rng.chance(60) {
+                self.bring_up(node_index);
             }
         }
     }
 
     /// Starts a node. It creates some of the tables, and learns of the others from its peers.
-    pub fn bring_up(&mut self, slot: usize) {
+    pub fn bring_up(&mut self, node_index: usize) {
         // Read the list of dropped tables first, because the first step of the new process
         // overwrites it on disk.
-        let dropped = self.disks.dropped.get(&slot).cloned().unwrap_or_default();
-        let process = self.start(slot);
+        let dropped = self.disks.dropped.get(&node_index).cloned().unwrap_or_default();
+        let process = self.start(node_index);
         if self.config.snapshots {
             self.start_from_disk(process, dropped);
         }
         for number in 0..self.config.tables.len() {
-            if self.rng.chance(60) || slot == 0 {
-                self.some_declare(process, number);
+            if self.rng.chance(60) || node_index == 0 {
+                self.random_create(process, number);
             }
         }
         if self.rng.chance(70) {
             self.discover(process);
         } else {
-            self.fault(Fault::LateDiscovery, &[slot]);
+            self.fault(Fault::LateDiscovery, &[node_index]);
             if self.rng.chance(50) {
                 // Simulate partial discovery: one back end has returned an address, and another has
                 // not replied yet.
@@ -136,18 +137,18 @@ impl World {
 
     /// Creates a table as an application does. Sometimes its configuration differs from that of the
     /// other nodes.
-    fn some_declare(&mut self, process: usize, number: usize) {
-        let mut declaration = self.config.tables[number].clone();
-        if self.config.disagree && self.rng.chance(30) {
-            declaration = some_alteration(&mut self.rng, &declaration);
+    fn random_create(&mut self, process: usize, number: usize) {
+        let mut table_config = self.config.tables[number].clone();
+        if self.config.config_mismatches && self.rng.chance(30) {
+            table_config = random_alteration(&mut self.rng, &table_config);
         }
-        self.declare(process, number, declaration);
+        self.create_with(process, number, table_config);
     }
 
     /// Gives a process the addresses of all nodes.
     pub fn discover(&mut self, process: usize) {
         self.procs[process].discovered = true;
-        let addresses = (0..self.config.nodes).map(|slot| format!("n{slot}:1"));
+        let addresses = (0..self.config.nodes).map(|node_index| format!("n{node_index}:1"));
         let addresses = addresses.collect();
         self.event(process, Event::Discovered { addresses, complete: true });
     }
@@ -162,59 +163,59 @@ impl World {
         let alive = self.alive();
         let flapping = self.config.flapping;
         let Some(process) = self.rng.pick(&alive) else {
-            return self.restart_somebody();
+            return self.restart_any_node();
         };
-        if self.rng.below(400) == 0 && !self.config.calm {
-            return self.wild_clock();
+        if self.rng.below(400) == 0 && !self.config.fault_free {
+            return self.toggle_wrong_clock();
         }
-        if self.config.rescoping && !self.config.calm && self.rng.below(100) == 0 {
-            return self.some_rescope(process);
+        if self.config.toggles_zonal && !self.config.fault_free && self.rng.below(100) == 0 {
+            return self.toggle_zonal(process);
         }
         if self.config.dropping && self.rng.below(200) == 0 {
-            return self.some_drop(process);
+            return self.random_drop(process);
         }
-        if self.config.database && !self.config.calm && self.rng.below(100) == 0 {
+        if self.config.database && !self.config.fault_free && self.rng.below(100) == 0 {
             return self.isolate(process);
         }
         if self.config.snapshots && self.rng.chance(4) {
-            return self.some_snapshot(process);
+            return self.random_snapshot_step(process);
         }
         match self.rng.below(1000) {
-            0..190 if self.config.streams => self.some_stream_step(process),
-            0..190 if self.config.database => self.some_client(process),
-            0..190 if self.config.leases => self.some_lease_client(process),
-            0..90 if self.config.serial => self.some_request(process),
-            0..190 => self.some_write(process),
-            190..570 => self.some_delivery(),
-            570..690 => self.some_answer(),
+            0..190 if self.config.streams => self.random_stream_step(process),
+            0..190 if self.config.database => self.random_client_step(process),
+            0..190 if self.config.leases => self.random_lease_step(process),
+            0..90 if self.config.atomic_operations => self.random_request(process),
+            0..190 => self.random_write(process),
+            190..570 => self.random_delivery(),
+            570..690 => self.random_response_step(),
             690..740 => drop(self.finish(process)),
-            740..760 => self.upkeep(process, 1),
-            760..870 => self.some_tick(process),
-            870..930 => self.some_dial(),
-            930..945 => self.some_resume(),
-            945.. if self.config.calm => self.some_delay(process),
-            945.. if self.config.short_losses && self.rng.chance(30) => self.some_loss(),
-            945.. if self.rng.below(50) < flapping => self.some_network_fault(),
-            _ => self.some_other_fault(process),
+            740..760 => self.collect_garbage(process, 1),
+            760..870 => self.random_tick(process),
+            870..930 => self.random_dial(),
+            930..945 => self.random_resume(),
+            945.. if self.config.fault_free => self.random_delay(process),
+            945.. if self.config.short_losses && self.rng.chance(30) => self.random_link_loss(),
+            945.. if self.rng.below(50) < flapping => self.random_network_fault(),
+            _ => self.random_other_fault(process),
         }
     }
 
     /// Draws a client's next write.
-    pub fn wanted(&mut self, process: usize) -> PlannedWrite {
+    pub fn draw_write(&mut self, process: usize) -> PlannedWrite {
         let number = self.rng.below(self.config.tables.len());
         let letter = b'a' + self.rng.below(self.config.keys) as u8;
         let delete = self.rng.chance(35);
-        let now = self.local(process);
-        let short = self.config.expiry && self.rng.chance(35);
-        let expires = short.then(|| now.plus(self.rng.below(120) as u64));
-        let declared = &self.config.tables[number];
-        let bag = declared.kind == Kind::Bag;
-        let per = declared.policy.per().is_some();
+        let now = self.refresh_time(process);
+        let has_ttl = self.config.expiry && self.rng.chance(35);
+        let expires = has_ttl.then(|| now.plus(self.rng.below(120) as u64));
+        let table_config = &self.config.tables[number];
+        let bag = table_config.kind == Kind::Bag;
+        let per = table_config.policy.per().is_some();
         // In a bag, the stored key also contains the value, or the field of the value that `per`
         // names.
         let object = b'0' + self.rng.below(3) as u8;
         let key: Box<[u8]> = if bag { [letter, object].into() } else { [letter].into() };
-        let value = if bag && !per { vec![object] } else { self.some_value() };
+        let value = if bag && !per { vec![object] } else { self.random_value() };
         PlannedWrite {
             table: self.table_id(process, number),
             key,
@@ -224,7 +225,7 @@ impl World {
     }
 
     /// Draws a value: a version byte and the number of the write. Some writes have equal values.
-    fn some_value(&mut self) -> Vec<u8> {
+    fn random_value(&mut self) -> Vec<u8> {
         if !self.config.values.is_empty() {
             let at = self.rng.below(self.config.values.len());
             return self.config.values[at].clone();
@@ -236,73 +237,73 @@ impl World {
         value
     }
 
-    pub(crate) fn some_write(&mut self, process: usize) {
+    pub(crate) fn random_write(&mut self, process: usize) {
         let wrote = if self.rng.chance(15) {
-            self.some_batch(process)
+            self.random_batch(process)
         } else {
-            let wanted = self.wanted(process);
-            let renews = self.config.expiry && wanted.value.is_some() && self.rng.chance(30);
-            renews && self.renew(process, wanted.table, &wanted.key, wanted.expires)
+            let wanted = self.draw_write(process);
+            let updates_ttl = self.config.expiry && wanted.value.is_some() && self.rng.chance(30);
+            updates_ttl && self.update_ttl(process, wanted.table, &wanted.key, wanted.expires)
                 || self.write(process, &wanted)
         };
         // Only the leader writes to an ordered table.
         if !wrote && self.config.tables.iter().any(TableConfig::is_leased) {
-            self.some_request(process);
+            self.random_request(process);
         }
     }
 
-    fn some_delivery(&mut self) {
+    fn random_delivery(&mut self) {
         let mut ready = std::mem::take(&mut self.ready);
         let procs = &self.procs;
-        self.network.ready(self.now, |process| procs[process].slot, &mut ready);
-        let slow = |channel: &Channel| Some(procs[channel.to].slot) == self.config.slow;
+        self.network.ready(self.now, |process| procs[process].node_index, &mut ready);
+        let slow = |channel: &Channel| Some(procs[channel.to].node_index) == self.config.slow;
         let picked = self.rng.pick(&ready);
         if let Some(channel) = picked.filter(|channel| !slow(channel) || self.rng.chance(12)) {
-            let most = [1, 1, 2, 5][self.rng.below(4)];
-            self.deliver(channel, most);
+            let limit = [1, 1, 2, 5][self.rng.below(4)];
+            self.deliver(channel, limit);
         }
         self.ready = ready;
     }
 
-    fn some_tick(&mut self, process: usize) {
+    fn random_tick(&mut self, process: usize) {
         let is_disturbed = self.rng.chance(20) && !self.config.database;
-        let between = is_disturbed.then(|| (self.rng.below(6), self.wanted(process)));
+        let between = is_disturbed.then(|| (self.rng.below(6), self.draw_write(process)));
         self.tick(process, between);
     }
 
-    fn some_answer(&mut self) {
-        let answering = self.answering();
-        if let Some((process, to)) = self.rng.pick(&answering) {
-            self.answer(process, to);
+    fn random_response_step(&mut self) {
+        let pending_responses = self.pending_responses();
+        if let Some((process, to)) = self.rng.pick(&pending_responses) {
+            self.respond_step(process, to);
         }
     }
 
     /// Returns the pairs of processes, responder first, that have a sync response under way.
-    pub fn answering(&self) -> Vec<(usize, usize)> {
-        let mut answering = Vec::new();
+    pub fn pending_responses(&self) -> Vec<(usize, usize)> {
+        let mut pending_responses = Vec::new();
         for link in self.network.links() {
             for side in 0..2 {
                 let process = link.ends[side];
                 let to = link.ends[1 - side];
                 let to_id = self.procs[to].incarnation;
                 let tables = self.procs[process].node.tables();
-                let scans = |id| tables.look(id, |t| t.is_responding(to_id)) == Some(true);
+                let scans = |id| tables.with_table(id, |t| t.is_responding(to_id)) == Some(true);
                 if link.up[side] && tables.ids().into_iter().any(scans) {
-                    answering.push((process, to));
+                    pending_responses.push((process, to));
                 }
             }
         }
-        answering
+        pending_responses
     }
 
-    fn some_dial(&mut self) {
-        if !self.attempts.is_empty() {
-            let attempt = self.rng.below(self.attempts.len());
+    fn random_dial(&mut self) {
+        if !self.pending_dials.is_empty() {
+            let attempt = self.rng.below(self.pending_dials.len());
             self.resolve_dial(attempt);
         }
     }
 
-    fn some_resume(&mut self) {
+    fn random_resume(&mut self) {
         let drained = self.drained();
         if let Some((process, peer)) = self.rng.pick(&drained) {
             self.resume(process, peer);
@@ -315,7 +316,7 @@ impl World {
         (a, b)
     }
 
-    fn some_network_fault(&mut self) {
+    fn random_network_fault(&mut self) {
         let (a, b) = self.two_nodes();
         let broken = self.broken_ends();
         match self.rng.below(10) {

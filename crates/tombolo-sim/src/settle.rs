@@ -3,7 +3,7 @@
 //!
 //! The simulator heals the network, resumes paused tables, corrects the clocks, and in most
 //! schedules restarts the nodes that are down. It then plays rounds until nothing changes any more,
-//! and checks the final invariants. If the cluster does not settle within `ROUNDS`, those checks
+//! and checks the final invariants. If the cluster does not settle within `SETTLE_ROUNDS`, those checks
 //! fail, and so report the liveness bug.
 
 use crate::coverage::Situation;
@@ -16,47 +16,47 @@ use tombolo_core::Policy;
 
 /// Number of rounds, each of ten milliseconds, in which the cluster must settle. It is several
 /// times the sum of the longest pauses between dials, reports and syncs.
-const ROUNDS: usize = 1_200;
+const SETTLE_ROUNDS: usize = 1_200;
 
 /// Number of rounds after which an operator decides the blocked merges.
 const OPERATOR_ROUNDS: usize = 100;
 
 /// Largest number of frames in a round. A scan of the production store has 256 steps, each of which
 /// may send a frame, and a dozen nodes sync with each other.
-const FRAMES: usize = 100_000;
+const MAX_FRAMES_PER_ROUND: usize = 100_000;
 
 impl World {
     /// Marks the end of the faults, and gives every sync the memory that it needs.
-    fn begin_ending(&mut self) {
-        self.ending = true;
+    fn begin_end_phase(&mut self) {
+        self.in_end_phase = true;
         self.procs.iter().for_each(|process| process.node.tables().limit.set(None));
     }
 
     /// Repairs all faults, lets time pass until the cluster has settled, and checks the final
     /// invariants.
     pub fn settle(&mut self) -> Checked {
-        self.begin_ending();
+        self.begin_end_phase();
         if !self.network.cut.is_empty() {
             let filter = self.filter;
             filter.apply(self.await_leaders())?;
         }
         self.network.cut.clear();
-        for slot in 0..self.config.nodes {
-            if self.current[slot].is_none() && self.config.restarts_all_at_end {
-                self.restart(slot);
+        for node_index in 0..self.config.nodes {
+            if self.current[node_index].is_none() && self.config.restarts_all_at_end {
+                self.restart(node_index);
             }
         }
         for process in self.alive() {
             // An operator stops the older of two processes with the same node name, because every
             // peer that is linked to the older one refuses the newer one.
-            let twin = self.current[self.procs[process].slot] != Some(process);
-            if twin {
+            let is_duplicate = self.current[self.procs[process].node_index] != Some(process);
+            if is_duplicate {
                 self.crash(process);
                 continue;
             }
             // No peer refuses the process's name any more, so clear that state, as a timeout would
             // in production.
-            self.tell_taken(process, false);
+            self.notify_name_taken(process, false);
             if !self.procs[process].discovered {
                 self.discover(process);
             }
@@ -72,16 +72,16 @@ impl World {
             wrong = wrong.max(clock.wrong.unsigned_abs());
             clock.wrong = 0;
         }
-        self.trace.say(self.now, &[], || "everything is healed".to_string());
+        self.trace.record(self.now, &[], || "everything is healed".to_string());
         // Wait long enough for every expired record to be removed.
         let earliest = self.now + 150 + 2 * self.config.max_drift + wrong;
         // Number of consecutive rounds in which the cluster was settled.
         let mut quiet = 0;
-        for round in 1..=ROUNDS {
+        for round in 1..=SETTLE_ROUNDS {
             self.round()?;
             self.forget_dropped();
             if round % OPERATOR_ROUNDS == 0 {
-                self.decide_all();
+                self.decide_blocked_merges();
             }
             let is_quiet = self.now > earliest && self.has_settled();
             quiet = if is_quiet { quiet + 1 } else { 0 };
@@ -129,7 +129,7 @@ impl World {
     fn note_conflict_logs(&mut self) {
         let noted = |process: &Process| {
             let tables = process.node.tables();
-            let entries = |id| tables.look(id, |t| t.conflict_log().noted()).unwrap_or(0);
+            let entries = |id| tables.with_table(id, |t| t.conflict_log().noted()).unwrap_or(0);
             tables.ids().into_iter().any(|id| entries(id) > 0)
         };
         if self.procs.iter().any(noted) {
@@ -138,16 +138,16 @@ impl World {
     }
 
     /// Decides about the merges that wait for an operator, on one node at a time.
-    fn decide_all(&mut self) {
+    fn decide_blocked_merges(&mut self) {
         for process in self.alive() {
             for number in 0..self.config.tables.len() {
                 let name = World::table_name(number);
                 let table = self.table_id(process, number);
-                let declared = self.procs[process].node.tables().declared(table);
+                let table_config = self.procs[process].node.tables().config_of(table);
                 // `larger_side_wins` has to decide without an operator.
-                let by_itself = declared.is_none_or(|d| d.policy == Policy::LargerSideWins);
+                let by_itself = table_config.is_none_or(|d| d.policy == Policy::LargerSideWins);
                 let choose = self.rng.chance(30);
-                if !by_itself && self.decide(process, &name, choose) {
+                if !by_itself && self.decide_merge(process, &name, choose) {
                     return;
                 }
             }
@@ -163,7 +163,7 @@ impl World {
         for process in self.alive() {
             self.tick(process, None);
             self.settle_step()?;
-            self.upkeep(process, usize::MAX);
+            self.collect_garbage(process, usize::MAX);
             self.settle_step()?;
         }
         self.drain()
@@ -171,14 +171,16 @@ impl World {
 
     /// Delivers all frames that are not blocked, in random order.
     pub fn drain(&mut self) -> Checked {
-        for _ in 0..FRAMES {
+        for _ in 0..MAX_FRAMES_PER_ROUND {
             if !self.drain_one() {
                 return Ok(());
             }
             self.settle_step()?;
         }
-        let text = format!("{FRAMES} frames arrived at one moment, and more are on their way");
-        Err(Violation { invariant: Invariant::MessagesQuiesce, slots: Vec::new(), text })
+        let text = format!(
+            "{MAX_FRAMES_PER_ROUND} frames arrived at one moment, and more are on their way"
+        );
+        Err(Violation { invariant: Invariant::MessagesQuiesce, involved: Vec::new(), text })
     }
 
     /// Plays one pending event that is not blocked. Returns false if there is none.
@@ -187,7 +189,7 @@ impl World {
             self.close_end(*process, *peer);
             return true;
         }
-        if !self.attempts.is_empty() {
+        if !self.pending_dials.is_empty() {
             self.resolve_dial(0);
             return true;
         }
@@ -197,19 +199,19 @@ impl World {
         }
         let mut ready: Vec<Channel> = Vec::new();
         let procs = &self.procs;
-        self.network.ready(self.now, |process| procs[process].slot, &mut ready);
-        let answering = self.answering();
+        self.network.ready(self.now, |process| procs[process].node_index, &mut ready);
+        let pending_responses = self.pending_responses();
         // The one extra choice, beyond frames and responses, stands for finishing a sync.
-        let choice = self.rng.below(ready.len() + answering.len() + 1);
+        let choice = self.rng.below(ready.len() + pending_responses.len() + 1);
         if choice < ready.len() {
             self.deliver(ready[choice], 5);
             return true;
         }
-        if let Some((process, to)) = answering.get(choice - ready.len()) {
-            self.answer(*process, *to);
+        if let Some((process, to)) = pending_responses.get(choice - ready.len()) {
+            self.respond_step(*process, *to);
             return true;
         }
         let finished = self.alive().into_iter().any(|process| self.finish(process));
-        finished || !ready.is_empty() || !answering.is_empty()
+        finished || !ready.is_empty() || !pending_responses.is_empty()
     }
 }

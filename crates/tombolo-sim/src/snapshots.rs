@@ -5,7 +5,7 @@
 //! newest snapshot, but sometimes an older one, an unfinished one, or none.
 
 use crate::coverage::Situation;
-use crate::disk::{Recording, Snapshot, TableState};
+use crate::disk::{OpenSnapshot, Snapshot, TableState};
 use crate::tables::SimTable;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
@@ -15,11 +15,11 @@ use tombolo_wire::{Frame, MAX_FRAME};
 
 /// Number of snapshots that are kept for each table of a node. The older ones stand for a disk that
 /// was restored from a backup.
-const KEPT: usize = 4;
+const KEPT_SNAPSHOTS: usize = 4;
 
 impl World {
     /// Writes a few steps of a random table's snapshot, or begins one.
-    pub(crate) fn some_snapshot(&mut self, process: usize) {
+    pub(crate) fn random_snapshot_step(&mut self, process: usize) {
         let ids = self.procs[process].node.tables().ids();
         let Some(id) = self.rng.pick(&ids) else { return };
         // Write only a few steps at a time, so that client writes interleave with the snapshot.
@@ -34,30 +34,31 @@ impl World {
     /// Writes the list of dropped tables to the node's disk.
     pub(crate) fn record_dropped(&mut self, process: usize) {
         let me = &self.procs[process];
-        self.disks.dropped.insert(me.slot, me.node.dropped());
+        self.disks.dropped.insert(me.node_index, me.node.dropped());
     }
 
     /// Writes one step of a snapshot.
     fn record(&mut self, process: usize, id: TableId) {
         // A disk belongs to the node, and outlives its processes.
-        let key = (self.procs[process].slot, id);
+        let key = (self.procs[process].node_index, id);
         // A snapshot that an earlier process began stays incomplete, and this process starts a new
         // one.
         let open = self.disks.open.get(&key).is_some_and(|open| open.process == process);
-        let declared = self.procs[process].node.declared(id);
-        let Some(Message::Declare { name, config: declaration, history: epochs }) = declared else {
+        let message = self.procs[process].node.declared(id);
+        let Some(Message::Declare { name, config: table_config, history }) = message else {
             return;
         };
         if !open {
-            if self.procs[process].look(id, |t| t.is_consistent()) != Some(true) {
+            if self.procs[process].with_table(id, |t| t.is_consistent()) != Some(true) {
                 return;
             }
-            let members = self.procs[process].node.nodes().to_gossip();
-            let begin =
-                |t: &mut SimTable| (tombolo_store::SnapshotStream::begin(t, usize::MAX), held(t));
-            let Some((rest, moment)) = self.procs[process].look(id, begin) else { return };
-            let snapshot = Snapshot { name, declaration, epochs, members, frames: Vec::new() };
-            self.disks.open.insert(key, Recording { process, snapshot, rest, moment });
+            let nodes = self.procs[process].node.nodes().to_gossip();
+            let begin = |t: &mut SimTable| {
+                (tombolo_store::SnapshotStream::begin(t, usize::MAX), state_of(t))
+            };
+            let Some((rest, state)) = self.procs[process].with_table(id, begin) else { return };
+            let snapshot = Snapshot { name, table_config, history, nodes, frames: Vec::new() };
+            self.disks.open.insert(key, OpenSnapshot { process, snapshot, rest, state });
             return;
         }
         let Some(recording) = self.disks.open.get_mut(&key) else { return };
@@ -71,17 +72,19 @@ impl World {
 
     /// Completes a snapshot, and checks that it equals its table at its beginning.
     fn recorded(&mut self, key: (usize, TableId)) {
-        let Some(Recording { snapshot, moment, .. }) = self.disks.open.remove(&key) else { return };
+        let Some(OpenSnapshot { snapshot, state, .. }) = self.disks.open.remove(&key) else {
+            return;
+        };
         let saved = saved(&snapshot);
-        if saved != moment {
-            let text = format!("the snapshot is {saved:?}, and the table was {moment:?}");
+        if saved != state {
+            let text = format!("the snapshot is {saved:?}, and the table was {state:?}");
             let invariant = Invariant::SnapshotIsOneMoment;
-            self.found.get_or_insert(Violation { invariant, slots: vec![key.0], text });
+            self.violation.get_or_insert(Violation { invariant, involved: vec![key.0], text });
         }
-        self.trace.say(self.now, &[key.0], || format!("has a snapshot of {}", snapshot.name));
+        self.trace.record(self.now, &[key.0], || format!("has a snapshot of {}", snapshot.name));
         let kept = self.disks.complete.entry(key).or_default();
         kept.push(snapshot);
-        if kept.len() > KEPT {
+        if kept.len() > KEPT_SNAPSHOTS {
             kept.remove(0);
         }
     }
@@ -90,12 +93,13 @@ impl World {
     /// snapshot of each table. With `damaged_disks` it may be an older one, the beginning of an
     /// incomplete one, or none.
     pub(crate) fn start_from_disk(&mut self, process: usize, dropped: Vec<Dropped>) {
-        let slot = self.procs[process].slot;
+        let node_index = self.procs[process].node_index;
         // Restore the drops first, so that no dropped table is loaded.
         let effects = self.procs[process].node.restore_dropped(dropped);
         self.carry_out(process, effects);
         let keys = self.disks.complete.keys().chain(self.disks.open.keys());
-        let keys: BTreeSet<(usize, TableId)> = keys.filter(|key| key.0 == slot).copied().collect();
+        let keys: BTreeSet<(usize, TableId)> =
+            keys.filter(|key| key.0 == node_index).copied().collect();
         for key in keys {
             let cut = self.disks.open.remove(&key).map(|open| open.snapshot);
             let kept = self.disks.complete.get(&key).cloned().unwrap_or_default();
@@ -117,16 +121,16 @@ impl World {
     }
 
     fn restore(&mut self, process: usize, id: TableId, snapshot: Snapshot) {
-        self.local(process);
-        let now = self.steady();
-        let slot = self.procs[process].slot;
+        self.refresh_time(process);
+        let now = self.monotonic();
+        let node_index = self.procs[process].node_index;
         if let Some(blackout) = &mut self.disks.blackout {
-            blackout.moments.entry(id).or_default().push(saved(&snapshot));
+            blackout.states.entry(id).or_default().push(saved(&snapshot));
         }
-        let Snapshot { name, declaration, epochs, members, frames } = snapshot;
-        let is_zonal = declaration.is_zonal();
+        let Snapshot { name, table_config, history, nodes, frames } = snapshot;
+        let is_zonal = table_config.is_zonal();
         let node = &mut self.procs[process].node;
-        let restored = node.restore(now, &name, declaration, epochs, &members);
+        let restored = node.restore(now, &name, table_config, history, &nodes);
         if let Err(CreateTableError::Dropped(_)) = restored {
             return;
         }
@@ -137,17 +141,20 @@ impl World {
         let mut came = ReplayStep::More;
         for frame in frames {
             let body = decode(&frame);
-            came =
-                self.procs[process].look(id, |t| t.replay(now, body)).expect("it was made above");
+            came = self.procs[process]
+                .with_table(id, |t| t.replay(now, body))
+                .expect("it was made above");
             if came == ReplayStep::Refused {
                 break;
             }
         }
         // After an incomplete replay the entries stay, but `seen` does not advance (rule "Syncs").
-        self.procs[process].look(id, |t| t.drop_replay());
+        self.procs[process].with_table(id, |t| t.drop_replay());
         // No reader has seen the steps of the replay.
-        self.procs[process].look(id, |t| t.store_mut().take_steps());
-        self.trace.say(self.now, &[slot], || format!("starts from a snapshot of {name}: {came:?}"));
+        self.procs[process].with_table(id, |t| t.store_mut().take_steps());
+        self.trace.record(self.now, &[node_index], || {
+            format!("starts from a snapshot of {name}: {came:?}")
+        });
         if matches!(came, ReplayStep::Complete(report) if report.brought > 0) {
             self.cover(Situation::FromSnapshot);
         }
@@ -155,32 +162,32 @@ impl World {
 }
 
 /// Returns the state of a table, by the reference store.
-fn held(table: &SimTable) -> TableState {
+fn state_of(table: &SimTable) -> TableState {
     let mut entries = Vec::new();
     table.store().each(&mut |key, entry| entries.push((key.into(), entry.to_entry())));
     entries.sort_by_key(|(_, entry)| entry.dot);
-    TableState { seen: table.seen(), removed_ahead: table.origins().pending_removals(), entries }
+    TableState { seen: table.seen(), pending_removals: table.origins().pending_removals(), entries }
 }
 
 /// Returns the state that a snapshot holds.
 fn saved(snapshot: &Snapshot) -> TableState {
-    let mut moment = TableState::default();
+    let mut state = TableState::default();
     for frame in &snapshot.frames {
         match decode(frame) {
-            SyncBody::Begin(begin) => moment.seen = begin.seen.into_iter().collect(),
+            SyncBody::Begin(begin) => state.seen = begin.seen.into_iter().collect(),
             SyncBody::Chunk(chunk) => {
                 let chunk = chunk.without_pages::<tombolo_store::ConcurrentStore>();
                 for ChunkKey { key, entries, .. } in chunk.expect("it is intact").into_owned().keys
                 {
-                    moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
+                    state.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
                 }
             }
-            SyncBody::End(end) => moment.removed_ahead = end.pending_removals,
+            SyncBody::End(end) => state.pending_removals = end.pending_removals,
             other => panic!("a snapshot has {other:?}"),
         }
     }
-    moment.entries.sort_by_key(|(_, entry)| entry.dot);
-    moment
+    state.entries.sort_by_key(|(_, entry)| entry.dot);
+    state
 }
 
 fn encode(table: TableId, body: SyncBody) -> Vec<u8> {

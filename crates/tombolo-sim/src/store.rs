@@ -23,11 +23,11 @@ use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 ///
 /// The core and the data types read the production store, and the invariants the reference store.
 pub struct SimStore {
-    pub(crate) shipped: ConcurrentStore,
+    pub(crate) production: ConcurrentStore,
     reference: BTreeStore,
     /// True if syncs scan the production store. Otherwise they scan the reference store, which
     /// takes several steps even for a few keys.
-    walks_shipped: bool,
+    scans_production_store: bool,
     /// The changes of a direct transaction. `None` outside of one.
     journal: Option<Vec<SavedKey>>,
     /// The situations that the store has reached, and that are not counted yet.
@@ -38,7 +38,7 @@ pub struct SimStore {
 }
 
 /// One change of a record.
-pub(crate) struct Exchange {
+pub(crate) struct RecordChange {
     pub(crate) removed: Vec<Dot>,
     pub(crate) added: Option<Dot>,
 }
@@ -47,14 +47,14 @@ pub(crate) struct Exchange {
 /// readers.
 #[derive(Default)]
 struct Steps {
-    shown: Vec<Vec<Exchange>>,
+    shown: Vec<Vec<RecordChange>>,
     /// The changes of the open batch. `None` outside of a batch.
-    batch: Option<Vec<Exchange>>,
+    batch: Option<Vec<RecordChange>>,
 }
 
 impl Steps {
     /// Adds changes that readers see at once: now, or at the commit of the open batch.
-    fn add(&mut self, exchanges: Vec<Exchange>) {
+    fn add(&mut self, exchanges: Vec<RecordChange>) {
         match &mut self.batch {
             Some(batch) => batch.extend(exchanges),
             None => self.shown.push(exchanges),
@@ -67,16 +67,16 @@ type SavedKey = (Box<[u8]>, Vec<Entry>);
 
 impl SimStore {
     /// Returns an empty store, and the handle by which transactions read it.
-    pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
-        let (shipped, reader) = TableMemory::open(KeyOrder::Hashed, 0);
+    pub(crate) fn open(scans_production_store: bool) -> (SimStore, Reader) {
+        let (production, reader) = TableMemory::open(KeyOrder::Hashed, 0);
         let reference = BTreeStore::default();
         let situations = Vec::new();
         let steps = Steps::default();
         (
             SimStore {
-                shipped,
+                production,
                 reference,
-                walks_shipped,
+                scans_production_store,
                 journal: None,
                 situations,
                 changes: 0,
@@ -87,7 +87,7 @@ impl SimStore {
     }
 
     /// Takes the steps that readers have seen since the last call, the oldest first.
-    pub(crate) fn take_steps(&mut self) -> Vec<Vec<Exchange>> {
+    pub(crate) fn take_steps(&mut self) -> Vec<Vec<RecordChange>> {
         std::mem::take(&mut self.steps.shown)
     }
 
@@ -99,33 +99,33 @@ impl SimStore {
 
 impl AsMut<Arrivals> for SimStore {
     fn as_mut(&mut self) -> &mut Arrivals {
-        self.shipped.as_mut()
+        self.production.as_mut()
     }
 }
 
 impl Borrow<ConcurrentStore> for SimStore {
     fn borrow(&self) -> &ConcurrentStore {
-        &self.shipped
+        &self.production
     }
 }
 
 impl BorrowMut<ConcurrentStore> for SimStore {
     fn borrow_mut(&mut self) -> &mut ConcurrentStore {
-        &mut self.shipped
+        &mut self.production
     }
 }
 
 impl OpenKeys for SimStore {
     fn open(&mut self, key: &[u8], now: Millis) -> KeyView<'_> {
-        self.shipped.open(key, now)
+        self.production.open(key, now)
     }
 
     fn open_collection(&mut self, key: &[u8], now: Millis) -> Option<&dyn Collection> {
-        self.shipped.open_collection(key, now)
+        self.production.open_collection(key, now)
     }
 
     fn note_use_of_string(&mut self, key: &[u8]) {
-        self.shipped.note_use_of_string(key);
+        self.production.note_use_of_string(key);
     }
 }
 
@@ -133,7 +133,7 @@ impl OpenKeys for SimStore {
 /// production store finds a record by its role and name, and the reference store by its encoded
 /// key.
 struct CheckedCursor<'s, C> {
-    shipped: C,
+    production: C,
     reference: &'s mut BTreeStore,
     journal: &'s mut Option<Vec<SavedKey>>,
     changes: &'s mut u64,
@@ -159,7 +159,7 @@ fn cross_off(expected: &mut Vec<Entry>, version: &EntryRef<'_>) {
 impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
     fn versions(&self, record: &RecordKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
         let mut expected = sorted_entries(&*self.reference, record.encoded);
-        self.shipped.versions(record, &mut |version| {
+        self.production.versions(record, &mut |version| {
             cross_off(&mut expected, &version);
             see(version);
         });
@@ -181,16 +181,16 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
             cross_off(&mut expected, version);
             takes(version).then(|| gone.push(version.dot)).is_some()
         };
-        self.shipped.exchange(record, checked, new);
+        self.production.exchange(record, checked, new);
         assert!(expected.is_empty(), "the store passes all entries of the key");
         self.reference.exchange(record, |version| gone.contains(&version.dot), new);
         *self.changes += 1;
-        let exchange = Exchange { removed: gone, added: new.map(|entry| entry.dot) };
+        let exchange = RecordChange { removed: gone, added: new.map(|entry| entry.dot) };
         self.steps.add(vec![exchange]);
     }
 
     fn adopt(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
-        if !self.shipped.adopt(page, records) {
+        if !self.production.adopt(page, records) {
             self.situations.push(Situation::PageMergedByRecord);
             return false;
         }
@@ -199,8 +199,10 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
             self.reference.exchange(&RecordKey::string(key), is_replaced, Some(entry));
             self.versions(&ConcurrentStore::locate(key), &mut |_| ());
         }
-        let added =
-            |(_, entry): (_, EntryRef<'_>)| Exchange { removed: vec![], added: Some(entry.dot) };
+        let added = |(_, entry): (_, EntryRef<'_>)| RecordChange {
+            removed: vec![],
+            added: Some(entry.dot),
+        };
         self.steps.add(records.iter().map(added).collect());
         self.situations.push(Situation::PageAdopted);
         *self.changes += 1;
@@ -210,7 +212,7 @@ impl<C: KeyCursor> KeyCursor for CheckedCursor<'_, C> {
 
 impl Store for SimStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.shipped.entries(key, see);
+        self.production.entries(key, see);
     }
 
     fn locate(encoded: &[u8]) -> RecordKey<'_> {
@@ -218,9 +220,9 @@ impl Store for SimStore {
     }
 
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's {
-        let SimStore { shipped, reference, journal, changes, situations, steps, .. } = self;
+        let SimStore { production, reference, journal, changes, situations, steps, .. } = self;
         CheckedCursor {
-            shipped: shipped.open_key(key),
+            production: production.open_key(key),
             reference,
             journal,
             changes,
@@ -232,23 +234,23 @@ impl Store for SimStore {
     fn begin(&mut self, kind: BatchKind) {
         self.journal = (kind == BatchKind::Direct).then(Vec::new);
         self.steps.batch = Some(Vec::new());
-        self.shipped.begin(kind);
+        self.production.begin(kind);
     }
 
     fn can_roll_back(&self) -> bool {
-        self.shipped.can_roll_back()
+        self.production.can_roll_back()
     }
 
     fn note_change(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.shipped.note_change(key, value);
+        self.production.note_change(key, value);
     }
 
     fn savepoint(&self) -> usize {
-        self.shipped.savepoint()
+        self.production.savepoint()
     }
 
     fn roll_back(&mut self, savepoint: usize) {
-        self.shipped.roll_back(savepoint);
+        self.production.roll_back(savepoint);
         self.steps.batch.iter_mut().for_each(|batch| batch.truncate(savepoint));
         let undone = self.journal.as_mut().expect("the transaction is direct").split_off(savepoint);
         self.situations.extend((!undone.is_empty()).then_some(Situation::DirectRollback));
@@ -259,9 +261,9 @@ impl Store for SimStore {
             entries.iter().for_each(|it| cursor.exchange(&record, |_| false, Some(it.as_ref())));
         }
         for (key, _) in &undone {
-            let shipped = sorted_entries(&self.shipped, key);
+            let production = sorted_entries(&self.production, key);
             let reference = sorted_entries(&self.reference, key);
-            assert_eq!(shipped, reference, "a rollback restores the entries of each key");
+            assert_eq!(production, reference, "a rollback restores the entries of each key");
         }
     }
 
@@ -271,7 +273,7 @@ impl Store for SimStore {
         self.situations.extend((!keys.is_empty()).then_some(Situation::DirectCommit));
         self.situations.extend((keys.len() > 1).then_some(Situation::DirectCommitOfSeveralKeys));
         self.steps.shown.extend(self.steps.batch.take());
-        self.shipped.commit();
+        self.production.commit();
     }
 
     fn walk(
@@ -279,8 +281,8 @@ impl Store for SimStore {
         from: &WalkCursor,
         see: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<WalkCursor> {
-        if self.walks_shipped {
-            self.shipped.walk(from, see)
+        if self.scans_production_store {
+            self.production.walk(from, see)
         } else {
             self.reference.walk(from, see)
         }
@@ -292,8 +294,8 @@ impl Store for SimStore {
         offer: &mut dyn FnMut(&dyn StoredPage) -> PageChoice,
         see: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<WalkCursor> {
-        if self.walks_shipped {
-            self.shipped.walk_pages(from, offer, see)
+        if self.scans_production_store {
+            self.production.walk_pages(from, offer, see)
         } else {
             self.reference.walk(from, see)
         }
@@ -308,79 +310,79 @@ impl Store for SimStore {
     }
 
     fn walk_key(&self, key: &[u8], see: &mut EntryVisitor<'_>) -> ControlFlow<()> {
-        self.shipped.walk_key(key, see)
+        self.production.walk_key(key, see)
     }
 
     fn growth(&self, changes: &[Replacement<'_>], structure: &mut dyn FnMut(&[u8], i64)) -> i64 {
-        self.shipped.growth(changes, structure)
+        self.production.growth(changes, structure)
     }
 
     fn range_tombstones(&self) -> &BTreeSet<Box<[u8]>> {
-        self.shipped.range_tombstones()
+        self.production.range_tombstones()
     }
 
-    fn tombstone_range(&self, marker: &[u8]) -> VersionVector {
-        self.shipped.tombstone_range(marker)
+    fn tombstone_range(&self, range_tombstone: &[u8]) -> VersionVector {
+        self.production.tombstone_range(range_tombstone)
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
-        self.shipped.is_cleared(key, entry)
+        self.production.is_cleared(key, entry)
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
-        self.shipped.may_hide_others(key)
+        self.production.may_hide_others(key)
     }
 
     fn key_gaining_from<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
-        self.shipped.key_gaining_from(key, value)
+        self.production.key_gaining_from(key, value)
     }
 
     fn ttl_record_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        self.shipped.ttl_record_of(key)
+        self.production.ttl_record_of(key)
     }
 
     fn ttl_record_showing(
         &self,
-        lifetime: &[u8],
-        member: &EntryRef<'_>,
+        ttl_record: &[u8],
+        element: &EntryRef<'_>,
         time: Millis,
     ) -> Option<(Dot, OriginalWrite)> {
-        self.shipped.ttl_record_showing(lifetime, member, time)
+        self.production.ttl_record_showing(ttl_record, element, time)
     }
 
-    fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
-        self.shipped.winner_of(lifetime)
+    fn winner_of(&self, ttl_record: &[u8]) -> Option<Dot> {
+        self.production.winner_of(ttl_record)
     }
 
     fn reset_beside(&self, key: &[u8], value: &[u8]) -> Option<Dot> {
-        self.shipped.reset_beside(key, value)
+        self.production.reset_beside(key, value)
     }
 
-    fn hides_elements(&self, lifetime: &[u8], time: Millis) -> bool {
-        self.shipped.hides_elements(lifetime, time)
+    fn hides_elements(&self, ttl_record: &[u8], time: Millis) -> bool {
+        self.production.hides_elements(ttl_record, time)
     }
 
     fn ttl_record_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        self.shipped.ttl_record_replaced_by(key)
+        self.production.ttl_record_replaced_by(key)
     }
 
-    fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
-        self.shipped.note_expiry(lifetime, time)
+    fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) -> bool {
+        self.production.note_expiry(ttl_record, time)
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
-        self.shipped.take_cleared()
+        self.production.take_cleared()
     }
 
     fn show_hidden_keys(&mut self, count: Option<usize>) {
-        self.shipped.show_hidden_keys(count);
+        self.production.show_hidden_keys(count);
     }
 
     fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
-        self.shipped.show_owners(owners, turned);
+        self.production.show_owners(owners, turned);
     }
 
     fn show_catching_up(&mut self, is_catching_up: bool) {
-        self.shipped.show_catching_up(is_catching_up);
+        self.production.show_catching_up(is_catching_up);
     }
 }

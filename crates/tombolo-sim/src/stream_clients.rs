@@ -1,6 +1,6 @@
 //! Generates random commands on streams.
 
-use crate::model::{Command, Id, Stream, Streams};
+use crate::model::{Command, Stream, StreamId, Streams};
 use crate::rng::Rng;
 
 /// The names of the consumer groups, the more frequent one first.
@@ -15,7 +15,7 @@ pub(crate) struct StreamClients {
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum CommandKind {
     Add,
     AddWithId,
     Read,
@@ -32,19 +32,19 @@ enum Kind {
 
 /// Each kind of command, with its weight, and the percentage of the schedules that have it. Most
 /// kinds exempt some entries from the checks, so a schedule with all kinds would check little.
-const KINDS: [(Kind, usize, usize); 12] = [
-    (Kind::Add, 35, 100),
-    (Kind::AddWithId, 10, 30),
-    (Kind::Read, 25, 100),
-    (Kind::Acknowledge, 8, 80),
-    (Kind::Claim, 8, 60),
-    (Kind::Remove, 5, 40),
-    (Kind::Trim, 12, 40),
-    (Kind::Regroup, 6, 40),
-    (Kind::SetLast, 8, 30),
-    (Kind::Delete, 2, 25),
-    (Kind::Expire, 4, 25),
-    (Kind::Copy, 4, 25),
+const KINDS: [(CommandKind, usize, usize); 12] = [
+    (CommandKind::Add, 35, 100),
+    (CommandKind::AddWithId, 10, 30),
+    (CommandKind::Read, 25, 100),
+    (CommandKind::Acknowledge, 8, 80),
+    (CommandKind::Claim, 8, 60),
+    (CommandKind::Remove, 5, 40),
+    (CommandKind::Trim, 12, 40),
+    (CommandKind::Regroup, 6, 40),
+    (CommandKind::SetLast, 8, 30),
+    (CommandKind::Delete, 2, 25),
+    (CommandKind::Expire, 4, 25),
+    (CommandKind::Copy, 4, 25),
 ];
 
 impl StreamClients {
@@ -64,37 +64,40 @@ impl StreamClients {
         let kinds =
             KINDS.iter().zip(&self.weights).flat_map(|(kind, weight)| vec![kind.0; *weight]);
         let kind = rng.pick(&kinds.collect::<Vec<_>>()).expect("some kinds are in every schedule");
-        let id = some_id(rng, &stream, now);
+        let id = random_id(rng, &stream, now);
         self.values += 1;
         let entry = format!("v {}", self.values);
         let line = match kind {
-            Kind::Add => format!("XADD {key} * {entry}"),
-            Kind::AddWithId if rng.chance(50) => {
+            CommandKind::Add => format!("XADD {key} * {entry}"),
+            CommandKind::AddWithId if rng.chance(50) => {
                 format!("XADD {key} {}-* {entry}", stream.last.0 + 1)
             }
-            Kind::AddWithId => {
+            CommandKind::AddWithId => {
                 format!("XADD {key} {}-1 {entry}", stream.last.0 + rng.below(3) as u64)
             }
-            Kind::Remove => format!("XDEL {key} {id}"),
-            Kind::Trim => match rng.below(4) {
+            CommandKind::Remove => format!("XDEL {key} {id}"),
+            CommandKind::Trim => match rng.below(4) {
                 0 => format!("XADD {key} MAXLEN {} * {entry}", rng.below(4)),
                 1 => format!("XTRIM {key} MINID {id}"),
                 _ => format!("XTRIM {key} MAXLEN {}", [0, 0, 1, 5][rng.below(4)]),
             },
-            Kind::SetLast => match rng.below(10) {
+            CommandKind::SetLast => match rng.below(10) {
                 0 => format!("XSETID {key} {id} ENTRIESADDED {}", rng.below(50)),
                 1..5 => format!("XSETID {key} {id}"),
-                _ => format!("XSETID {key} {}", stream.after(Id::MIN).last().unwrap_or(Id(1, 0))),
+                _ => format!(
+                    "XSETID {key} {}",
+                    stream.after(StreamId::MIN).last().unwrap_or(StreamId(1, 0))
+                ),
             },
-            Kind::Delete => format!("DEL {key}"),
-            Kind::Expire if rng.chance(30) => format!("PERSIST {key}"),
-            Kind::Expire => {
+            CommandKind::Delete => format!("DEL {key}"),
+            CommandKind::Expire if rng.chance(30) => format!("PERSIST {key}"),
+            CommandKind::Expire => {
                 format!("PEXPIREAT {key} {}", now + [5, 40, 120, 100_000][rng.below(4)])
             }
-            Kind::Copy if rng.chance(50) => format!("COPY {key} k{} REPLACE", 1 - at),
-            Kind::Copy => format!("RENAME {key} k{}", 1 - at),
+            CommandKind::Copy if rng.chance(50) => format!("COPY {key} k{} REPLACE", 1 - at),
+            CommandKind::Copy => format!("RENAME {key} k{}", 1 - at),
             _ if !stream.groups.contains_key(group) && rng.chance(90) => {
-                format!("XGROUP CREATE {key} {group} {} MKSTREAM", some_place(rng, id))
+                format!("XGROUP CREATE {key} {group} {} MKSTREAM", random_position(rng, id))
             }
             _ => on_group(rng, kind, &key, &stream, group, id),
         };
@@ -102,36 +105,45 @@ impl StreamClients {
     }
 }
 
-fn on_group(rng: &mut Rng, kind: Kind, key: &str, stream: &Stream, group: &str, id: Id) -> String {
+fn on_group(
+    rng: &mut Rng,
+    kind: CommandKind,
+    key: &str,
+    stream: &Stream,
+    group: &str,
+    id: StreamId,
+) -> String {
     let consumer = ["a", "b"][rng.below(2)];
     let pending = stream.groups.get(group).into_iter().flat_map(|group| group.pending.keys());
-    let pending: Vec<Id> = pending.copied().collect();
-    let mut some_pending = || rng.pick(&pending).unwrap_or(id);
-    let ids = [some_pending(), some_pending()];
+    let pending: Vec<StreamId> = pending.copied().collect();
+    let mut random_pending = || rng.pick(&pending).unwrap_or(id);
+    let ids = [random_pending(), random_pending()];
     let read =
         format!("XREADGROUP GROUP {group} {consumer} COUNT {}", [1, 2, 3, 100][rng.below(4)]);
     match (kind, rng.below(10)) {
-        (Kind::Acknowledge, _) => format!("XACK {key} {group} {} {}", ids[0], ids[1]),
-        (Kind::Claim, 0..5) => format!("XAUTOCLAIM {key} {group} {consumer} 0 0 COUNT 1000"),
-        (Kind::Claim, 5..8) => format!("XCLAIM {key} {group} {consumer} 0 {}", ids[0]),
-        (Kind::Claim, _) => format!("{read} STREAMS {key} 0"),
-        (Kind::Regroup, 0..5) => format!("XGROUP SETID {key} {group} {}", some_place(rng, id)),
-        (Kind::Regroup, 5..9) => format!("XGROUP DESTROY {key} {group}"),
-        (Kind::Regroup, _) => format!("XGROUP DELCONSUMER {key} {group} {consumer}"),
+        (CommandKind::Acknowledge, _) => format!("XACK {key} {group} {} {}", ids[0], ids[1]),
+        (CommandKind::Claim, 0..5) => format!("XAUTOCLAIM {key} {group} {consumer} 0 0 COUNT 1000"),
+        (CommandKind::Claim, 5..8) => format!("XCLAIM {key} {group} {consumer} 0 {}", ids[0]),
+        (CommandKind::Claim, _) => format!("{read} STREAMS {key} 0"),
+        (CommandKind::Regroup, 0..5) => {
+            format!("XGROUP SETID {key} {group} {}", random_position(rng, id))
+        }
+        (CommandKind::Regroup, 5..9) => format!("XGROUP DESTROY {key} {group}"),
+        (CommandKind::Regroup, _) => format!("XGROUP DELCONSUMER {key} {group} {consumer}"),
         (_, 0..2) => format!("{read} NOACK STREAMS {key} >"),
         _ => format!("{read} STREAMS {key} >"),
     }
 }
 
 /// Draws an id: mostly that of an entry, and else one ahead of the stream.
-fn some_id(rng: &mut Rng, stream: &Stream, now: u64) -> Id {
-    let ahead = Id(stream.last.0.max(now) + rng.below(30) as u64, 1);
-    let ids: Vec<Id> = stream.after(Id::MIN).collect();
+fn random_id(rng: &mut Rng, stream: &Stream, now: u64) -> StreamId {
+    let ahead = StreamId(stream.last.0.max(now) + rng.below(30) as u64, 1);
+    let ids: Vec<StreamId> = stream.after(StreamId::MIN).collect();
     rng.pick(&ids).filter(|_| rng.chance(70)).unwrap_or(ahead)
 }
 
 /// Draws the position at which a group starts.
-fn some_place(rng: &mut Rng, id: Id) -> String {
+fn random_position(rng: &mut Rng, id: StreamId) -> String {
     match rng.below(10) {
         0..5 => "0".to_string(),
         5..8 => "$".to_string(),

@@ -4,12 +4,12 @@
 //! new table configuration. The operators alter and pause tables, forget nodes, and decide blocked
 //! merges.
 
-use crate::config::some_alteration;
+use crate::config::random_alteration;
 use crate::coverage::Situation;
 use crate::fault::Fault;
-use crate::invariant::View;
+use crate::invariant::ReplicaView;
 use crate::oracle::{Cause, WriteLog};
-use crate::policies::{Decision, judge, newest};
+use crate::policies::{Decision, decide, newest};
 use crate::process::PausedState;
 use crate::tables::SimTable;
 use crate::world::World;
@@ -19,22 +19,23 @@ use tombolo_core::{
 };
 
 /// Largest number of keys that are resolved at a time.
-const KEYS: usize = 64;
+const MAX_KEYS: usize = 64;
 
 impl World {
     /// Applies the table's policy to its stable conflicts. Only the leader writes resolutions.
-    pub(crate) fn judge(&mut self, process: usize, table: TableId, leads: bool) {
-        let now = self.local(process);
-        let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
-        let resolvable =
-            self.procs[process].look(table, |t| t.resolvable(now, KEYS)).unwrap_or_default();
+    pub(crate) fn resolve_conflicts(&mut self, process: usize, table: TableId, leads: bool) {
+        let now = self.refresh_time(process);
+        let Some(table_config) = self.procs[process].node.tables().config_of(table) else { return };
+        let resolvable = self.procs[process]
+            .with_table(table, |t| t.resolvable(now, MAX_KEYS))
+            .unwrap_or_default();
         for resolvable in resolvable {
             // Siblings with equal values need no policy.
             let decision = if resolvable.agree() {
                 newest(&resolvable.siblings)
             } else {
                 let own = self.resolver.as_ref();
-                judge(&declared.policy, &resolvable.key, &resolvable.siblings, own)
+                decide(&table_config.policy, &resolvable.key, &resolvable.siblings, own)
             };
             match decision {
                 Decision::Keep(sibling) if leads => {
@@ -53,8 +54,8 @@ impl World {
                 // Every node marks the conflict as unresolved, whether it leads or not
                 // (rule "Siblings").
                 Decision::Unresolved(cause) => {
-                    let raised =
-                        self.procs[process].look(table, |t| t.alarm(&resolvable, now, &cause));
+                    let raised = self.procs[process]
+                        .with_table(table, |t| t.alarm(&resolvable, now, &cause));
                     if raised == Some(true) {
                         self.cover(Situation::ConflictUnresolved);
                     }
@@ -98,23 +99,23 @@ impl World {
 
     /// Applies an altered config to a table of `process`.
     pub(crate) fn adopt(&mut self, process: usize, effect: &Effect) {
-        let Effect::Adopt { table, config: declaration, history: epochs } = effect else { return };
+        let Effect::Adopt { table, config: table_config, history } = effect else { return };
         let tables = self.procs[process].node.tables();
         // A different configuration with the same version means that two sides altered the table
         // concurrently.
-        let same_epoch = tables.epoch(*table) == Some(epochs.current());
-        tables.adopt(*table, declaration, epochs);
-        if same_epoch {
+        let is_same_version = tables.config_version(*table) == Some(history.current());
+        tables.adopt(*table, table_config, history);
+        if is_same_version {
             self.cover(Situation::AlteredOnBothSides);
         }
-        self.oracle.logs.entry(*table).or_default().declared(declaration, epochs);
-        self.procs[process].may_hold |= declaration.holds();
+        self.oracle.logs.entry(*table).or_default().note_config(table_config, history);
+        self.procs[process].may_block_merge |= table_config.holds();
     }
 
     /// Alters a table through one process. Returns true if the config changed.
-    pub fn alter(&mut self, process: usize, name: &str, declaration: TableConfig) -> bool {
-        let now = self.steady();
-        let altered = self.procs[process].node.alter(now, name, declaration);
+    pub fn alter(&mut self, process: usize, name: &str, table_config: TableConfig) -> bool {
+        let now = self.monotonic();
+        let altered = self.procs[process].node.alter(now, name, table_config);
         let Ok(effects) = altered else { return false };
         // No effects means that the table already had this config.
         let done = !effects.is_empty();
@@ -123,21 +124,21 @@ impl World {
     }
 
     /// Makes an operator forget a node. Returns false if the node refuses.
-    pub fn forget(&mut self, process: usize, slot: usize) -> bool {
-        let effects = self.procs[process].node.forget(&format!("n{slot}"));
+    pub fn forget(&mut self, process: usize, node_index: usize) -> bool {
+        let effects = self.procs[process].node.forget(&format!("n{node_index}"));
         let forgotten = effects.is_ok();
         self.carry_out(process, effects.unwrap_or_default());
         forgotten
     }
 
     /// Alters a random table.
-    pub(crate) fn some_alter(&mut self, process: usize) {
+    pub(crate) fn random_alter(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
         let name = World::table_name(number);
         let table = self.table_id(process, number);
-        let declared = self.procs[process].node.tables().declared(table);
-        let Some(declared) = declared else { return };
-        let altered = some_alteration(&mut self.rng, &declared);
+        let table_config = self.procs[process].node.tables().config_of(table);
+        let Some(table_config) = table_config else { return };
+        let altered = random_alteration(&mut self.rng, &table_config);
         if self.alter(process, &name, altered) {
             self.cover(Situation::TableAltered);
         }
@@ -145,8 +146,8 @@ impl World {
 
     /// Approves a blocked merge, or with `choose` lets the side of `process` win. Returns false if
     /// the node refuses, for example because no merge is blocked.
-    pub fn decide(&mut self, process: usize, name: &str, choose: bool) -> bool {
-        let now = self.steady();
+    pub fn decide_merge(&mut self, process: usize, name: &str, choose: bool) -> bool {
+        let now = self.monotonic();
         let node = &mut self.procs[process].node;
         let decided: Result<Vec<Effect>, AdminError> =
             if choose { node.choose(now, name) } else { node.approve(now, name) };
@@ -157,7 +158,7 @@ impl World {
     }
 
     /// Pauses a random table, or resumes it if it is paused.
-    pub(crate) fn some_pause(&mut self, process: usize) {
+    pub(crate) fn random_pause(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
         let table = self.table_id(process, number);
         if self.procs[process].paused.contains_key(&table) {
@@ -169,18 +170,18 @@ impl World {
 
     /// Pauses a table.
     pub fn pause(&mut self, process: usize, table: TableId) {
-        if self.procs[process].look(table, |_| ()).is_none() {
+        if self.procs[process].with_table(table, |_| ()).is_none() {
             return;
         }
-        self.fault(Fault::Pause, &[self.procs[process].slot]);
+        self.fault(Fault::Pause, &[self.procs[process].node_index]);
         self.procs[process].node.pause(table);
         // A pause drops the ops that wait.
-        self.procs[process].truth.entry(table).or_default().early.clear();
+        self.procs[process].replica_logs.entry(table).or_default().early.clear();
         let empty = WriteLog::default();
         let log = self.oracle.logs.get(&table).unwrap_or(&empty);
         // Capture the state after the pause has begun, because the table must not change from here
         // on.
-        let still = PausedState::of(&View::of(self, process, table, log));
+        let still = PausedState::of(&ReplicaView::of(self, process, table, log));
         self.procs[process].paused.insert(table, still);
     }
 
@@ -189,18 +190,19 @@ impl World {
         if self.procs[process].paused.remove(&table).is_none() {
             return;
         }
-        self.local(process);
-        let now = self.steady();
+        self.refresh_time(process);
+        let now = self.monotonic();
         let effects = self.procs[process].node.unpause(now, table);
-        self.trace.say(self.now, &[self.procs[process].slot], || format!("unpauses {table:?}"));
+        self.trace
+            .record(self.now, &[self.procs[process].node_index], || format!("unpauses {table:?}"));
         self.carry_out(process, effects);
     }
 
     /// Counts the table's policy and kind for the coverage report.
     pub(crate) fn cover_table(&mut self, process: usize, table: TableId) {
-        let Some(declared) = self.procs[process].node.tables().declared(table) else { return };
+        let Some(table_config) = self.procs[process].node.tables().config_of(table) else { return };
         #[deny(clippy::wildcard_enum_match_arm)]
-        let situation = match declared.policy {
+        let situation = match table_config.policy {
             Policy::LastWriterWins => Situation::LastWriterWins,
             Policy::Newest => Situation::Newest,
             Policy::MergeOnly => Situation::MergeOnly,
@@ -212,10 +214,10 @@ impl World {
             _ => unreachable!("clippy refuses a policy without an arm"),
         };
         self.cover(situation);
-        if declared.kind == Kind::Bag {
+        if table_config.kind == Kind::Bag {
             self.cover(Situation::Bag);
         }
-        if declared.owner_down == OwnerDown::Hide {
+        if table_config.owner_down == OwnerDown::Hide {
             self.cover(Situation::Hide);
         }
     }

@@ -35,12 +35,12 @@ pub(crate) struct RecordedWrite {
     pub(crate) value: Option<Box<[u8]>>,
     pub(crate) expires: Option<Millis>,
     pub(crate) dot: Dot,
-    pub(crate) stamp: Timestamp,
-    pub(crate) mark: WriteMeta,
+    pub(crate) timestamp: Timestamp,
+    pub(crate) meta: WriteMeta,
     pub(crate) replaces: Vec<Dot>,
     pub(crate) cause: Cause,
     /// The process that sent the request to the leader.
-    pub(crate) asker: Option<Incarnation>,
+    pub(crate) requester: Option<Incarnation>,
 }
 
 impl RecordedWrite {
@@ -48,11 +48,11 @@ impl RecordedWrite {
     /// resolution or an override repeats an earlier value, and the core chooses its owner.
     pub(crate) fn owner(&self) -> Incarnation {
         // A grant or a term belongs to its lease, whoever writes it.
-        let keeper = self.mark.owner.filter(|owner| LeaseId::of_keeper(*owner).is_some());
-        match (keeper.or(self.asker), self.cause) {
-            (Some(asker), _) => asker,
+        let keeper = self.meta.owner.filter(|owner| LeaseId::of_keeper(*owner).is_some());
+        match (keeper.or(self.requester), self.cause) {
+            (Some(requester), _) => requester,
             (None, Cause::Client) => self.dot.origin,
-            (None, _) => self.mark.owner.unwrap_or(self.dot.origin),
+            (None, _) => self.meta.owner.unwrap_or(self.dot.origin),
         }
     }
 }
@@ -86,11 +86,11 @@ impl Outbox for PacketOutbox {
             value: op.entry.value.map(Box::from),
             expires: op.entry.expires,
             dot: op.entry.dot,
-            stamp: op.entry.timestamp,
-            mark: op.entry.meta,
+            timestamp: op.entry.timestamp,
+            meta: op.entry.meta,
             replaces: op.replaces.to_vec(),
             cause: Cause::Client,
-            asker: None,
+            requester: None,
         });
     }
 
@@ -137,9 +137,9 @@ struct HostedTable {
 pub struct SimTables {
     me: Incarnation,
     limits: TableLimits,
-    walks_shipped: bool,
+    scans_production_store: bool,
     tables: RefCell<BTreeMap<TableId, HostedTable>>,
-    declared: RefCell<BTreeMap<TableId, (TableConfig, ConfigHistory)>>,
+    configs: RefCell<BTreeMap<TableId, (TableConfig, ConfigHistory)>>,
     /// The tables that were created since the last call of [`take_made`](Self::take_made).
     made: RefCell<Vec<TableId>>,
     /// The cluster time that the node currently uses.
@@ -158,14 +158,14 @@ pub struct SimTables {
 }
 
 impl SimTables {
-    /// Returns an empty set of tables. `walks_shipped` is as in [`Config`](crate::Config).
-    pub fn new(me: Incarnation, limits: TableLimits, walks_shipped: bool) -> SimTables {
+    /// Returns an empty set of tables. `scans_production_store` is as in [`Config`](crate::Config).
+    pub fn new(me: Incarnation, limits: TableLimits, scans_production_store: bool) -> SimTables {
         SimTables {
             me,
             limits,
-            walks_shipped,
+            scans_production_store,
             tables: RefCell::default(),
-            declared: RefCell::default(),
+            configs: RefCell::default(),
             made: RefCell::default(),
             wall: Cell::default(),
             pressure: Cell::default(),
@@ -176,12 +176,12 @@ impl SimTables {
         }
     }
 
-    /// Calls `look` with a table, if it exists.
-    pub fn look<R>(&self, id: TableId, look: impl FnOnce(&mut SimTable) -> R) -> Option<R> {
+    /// Calls `visit` with a table, if it exists.
+    pub fn with_table<R>(&self, id: TableId, visit: impl FnOnce(&mut SimTable) -> R) -> Option<R> {
         let mut tables = self.tables.borrow_mut();
         let table = &mut tables.get_mut(&id)?.table;
         table.set_wall(self.wall.get());
-        Some(look(table))
+        Some(visit(table))
     }
 
     /// Calls `work` with the writer of a table, if it exists. Also returns the packets to send.
@@ -229,35 +229,35 @@ impl SimTables {
     }
 
     /// Returns the config of a table.
-    pub fn declared(&self, id: TableId) -> Option<TableConfig> {
-        self.declared.borrow().get(&id).map(|(declaration, _)| declaration.clone())
+    pub fn config_of(&self, id: TableId) -> Option<TableConfig> {
+        self.configs.borrow().get(&id).map(|(table_config, _)| table_config.clone())
     }
 
     /// Returns the tables that were created since the last call, with their configs.
     pub fn take_made(&self) -> Vec<(TableId, TableConfig, ConfigHistory)> {
-        let declared = self.declared.borrow();
+        let configs = self.configs.borrow();
         let made = self.made.take().into_iter();
-        made.map(|id| (id, declared[&id].0.clone(), declared[&id].1.clone())).collect()
+        made.map(|id| (id, configs[&id].0.clone(), configs[&id].1.clone())).collect()
     }
 
     /// Tests if a table hides the records of owners that are down.
     pub fn hides(&self, id: TableId) -> bool {
-        let declared = self.declared.borrow();
-        declared.get(&id).is_some_and(|(now, _)| now.owner_down == OwnerDown::Hide)
+        let configs = self.configs.borrow();
+        configs.get(&id).is_some_and(|(now, _)| now.owner_down == OwnerDown::Hide)
     }
 
     /// Returns the config version of a table on this process.
-    pub fn epoch(&self, id: TableId) -> Option<u8> {
-        self.declared.borrow().get(&id).map(|(_, epochs)| epochs.current())
+    pub fn config_version(&self, id: TableId) -> Option<u8> {
+        self.configs.borrow().get(&id).map(|(_, history)| history.current())
     }
 
     /// Applies an alteration to a table.
-    pub fn adopt(&self, id: TableId, declaration: &TableConfig, epochs: &ConfigHistory) {
+    pub fn adopt(&self, id: TableId, table_config: &TableConfig, history: &ConfigHistory) {
         self.write(id, |writer| {
-            writer.table.adopt(declaration, epochs.clone());
-            writer.keyspace.set_rules(TableRules::of(declaration));
+            writer.table.adopt(table_config, history.clone());
+            writer.keyspace.set_rules(TableRules::of(table_config));
         });
-        self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
+        self.configs.borrow_mut().insert(id, (table_config.clone(), history.clone()));
     }
 
     /// Returns the existing tables.
@@ -284,7 +284,7 @@ impl SimTables {
         if *steps > 0 {
             *steps -= 1;
         } else if wanted.table == id {
-            let reading = self.look(id, |t| t.has_leases().then(|| TableReading::of(t)));
+            let reading = self.with_table(id, |t| t.has_leases().then(|| TableReading::of(t)));
             self.before_planned.set(reading.flatten());
             let done = self.write(id, |writer| wanted.put(writer));
             self.done.borrow_mut().extend(done.into_iter().flat_map(|((), sent)| sent));
@@ -297,12 +297,12 @@ impl TableHost for SimTables {
     type Store = SimStore;
 
     fn create(&mut self, new: NewTable<'_>) {
-        let NewTable { id, config: declaration, history: epochs, .. } = new;
-        let (store, reader) = SimStore::open(self.walks_shipped);
-        reader.set_tracks_usage(declaration.evict != Evict::NoEviction);
-        let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
-        let keyspace = Keyspace::new(TableRules::of(declaration));
-        self.declared.borrow_mut().insert(id, (declaration.clone(), epochs.clone()));
+        let NewTable { id, config: table_config, history, .. } = new;
+        let (store, reader) = SimStore::open(self.scans_production_store);
+        reader.set_tracks_usage(table_config.evict != Evict::NoEviction);
+        let table = Table::new(self.me, store, self.limits, table_config, history.clone());
+        let keyspace = Keyspace::new(TableRules::of(table_config));
+        self.configs.borrow_mut().insert(id, (table_config.clone(), history.clone()));
         self.made.borrow_mut().push(id);
         let before = self.tables.borrow_mut().insert(id, HostedTable { table, keyspace, reader });
         assert!(before.is_none(), "a table was made twice");
@@ -310,7 +310,7 @@ impl TableHost for SimTables {
 
     fn remove(&mut self, id: TableId) {
         self.tables.borrow_mut().remove(&id);
-        self.declared.borrow_mut().remove(&id);
+        self.configs.borrow_mut().remove(&id);
         self.made.borrow_mut().retain(|made| *made != id);
     }
 
@@ -331,6 +331,6 @@ impl TableHost for SimTables {
 
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut SimTable) -> R) -> R {
         self.run_planned(id);
-        self.look(id, step).expect("the node speaks of tables that it made")
+        self.with_table(id, step).expect("the node speaks of tables that it made")
     }
 }

@@ -2,11 +2,11 @@
 
 /// An event of a schedule.
 #[derive(Clone, Debug)]
-pub struct Line {
+pub struct TraceLine {
     /// The true simulated time, in milliseconds.
     pub now: u64,
     /// The nodes involved, the acting one first.
-    pub slots: Vec<usize>,
+    pub involved: Vec<usize>,
     /// Description of the event.
     pub text: String,
 }
@@ -14,7 +14,7 @@ pub struct Line {
 /// A log of events. It is optional, because formatting the events takes longer than playing them.
 #[derive(Default, Debug)]
 pub struct Trace {
-    lines: Option<Vec<Line>>,
+    lines: Option<Vec<TraceLine>>,
     /// Short names for the long numbers in the core's debug output.
     names: Vec<(String, String)>,
 }
@@ -48,31 +48,35 @@ impl Trace {
     }
 
     /// Adds an event. `text` is called only if events are kept.
-    pub fn say(&mut self, now: u64, slots: &[usize], text: impl FnOnce() -> String) {
+    pub fn record(&mut self, now: u64, involved: &[usize], text: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
-            lines.push(Line { now, slots: slots.to_vec(), text: text() });
+            lines.push(TraceLine { now, involved: involved.to_vec(), text: text() });
         }
     }
 
     /// Returns all events.
-    pub fn lines(&self) -> &[Line] {
+    pub fn lines(&self) -> &[TraceLine] {
         self.lines.as_deref().unwrap_or_default()
     }
 
-    /// Returns the last events that involve one of `slots`, or any node if `slots` is empty.
-    pub fn last(&self, slots: &[usize], most: usize) -> Vec<&Line> {
-        let concerned =
-            |line: &&Line| slots.is_empty() || line.slots.iter().any(|slot| slots.contains(slot));
-        let mut last: Vec<&Line> = self.lines().iter().rev().filter(concerned).take(most).collect();
+    /// Returns the last events that involve one of `involved`, or any node if `involved` is empty.
+    pub fn last(&self, involved: &[usize], limit: usize) -> Vec<&TraceLine> {
+        let concerned = |line: &&TraceLine| {
+            involved.is_empty()
+                || line.involved.iter().any(|node_index| involved.contains(node_index))
+        };
+        let mut last: Vec<&TraceLine> =
+            self.lines().iter().rev().filter(concerned).take(limit).collect();
         // The search ran backwards, so restore the chronological order.
         last.reverse();
         last
     }
 }
 
-impl std::fmt::Display for Line {
+impl std::fmt::Display for TraceLine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names: Vec<String> = self.slots.iter().map(|slot| format!("n{slot}")).collect();
+        let names: Vec<String> =
+            self.involved.iter().map(|node_index| format!("n{node_index}")).collect();
         write!(f, "{:>6} ms {:<6} {}", self.now, names.join(">"), self.text)
     }
 }

@@ -140,7 +140,7 @@ pub struct Violation {
     /// The invariant that does not hold.
     pub invariant: Invariant,
     /// Numbers of the nodes that are involved.
-    pub slots: Vec<usize>,
+    pub involved: Vec<usize>,
     /// Description of the violation.
     pub text: String,
 }

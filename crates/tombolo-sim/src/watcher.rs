@@ -33,11 +33,11 @@ impl KeyFilter {
 #[derive(Clone, Debug)]
 pub struct Watcher {
     /// Number of the node.
-    pub slot: usize,
+    pub node_index: usize,
     /// The table.
     pub table: TableId,
     /// The keys that the watcher follows.
-    pub wanted: KeyFilter,
+    pub keys: KeyFilter,
     /// The watcher's position in the change feed: the process, and the number of the last change
     /// read.
     pub cursor: Option<(Incarnation, u64)>,

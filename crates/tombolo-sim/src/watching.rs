@@ -17,19 +17,19 @@ use tombolo_core::{ChangeKind, Kind, TableId, WalkCursor};
 const WATCHERS: usize = 5;
 
 /// Largest number of steps in which a watcher reads a table.
-const READS: u32 = 4;
+const MAX_SCAN_STEPS: u32 = 4;
 
 /// Number of pending changes at which a watcher counts as lagging.
 const LAGGING_CHANGES: usize = 4;
 
 impl World {
     /// Takes a step of a random watcher, or starts one.
-    pub(crate) fn watch_some(&mut self) {
+    pub(crate) fn random_watcher_step(&mut self) {
         if !self.watch_rng.chance(20) {
             return;
         }
         if self.starts_watchers && self.watchers.len() < WATCHERS && self.watch_rng.chance(20) {
-            let watcher = self.some_watcher();
+            let watcher = self.random_watcher();
             return self.watchers.push(watcher);
         }
         if self.watchers.is_empty() {
@@ -38,11 +38,11 @@ impl World {
         // Some watchers are slow, so that many changes are pending when they continue.
         let at = self.watch_rng.below(self.watchers.len());
         if at.is_multiple_of(2) || self.watch_rng.chance(10) {
-            let most = [1, 2, 5, usize::MAX][self.watch_rng.below(4)];
-            let told_all = self.pull(at, most);
+            let limit = [1, 2, 5, usize::MAX][self.watch_rng.below(4)];
+            let has_read_all = self.pull(at, limit);
             // Only a watcher that has read all changes must agree with the table.
-            if told_all && let Err(violation) = check_watcher(self, &self.watchers[at], false) {
-                self.found.get_or_insert(violation);
+            if has_read_all && let Err(violation) = check_watcher(self, &self.watchers[at], false) {
+                self.violation.get_or_insert(violation);
             }
         }
     }
@@ -52,19 +52,19 @@ impl World {
         for at in 0..self.watchers.len() {
             // Repeat, because a watcher may have to restart its scan if too many changes arrived
             // meanwhile.
-            for _ in 0..2 * READS + 4 {
+            for _ in 0..2 * MAX_SCAN_STEPS + 4 {
                 self.pull(at, usize::MAX);
             }
         }
     }
 
     /// Starts a watcher of all keys of a node's first table.
-    pub(crate) fn watch(&mut self, slot: usize) {
+    pub(crate) fn watch(&mut self, node_index: usize) {
         let table = TableId::of(&World::table_name(0));
         self.watchers.push(Watcher {
-            slot,
+            node_index,
             table,
-            wanted: KeyFilter::All,
+            keys: KeyFilter::All,
             cursor: None,
             unread: None,
             map: BTreeMap::new(),
@@ -73,16 +73,16 @@ impl World {
     }
 
     /// Checks that the watchers of a node have read all changes, and have the visible table.
-    pub(crate) fn told(&mut self, slot: usize) -> Checked {
+    pub(crate) fn check_watchers_of(&mut self, node_index: usize) -> Checked {
         self.pull_all();
-        let mut watching = self.watchers.iter().filter(|watcher| watcher.slot == slot);
+        let mut watching = self.watchers.iter().filter(|watcher| watcher.node_index == node_index);
         watching.try_for_each(|watcher| check_watcher(self, watcher, false))
     }
 
-    fn some_watcher(&mut self) -> Watcher {
+    fn random_watcher(&mut self) -> Watcher {
         let letter = b'a' + self.watch_rng.below(self.config.keys) as u8;
         let bag = self.config.tables.iter().any(|d| d.kind == Kind::Bag);
-        let wanted = match self.watch_rng.below(6) {
+        let keys = match self.watch_rng.below(6) {
             // In a bag, the key in the store also contains the object.
             0 if bag => KeyFilter::Key([letter, b'1'].into()),
             0 => KeyFilter::Key([letter].into()),
@@ -92,9 +92,9 @@ impl World {
         };
         let number = self.watch_rng.below(self.config.tables.len());
         Watcher {
-            slot: self.watch_rng.below(self.config.nodes),
+            node_index: self.watch_rng.below(self.config.nodes),
             table: TableId::of(&World::table_name(number)),
-            wanted,
+            keys,
             cursor: None,
             unread: None,
             map: BTreeMap::new(),
@@ -103,10 +103,10 @@ impl World {
 
     /// Takes one step of a watcher: it starts, reads a part of the table, or takes some changes.
     /// Returns true if it has read all changes so far.
-    fn pull(&mut self, at: usize, most: usize) -> bool {
+    fn pull(&mut self, at: usize, limit: usize) -> bool {
         let mut watcher = self.watchers[at].clone();
-        let Some(process) = self.current[watcher.slot] else { return false };
-        let told_all = match watcher.cursor {
+        let Some(process) = self.current[watcher.node_index] else { return false };
+        let has_read_all = match watcher.cursor {
             // Each process numbers its own changes, so a restart invalidates the watcher's
             // position.
             Some((incarnation, _)) if incarnation != self.procs[process].incarnation => {
@@ -115,10 +115,10 @@ impl World {
             }
             None => watcher.begin(self, process),
             Some(_) if watcher.unread.is_some() => watcher.read(self, process),
-            Some((_, number)) => watcher.follow(self, process, number, most),
+            Some((_, number)) => watcher.follow(self, process, number, limit),
         };
         self.watchers[at] = watcher;
-        told_all
+        has_read_all
     }
 }
 
@@ -128,7 +128,7 @@ impl Watcher {
         let me = &world.procs[process];
         // Take the feed position before scanning the table. Concurrent changes are then seen twice,
         // and none is missed.
-        let head = me.look(self.table, |t| t.watch());
+        let head = me.with_table(self.table, |t| t.watch());
         self.cursor = head.map(|head| (me.incarnation, head));
         self.unread = head.map(|_| WalkCursor::START);
         false
@@ -136,13 +136,13 @@ impl Watcher {
 
     fn read(&mut self, world: &World, process: usize) -> bool {
         let mut keys: BTreeSet<Box<[u8]>> = BTreeSet::new();
-        world.procs[process].look(self.table, |t| {
+        world.procs[process].with_table(self.table, |t| {
             self.unread = t.store().walk(&self.unread.take().unwrap_or_default(), &mut |key, _| {
                 keys.insert(key.into());
             });
         });
         // The scan visits every entry of a key. The watcher keeps only the value that readers see.
-        for key in keys.into_iter().filter(|key| self.wanted.has(key)) {
+        for key in keys.into_iter().filter(|key| self.keys.has(key)) {
             if let Some(value) = shown_by(world, process, self.table, &key) {
                 self.map.insert(key, value);
             }
@@ -150,8 +150,9 @@ impl Watcher {
         false
     }
 
-    fn follow(&mut self, world: &mut World, process: usize, number: u64, most: usize) -> bool {
-        let changes = world.procs[process].look(self.table, |t| t.changes_since(number, most));
+    fn follow(&mut self, world: &mut World, process: usize, number: u64, limit: usize) -> bool {
+        let changes =
+            world.procs[process].with_table(self.table, |t| t.changes_since(number, limit));
         // The feed is bounded, and has dropped changes that this watcher had not read.
         let Some(Ok(changes)) = changes else {
             world.cover(Situation::WatchReset);
@@ -160,7 +161,7 @@ impl Watcher {
         if changes.len() >= LAGGING_CHANGES {
             world.cover(Situation::WatchLagged);
         }
-        for change in changes.iter().filter(|change| self.wanted.has(&change.key)) {
+        for change in changes.iter().filter(|change| self.keys.has(&change.key)) {
             let shown = match change.kind {
                 ChangeKind::Delete | ChangeKind::Hidden => None,
                 // With siblings, the policy decides what readers see.
@@ -175,6 +176,6 @@ impl Watcher {
         let last = changes.last().map_or(number, |change| change.number);
         self.cursor = Some((world.procs[process].incarnation, last));
         // Fewer changes than requested means that the watcher has caught up.
-        changes.len() < most
+        changes.len() < limit
     }
 }

@@ -9,13 +9,13 @@ use crate::rng::Rng;
 
 /// Number of different amounts of increments. Numbers that clients set are multiples of the next
 /// power of two.
-const AMOUNTS: u64 = 30;
+const INCREMENT_BITS: u64 = 30;
 
 /// Length of a long value. Three of them are more than a small collection may have.
-const LONG: usize = 700;
+const LONG_VALUE_BYTES: usize = 700;
 
 /// Number of elements that a large write adds.
-const MANY: usize = 24;
+const LARGE_WRITE_ELEMENTS: usize = 24;
 
 /// The source of a schedule's commands.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Workload {
     keys: Vec<(String, Type)>,
     /// Probability, in percent, that a command ignores the usual type of its key. This causes
     /// `WRONGTYPE` errors and type conflicts.
-    strays: usize,
+    wrong_type_percent: usize,
     has_expiry: bool,
     /// True if some values are long, and some writes have many elements.
     has_bulk: bool,
@@ -41,7 +41,7 @@ impl Workload {
         let types = [(); 3].map(|()| Type::ALL[rng.below(Type::ALL.len())]);
         Workload {
             keys: (0..keys).map(|at| (format!("k{at}"), types[rng.below(3)])).collect(),
-            strays: [0, 5, 30][rng.below(3)],
+            wrong_type_percent: [0, 5, 30][rng.below(3)],
             has_expiry,
             has_bulk: rng.chance(20),
             counting: [0, 0, 0, 50, 95][rng.below(5)],
@@ -75,17 +75,18 @@ impl Workload {
     /// that runs without the lock. It gets no command such as `DBSIZE`, because no commit validates
     /// the list of all keys.
     pub(crate) fn command(&mut self, rng: &mut Rng, now: u64, is_validated: bool) -> Command {
-        let (key, mut of) = self.keys[rng.below(self.keys.len())].clone();
-        let alike: Vec<usize> = (0..self.keys.len()).filter(|at| self.keys[*at].1 == of).collect();
+        let (key, mut key_type) = self.keys[rng.below(self.keys.len())].clone();
+        let alike: Vec<usize> =
+            (0..self.keys.len()).filter(|at| self.keys[*at].1 == key_type).collect();
         let mut other = self.keys[alike[rng.below(alike.len())]].0.clone();
-        if rng.chance(self.strays) {
-            of = Type::ALL[rng.below(Type::ALL.len())];
+        if rng.chance(self.wrong_type_percent) {
+            key_type = Type::ALL[rng.below(Type::ALL.len())];
             other = self.any_key(rng);
         }
         // One deadline in four is never reached, so that merges of expiries can be seen.
         let deadline = now + if rng.chance(25) { 100_000 } else { 0 } + rng.below(120) as u64;
         let counts = rng.chance(self.counting);
-        let line = match (rng.below(100), of) {
+        let line = match (rng.below(100), key_type) {
             (_, Type::String) if counts => format!("INCRBY {key} {}", self.amount()),
             (_, Type::Hash) if counts => format!("HINCRBY {key} a {}", self.amount()),
             (_, Type::SortedSet) if counts => format!("ZINCRBY {key} {} a", self.amount()),
@@ -191,7 +192,7 @@ impl Workload {
     /// Draws the names of a write's elements: mostly few, which may repeat.
     fn names(&self, rng: &mut Rng) -> Vec<String> {
         if self.has_bulk && rng.chance(8) {
-            return (0..MANY).map(|number| format!("m{number:090}")).collect();
+            return (0..LARGE_WRITE_ELEMENTS).map(|number| format!("m{number:090}")).collect();
         }
         (0..[1, 1, 2, 3][rng.below(4)]).map(|_| name(rng)).collect()
     }
@@ -208,18 +209,18 @@ impl Workload {
 
     fn text(&mut self, rng: &mut Rng) -> String {
         self.values += 1;
-        let width = if self.has_bulk && rng.chance(30) { LONG } else { 0 };
+        let width = if self.has_bulk && rng.chance(30) { LONG_VALUE_BYTES } else { 0 };
         format!("v{:-<width$}", self.values)
     }
 
     fn number(&mut self) -> u64 {
         self.values += 1;
-        self.values << AMOUNTS
+        self.values << INCREMENT_BITS
     }
 
     fn amount(&mut self) -> u64 {
         self.increments += 1;
-        1 << (self.increments % AMOUNTS)
+        1 << (self.increments % INCREMENT_BITS)
     }
 }
 

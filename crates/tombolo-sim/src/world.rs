@@ -2,8 +2,8 @@
 //!
 //! Most other modules add methods to [`World`], one module for each topic.
 //!
-//! There are four kinds of time. `now` is the true time. `steady` is the same as a monotonic clock.
-//! `wall` is the clock of one machine, which may be wrong. `local` is the cluster time that a node
+//! There are four kinds of time. `now` is the true time. `monotonic` is the same as a monotonic clock.
+//! `wall` is the clock of one machine, which may be wrong. `refresh_time` is the cluster time that a node
 //! works out from the clocks of all nodes, and by which its records expire.
 
 use crate::clients::Clients;
@@ -96,7 +96,7 @@ pub struct World {
     /// The simulated network and its links.
     pub network: Network,
     /// Pending dials: process, and number of the node at the dialled address.
-    pub attempts: Vec<(usize, usize)>,
+    pub pending_dials: Vec<(usize, usize)>,
     /// Record of all writes.
     pub oracle: Oracle,
     /// Disks of the nodes.
@@ -110,7 +110,7 @@ pub struct World {
     /// Process numbers by incarnation.
     pub by_incarnation: BTreeMap<Incarnation, usize>,
     /// True from the beginning of the end phase.
-    pub ending: bool,
+    pub in_end_phase: bool,
     /// The user's conflict function, which replaces those that the table configurations name.
     pub resolver: Option<ConflictFn>,
     /// All requests for atomic operations.
@@ -131,7 +131,7 @@ pub struct World {
     pub(crate) starts_watchers: bool,
     pub(crate) ready: Vec<Channel>,
     /// The first violation that was found inside a step.
-    pub(crate) found: Option<Violation>,
+    pub(crate) violation: Option<Violation>,
     /// Chooses the violations that end the schedule.
     pub(crate) filter: InvariantFilter,
 }
@@ -152,14 +152,14 @@ impl World {
             current: vec![None; config.nodes],
             clocks: vec![WallClock::default(); config.nodes],
             network: Network::default(),
-            attempts: Vec::new(),
+            pending_dials: Vec::new(),
             oracle: Oracle::default(),
             disks: Disks::default(),
             counts: Counts::default(),
             trace,
             dirty: BTreeSet::new(),
             by_incarnation: BTreeMap::new(),
-            ending: false,
+            in_end_phase: false,
             resolver: None,
             requests: Requests::new(),
             clients: Clients { workload, of_streams, ..Clients::default() },
@@ -170,7 +170,7 @@ impl World {
             watch_rng: Rng::new(rng.clone().bits()),
             starts_watchers: !config.database || Rng::new(!rng.clone().bits()).chance(50),
             ready: Vec::new(),
-            found: None,
+            violation: None,
             filter: InvariantFilter::default(),
             config,
             rng,
@@ -188,13 +188,13 @@ impl World {
     }
 
     /// Returns the monotonic time, by which nodes measure durations.
-    pub fn steady(&self) -> Millis {
+    pub fn monotonic(&self) -> Millis {
         Millis(START + self.now)
     }
 
     /// Returns the time of the wall clock on a process's machine.
     pub fn wall(&self, process: usize) -> Millis {
-        let clock = self.clocks[self.procs[process].slot];
+        let clock = self.clocks[self.procs[process].node_index];
         let bound = self.config.clock_bound();
         let ahead = clock.offset + clock.drift * self.now as i64 / 1000;
         // A correct clock stays within the bound, however long it drifts.
@@ -203,12 +203,12 @@ impl World {
     }
 
     /// Returns the cluster time of a process, and passes that time to the process's tables.
-    pub fn local(&mut self, process: usize) -> Millis {
+    pub fn refresh_time(&mut self, process: usize) -> Millis {
         let node = &self.procs[process].node;
-        let time = node.clock().time(self.steady());
+        let time = node.clock().time(self.monotonic());
         node.tables().set_wall(time);
         self.clients.latest = self.clients.latest.max(time.0);
-        let right = self.steady().plus(self.config.max_drift / 2);
+        let right = self.monotonic().plus(self.config.max_drift / 2);
         // A node's time may be wrong if the node knows no other node, or if all clocks are wrong.
         let free =
             node.nodes().awaited().is_empty() || self.clocks.iter().all(|clock| clock.wrong != 0);
@@ -226,7 +226,7 @@ impl World {
     pub fn is_superseded(&self, incarnation: Incarnation) -> bool {
         let me = self.by_incarnation[&incarnation];
         // Processes are numbered in the order in which they start.
-        self.procs[me + 1..].iter().any(|other| other.slot == self.procs[me].slot)
+        self.procs[me + 1..].iter().any(|other| other.node_index == self.procs[me].node_index)
     }
 
     /// Returns true if a table that hides may have removed the value of `op` because of its owner.
@@ -254,11 +254,11 @@ impl World {
     /// Adds the state of every running process to the trace.
     pub fn trace_state(&mut self) {
         for process in self.alive() {
-            let now = self.local(process);
+            let now = self.refresh_time(process);
             let me = &self.procs[process];
             for id in me.node.tables().ids() {
                 let mut text = format!("holds at {now:?}, {id:?}:");
-                me.look(id, |t| {
+                me.with_table(id, |t| {
                     let ahead = t.origins().pending_removals();
                     text += &format!(" seen {:?} removed ahead {ahead:?}", t.seen());
                     // The store's order is the same in every run of a seed, so the trace is
@@ -270,14 +270,14 @@ impl World {
                         text += &format!("\n    {key:?} {kind} {dot:?} {details:?}");
                     });
                 });
-                self.trace.say(self.now, &[me.slot], || text);
+                self.trace.record(self.now, &[me.node_index], || text);
             }
         }
     }
 
     /// Counts a fault, and adds it to the trace.
-    pub fn fault(&mut self, fault: Fault, slots: &[usize]) {
+    pub fn fault(&mut self, fault: Fault, involved: &[usize]) {
         self.counts.faults.count(fault);
-        self.trace.say(self.now, slots, || format!("FAULT {fault:?}"));
+        self.trace.record(self.now, involved, || format!("FAULT {fault:?}"));
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::coverage::Situation;
 use crate::invariant::{check_write, is_hidden};
-use crate::network::{Channel, Lane};
+use crate::network::{Channel, FrameClass};
 use crate::oracle::{Cause, Op, ReplicaLog};
 use crate::tables::{PlannedWrite, RecordedWrite, SentPacket, SimWriter};
 use crate::world::World;
@@ -17,22 +17,22 @@ use tombolo_data::time::{millis_at, moment};
 use tombolo_data::{Aspect, Order, Subject};
 
 /// Largest number of writes in a batch.
-const WRITES: usize = 4;
+const MAX_BATCH_WRITES: usize = 4;
 
 impl World {
     /// Calls `work` with the writer of a table, as a thread that has the table's lock. Returns the
-    /// result of `work`, and the dots of each packet that was sent. `asker` is the expected owner
+    /// result of `work`, and the dots of each packet that was sent. `requester` is the expected owner
     /// of the new values, if that is not the writer itself.
     pub(crate) fn with_writer<R>(
         &mut self,
         process: usize,
         table: TableId,
-        (cause, asker): (Cause, Option<Incarnation>),
+        (cause, requester): (Cause, Option<Incarnation>),
         work: impl FnOnce(&mut SimWriter<'_>) -> R,
     ) -> Option<(R, Vec<Vec<Dot>>)> {
-        self.local(process);
+        self.refresh_time(process);
         let (result, packets) = self.procs[process].node.tables().write(table, work)?;
-        let send = |sent: SentPacket| self.send_ops(process, sent, cause, asker);
+        let send = |sent: SentPacket| self.send_ops(process, sent, cause, requester);
         let dots: Vec<Vec<Dot>> = packets.into_iter().map(send).collect();
         Some((result, dots))
     }
@@ -63,8 +63,9 @@ impl World {
     }
 
     /// Writes random keys of one table in a transaction, as a client of `process`.
-    pub(crate) fn some_batch(&mut self, process: usize) -> bool {
-        let mut wanted: Vec<PlannedWrite> = (0..WRITES).map(|_| self.wanted(process)).collect();
+    pub(crate) fn random_batch(&mut self, process: usize) -> bool {
+        let mut wanted: Vec<PlannedWrite> =
+            (0..MAX_BATCH_WRITES).map(|_| self.draw_write(process)).collect();
         let table = wanted[0].table;
         wanted.retain(|wanted| wanted.table == table);
         self.as_client(process, table, None, |writer| {
@@ -83,18 +84,18 @@ impl World {
 
     /// Gives the newest value of `key` another expiry, as a client of `process`. Returns false if
     /// the key has no value, or if the table accepts no writes.
-    pub(crate) fn renew(
+    pub(crate) fn update_ttl(
         &mut self,
         process: usize,
         table: TableId,
         key: &[u8],
         expires: Option<Millis>,
     ) -> bool {
-        self.local(process);
+        self.refresh_time(process);
         // A sibling may expire between the process's time and that of its next transaction.
         let begun = self.procs[process].node.tables().write(table, |writer| writer.begin().now());
         let Some(now) = begun.map(|(now, _)| millis_at(now)) else { return false };
-        let shown = self.procs[process].look(table, |t| t.visible(key, now).pop()).flatten();
+        let shown = self.procs[process].with_table(table, |t| t.visible(key, now).pop()).flatten();
         let Some(shown) = shown else { return false };
         let wrote = self.as_client(process, table, Some(shown.as_ref().owner()), |writer| {
             let mut transaction = writer.begin();
@@ -138,7 +139,7 @@ impl World {
         process: usize,
         SentPacket { table, packet, ops, is_batch, leader_had }: SentPacket,
         cause: Cause,
-        asker: Option<Incarnation>,
+        requester: Option<Incarnation>,
     ) -> Vec<Dot> {
         let dots: Vec<Dot> = ops.iter().map(|done| done.dot).collect();
         if is_batch && dots.len() > 1 {
@@ -148,22 +149,22 @@ impl World {
         let mut receivers = Vec::new();
         for (_, peer) in self.fan_out_of(process, table) {
             let to = self.procs[peer].incarnation;
-            if self.procs[process].look(table, |t| t.is_awaited(to)) == Some(true) {
+            if self.procs[process].with_table(table, |t| t.is_awaited(to)) == Some(true) {
                 linked.extend(self.network.up(process, peer).map(|link| (peer, link)));
             }
-            let is_sent = self.procs[process].look(table, |t| t.sends_to(to)) == Some(true);
+            let is_sent = self.procs[process].with_table(table, |t| t.sends_to(to)) == Some(true);
             if is_sent && !self.is_suspended(process, peer) {
                 receivers.push(peer);
-                let channel = Channel { from: process, to: peer, lane: Lane::Ops };
+                let channel = Channel { from: process, to: peer, class: FrameClass::Ops };
                 self.network.push(channel, Rc::clone(&packet));
             }
         }
         if let Err(violation) = self.check_crossing(process, table, &receivers, &linked) {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
         for done in ops {
             let ends = !is_batch || dots.last() == Some(&done.dot);
-            let done = RecordedWrite { cause, asker, ..done };
+            let done = RecordedWrite { cause, requester, ..done };
             self.note_written(process, done, (ends, leader_had.clone()), linked.clone());
         }
         if self.config.database {
@@ -188,21 +189,22 @@ impl World {
     ) {
         self.dirty.insert(process);
         self.counts.ops += 1;
-        let me = self.procs[process].slot;
-        self.trace.say(self.now, &[me], || format!("writes {done:?}"));
-        let truth: &mut ReplicaLog = self.procs[process].truth.entry(done.table).or_default();
-        truth.applied.insert(done.dot);
+        let me = self.procs[process].node_index;
+        self.trace.record(self.now, &[me], || format!("writes {done:?}"));
+        let replica_log: &mut ReplicaLog =
+            self.procs[process].replica_logs.entry(done.table).or_default();
+        replica_log.applied.insert(done.dot);
         // A process that knows no other node may drop a tombstone in the step that writes it, so
         // record the dot here.
-        truth.live.insert(done.dot, done.value.is_some());
-        truth.waiting.push((done.dot.seq, linked));
-        let alone = truth.opened_alone && !truth.synced;
-        let epoch = self.procs[process].node.tables().epoch(done.table);
+        replica_log.live.insert(done.dot, done.value.is_some());
+        replica_log.waiting.push((done.dot.seq, linked));
+        let alone = replica_log.opened_alone && !replica_log.synced;
+        let config_version = self.procs[process].node.tables().config_version(done.table);
         let op = Op {
             dot: done.dot,
-            stamp: done.stamp,
-            mark: done.mark,
-            written_in: epoch.expect("the writer has the table"),
+            timestamp: done.timestamp,
+            meta: done.meta,
+            written_in: config_version.expect("the writer has the table"),
             cause: done.cause,
             owner: done.owner(),
             knew: self.knew(process, done.table, &done.key, done.dot),
@@ -214,25 +216,26 @@ impl World {
             unmet: BTreeSet::new(),
             ends_transaction,
             leader_had,
-            held_by: BTreeSet::new(),
+            acked_by: BTreeSet::new(),
         };
         // Check before adding the op to the log, because the op is compared with all other ops of
         // its key.
         if let Err(violation) = check_write(self, process, done.table, &op) {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
         if self.config.leases {
             self.leases.note(&op);
         }
-        let is_marker =
+        let is_range_tombstone =
             self.config.database && Subject::of(&op.key).aspect == Aspect::RangeTombstone;
         let log = self.oracle.logs.entry(done.table).or_default();
         log.add(op);
-        if is_marker {
+        if is_range_tombstone {
             let me = &self.procs[process];
-            let is_live = |dot| me.look(done.table, |t| t.origins().is_live(dot)) == Some(true);
-            let was_live = |dot| me.truth[&done.table].live.contains_key(&dot);
-            log.cleared(done.dot, |dot| {
+            let is_live =
+                |dot| me.with_table(done.table, |t| t.origins().is_live(dot)) == Some(true);
+            let was_live = |dot| me.replica_logs[&done.table].live.contains_key(&dot);
+            log.note_range_tombstone(done.dot, |dot| {
                 let is_earlier = dot.origin != done.dot.origin || dot.seq < done.dot.seq;
                 is_earlier && (me.has(done.table, dot) || is_live(dot) || was_live(dot))
             });

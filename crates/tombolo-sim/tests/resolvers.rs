@@ -33,7 +33,7 @@ fn greatest(_: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
 #[test]
 fn functions_that_keep_every_law_pass() {
     let checked = check(greatest).unwrap();
-    assert!(checked.outcomes > 0 && checked.resolved > 0 && checked.schedules == 40);
+    assert!(checked.resolutions > 0 && checked.resolved > 0 && checked.schedules == 40);
     assert!(checked.warnings.is_empty());
     let newest = |_: &[u8], siblings: &[Sibling<'_>]| {
         let newest = siblings.iter().max_by_key(|sibling| sibling.written);

@@ -11,10 +11,10 @@ type Function<'a> = &'a dyn Fn(&[u8], &[TestSibling]) -> Option<Resolution>;
 const KEY: &[u8] = b"key";
 
 /// Number of rounds after which a resolution that is resolved again must stop changing.
-const TIMES: usize = 8;
+const MAX_RESOLUTIONS: usize = 8;
 
 /// Largest number of warnings that are kept.
-const WARNINGS: usize = 10;
+const MAX_WARNINGS: usize = 10;
 
 pub(super) fn check(
     function: Function<'_>,
@@ -23,17 +23,21 @@ pub(super) fn check(
 ) -> Result<(), LawBroken> {
     let values: Vec<TestSibling> = (1..)
         .zip(&settings.values)
-        .map(|(stamp, value)| TestSibling { value: value.clone(), stamp, outcome: false })
+        .map(|(timestamp, value)| TestSibling {
+            value: value.clone(),
+            timestamp,
+            is_resolution: false,
+        })
         .collect();
     for a in &values {
         // Each value has a unique timestamp, so this skips the pair of a value with itself.
-        for b in values.iter().filter(|b| b.stamp != a.stamp) {
+        for b in values.iter().filter(|b| b.timestamp != a.timestamp) {
             pair(function, a, b, checked)?;
         }
     }
     for a in &values {
-        for b in values.iter().filter(|b| b.stamp > a.stamp) {
-            for c in values.iter().filter(|c| c.stamp > b.stamp) {
+        for b in values.iter().filter(|b| b.timestamp > a.timestamp) {
+            for c in values.iter().filter(|c| c.timestamp > b.timestamp) {
                 triple(function, [a, b, c], settings, checked)?;
             }
         }
@@ -41,9 +45,12 @@ pub(super) fn check(
     bounded(function, &values)
 }
 
-fn ask(function: Function<'_>, siblings: &[TestSibling]) -> Result<Resolution, LawBroken> {
-    let verdict = function(KEY, siblings);
-    verdict.ok_or_else(|| broken(Law::Total, format!("it panicked at {}", shown(siblings))))
+fn call_function(
+    function: Function<'_>,
+    siblings: &[TestSibling],
+) -> Result<Resolution, LawBroken> {
+    let resolution = function(KEY, siblings);
+    resolution.ok_or_else(|| broken(Law::Total, format!("it panicked at {}", shown(siblings))))
 }
 
 fn pair(
@@ -53,31 +60,35 @@ fn pair(
     checked: &mut CheckedResolver,
 ) -> Result<(), LawBroken> {
     let both = [a.clone(), b.clone()];
-    let verdict = ask(function, &both)?;
-    let again = ask(function, &both)?;
-    if verdict != again {
-        let text = format!("{} gave {verdict:?}, then {again:?}", shown(&both));
+    let resolution = call_function(function, &both)?;
+    let again = call_function(function, &both)?;
+    if resolution != again {
+        let text = format!("{} gave {resolution:?}, then {again:?}", shown(&both));
         return Err(broken(Law::Deterministic, text));
     }
     // Try the same values with their timestamps swapped.
-    let exchanged =
-        [TestSibling { stamp: b.stamp, ..a.clone() }, TestSibling { stamp: a.stamp, ..b.clone() }];
-    let turned = ask(function, &exchanged)?;
-    if verdict != turned {
-        let text = format!("{} gave {verdict:?}, in the other order {turned:?}", shown(&both));
+    let exchanged = [
+        TestSibling { timestamp: b.timestamp, ..a.clone() },
+        TestSibling { timestamp: a.timestamp, ..b.clone() },
+    ];
+    let turned = call_function(function, &exchanged)?;
+    if resolution != turned {
+        let text = format!("{} gave {resolution:?}, in the other order {turned:?}", shown(&both));
         warn(checked, Law::Commutative, text);
     }
     // A delete, or keeping both siblings, leaves no resolution that could be resolved again.
-    let Resolution::Value(value) = verdict else { return Ok(()) };
+    let Resolution::Value(value) = resolution else { return Ok(()) };
     for with in [a, b] {
-        settles(function, value.clone(), a.stamp.max(b.stamp) + 1, with)?;
+        settles(function, value.clone(), a.timestamp.max(b.timestamp) + 1, with)?;
     }
-    let outcome = TestSibling { value, stamp: a.stamp.max(b.stamp) + 1, outcome: true };
+    let resolved =
+        TestSibling { value, timestamp: a.timestamp.max(b.timestamp) + 1, is_resolution: true };
     // Two leaders may resolve one conflict, and their resolutions meet later.
-    let twice = [outcome.clone(), TestSibling { stamp: outcome.stamp + 1, ..outcome.clone() }];
-    let verdict = ask(function, &twice)?;
-    if matches!(&verdict, Resolution::Value(value) if *value != outcome.value) {
-        let text = format!("an outcome with itself, {}, gave {verdict:?}", shown(&twice));
+    let twice =
+        [resolved.clone(), TestSibling { timestamp: resolved.timestamp + 1, ..resolved.clone() }];
+    let resolution = call_function(function, &twice)?;
+    if matches!(&resolution, Resolution::Value(value) if *value != resolved.value) {
+        let text = format!("an outcome with itself, {}, gave {resolution:?}", shown(&twice));
         return Err(broken(Law::Idempotent, text));
     }
     Ok(())
@@ -87,20 +98,22 @@ fn pair(
 fn settles(
     function: Function<'_>,
     value: Vec<u8>,
-    stamp: u64,
+    timestamp: u64,
     with: &TestSibling,
 ) -> Result<(), LawBroken> {
-    let mut outcome = TestSibling { value, stamp, outcome: true };
-    for _ in 0..TIMES {
-        match ask(function, &[with.clone(), outcome.clone()])? {
+    let mut resolved = TestSibling { value, timestamp, is_resolution: true };
+    for _ in 0..MAX_RESOLUTIONS {
+        match call_function(function, &[with.clone(), resolved.clone()])? {
             // Each resolution is a new write, which meets the same value again.
-            Resolution::Value(value) if value != outcome.value => {
-                outcome = TestSibling { value, stamp: outcome.stamp + 1, outcome: true };
+            Resolution::Value(value) if value != resolved.value => {
+                resolved =
+                    TestSibling { value, timestamp: resolved.timestamp + 1, is_resolution: true };
             }
             _ => return Ok(()),
         }
     }
-    let text = format!("with {:?} again and again it came to {}", text_of(with), text_of(&outcome));
+    let text =
+        format!("with {:?} again and again it came to {}", text_of(with), text_of(&resolved));
     Err(broken(Law::Idempotent, text))
 }
 
@@ -112,17 +125,17 @@ fn triple(
 ) -> Result<(), LawBroken> {
     let all = [a, b, c];
     // Called only to detect a panic: so far the function has not been given three siblings.
-    ask(function, &all.map(Clone::clone))?;
+    call_function(function, &all.map(Clone::clone))?;
     if settings.associativity == Associativity::Ignored {
         return Ok(());
     }
     // The network decides which two of the three values meet first.
     let left = match combined(function, a, b)? {
-        Some(ab) => ask(function, &[ab, c.clone()])?,
+        Some(ab) => call_function(function, &[ab, c.clone()])?,
         None => return Ok(()),
     };
     let right = match combined(function, b, c)? {
-        Some(bc) => ask(function, &[a.clone(), bc])?,
+        Some(bc) => call_function(function, &[a.clone(), bc])?,
         None => return Ok(()),
     };
     if left != right {
@@ -142,39 +155,42 @@ fn combined(
     a: &TestSibling,
     b: &TestSibling,
 ) -> Result<Option<TestSibling>, LawBroken> {
-    let verdict = ask(function, &[a.clone(), b.clone()])?;
-    let Resolution::Value(value) = verdict else { return Ok(None) };
-    Ok(Some(TestSibling { value, stamp: a.stamp.max(b.stamp), outcome: true }))
+    let resolution = call_function(function, &[a.clone(), b.clone()])?;
+    let Resolution::Value(value) = resolution else { return Ok(None) };
+    Ok(Some(TestSibling { value, timestamp: a.timestamp.max(b.timestamp), is_resolution: true }))
 }
 
 /// Tests that a resolution stops growing when it is repeatedly resolved with all values.
 fn bounded(function: Function<'_>, values: &[TestSibling]) -> Result<(), LawBroken> {
     let Some(first) = values.first() else { return Ok(()) };
-    let mut outcome = first.clone();
+    let mut resolved = first.clone();
     let mut after = Vec::new();
     // A bounded value reaches its final size in the first half of the rounds. The second half
     // detects further growth.
-    for _ in 0..2 * TIMES {
+    for _ in 0..2 * MAX_RESOLUTIONS {
         for with in values {
-            let stamp = outcome.stamp + 1;
-            if let Resolution::Value(value) = ask(function, &[with.clone(), outcome.clone()])? {
-                outcome = TestSibling { value, stamp, outcome: true };
+            let timestamp = resolved.timestamp + 1;
+            if let Resolution::Value(value) =
+                call_function(function, &[with.clone(), resolved.clone()])?
+            {
+                resolved = TestSibling { value, timestamp, is_resolution: true };
             }
         }
-        after.push(outcome.value.len());
+        after.push(resolved.value.len());
     }
-    // `after` has a length for each of the 2 * `TIMES` rounds.
-    let some = after[TIMES - 1];
-    let many = after[2 * TIMES - 1];
+    // `after` has a length for each of the 2 * `MAX_RESOLUTIONS` rounds.
+    let some = after[MAX_RESOLUTIONS - 1];
+    let many = after[2 * MAX_RESOLUTIONS - 1];
     if many > some {
-        let text = format!("{some} bytes after {TIMES} rounds, {many} after twice as many");
+        let text =
+            format!("{some} bytes after {MAX_RESOLUTIONS} rounds, {many} after twice as many");
         return Err(broken(Law::Bounded, text));
     }
     Ok(())
 }
 
 fn warn(checked: &mut CheckedResolver, law: Law, text: String) {
-    if checked.warnings.len() < WARNINGS {
+    if checked.warnings.len() < MAX_WARNINGS {
         checked.warnings.push(broken(law, text).to_string());
     }
 }

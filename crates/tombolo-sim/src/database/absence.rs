@@ -24,37 +24,37 @@ impl World {
         self.rounds(20)?;
         let mut busy = self.alive();
         let idle = busy.swap_remove(self.rng.below(busy.len()));
-        let slot = self.procs[idle].slot;
+        let node_index = self.procs[idle].node_index;
         let keys: Vec<String> = self.clients.workload.keys().map(str::to_string).collect();
         for key in &keys {
-            let deadline = self.local(busy[0]).0 + 150 + self.rng.below(200) as u64;
+            let deadline = self.refresh_time(busy[0]).0 + 150 + self.rng.below(200) as u64;
             self.send_line(busy[0], &format!("PEXPIREAT {key} {deadline}"))?;
         }
         self.rounds(6)?;
-        self.config.calm = false;
+        self.config.fault_free = false;
         self.config.forgetting = self.rng.chance(50);
         self.send_away(idle);
         for _ in 0..BUSY_ROUNDS {
             let process = self.rng.pick(&busy).expect("a cluster has two nodes");
             let key = self.clients.workload.any_key(&mut self.rng);
-            let later = self.local(process).0 + 100_000;
+            let later = self.refresh_time(process).0 + 100_000;
             match self.rng.below(12) {
                 0 | 1 => self.send_line(process, &format!("PERSIST {key}"))?,
                 2 | 3 => self.send_line(process, &format!("PEXPIREAT {key} {later}"))?,
                 4 => self.send_line(process, &format!("DEL {key}"))?,
-                5 if self.current[slot].is_none() => self.restart(slot),
+                5 if self.current[node_index].is_none() => self.restart(node_index),
                 6 if self.config.forgetting => self.forget_all_absent(),
-                _ => self.some_client(process),
+                _ => self.random_client_step(process),
             }
             self.settle_step()?;
             self.round()?;
         }
         // Wait until all short TTLs have passed, and every node has freed the expired keys.
         self.rounds(30 + self.config.max_drift as usize / 2)?;
-        let time = self.local(busy[0]).0;
+        let time = self.refresh_time(busy[0]).0;
         self.clients.without_idle_node = Some(self.shown_at(busy[0], time).content);
-        if self.current[slot].is_none() {
-            self.restart(slot);
+        if self.current[node_index].is_none() {
+            self.restart(node_index);
         }
         Ok(())
     }
@@ -69,7 +69,7 @@ impl World {
                 self.network.cut.clear();
             }
             if let Some(process) = self.rng.pick(&self.alive()) {
-                self.some_client(process);
+                self.random_client_step(process);
             }
             self.settle_step()?;
             self.round()?;
@@ -80,35 +80,37 @@ impl World {
     /// Takes a process away: cuts it off, or stops it after a snapshot. If its node restarts, the
     /// new process is still cut off.
     pub(crate) fn send_away(&mut self, idle: usize) {
-        let slot = self.procs[idle].slot;
+        let node_index = self.procs[idle].node_index;
         if self.rng.chance(50) {
             return self.isolate(idle);
         }
         self.config.snapshots = true;
-        (0..50).for_each(|_| self.some_snapshot(idle));
+        (0..50).for_each(|_| self.random_snapshot_step(idle));
         if self.rng.chance(50) {
-            self.fault(Fault::Leave, &[slot]);
+            self.fault(Fault::Leave, &[node_index]);
             self.leave(idle);
             while self.drain_one() {}
         } else {
-            self.fault(Fault::Crash, &[slot]);
+            self.fault(Fault::Crash, &[node_index]);
             self.crash(idle);
         }
-        (0..self.config.nodes).filter(|other| *other != slot).for_each(|it| self.reject(slot, it));
+        (0..self.config.nodes)
+            .filter(|other| *other != node_index)
+            .for_each(|it| self.reject(node_index, it));
     }
 
     /// Makes every process forget the nodes that it knows to be down.
     pub(crate) fn forget_all_absent(&mut self) {
         for process in self.alive() {
-            (0..self.config.nodes).for_each(|slot| _ = self.forget(process, slot));
+            (0..self.config.nodes).for_each(|node_index| _ = self.forget(process, node_index));
         }
     }
 
     fn send_line(&mut self, process: usize, line: &str) -> Checked {
         let commands = vec![line.split(' ').map(str::to_string).collect()];
-        self.send_work(
+        self.send_batch(
             process,
-            ClientBatch { form: SendMode::Pipeline, commands, watch: None, proposed: None },
+            ClientBatch { mode: SendMode::Pipeline, commands, watch: None, proposed: None },
         );
         self.settle_step()
     }

@@ -14,7 +14,7 @@
 use super::streams::StreamsBefore;
 use crate::clients::{ClientBatch, SendMode, Visible, Watch};
 use crate::coverage::Situation;
-use crate::model::{Applied, Commit, Content, Effect, Item, Reply, Type};
+use crate::model::{Applied, Commit, Content, KeyContent, KeyEffect, Reply, Type};
 use crate::oracle::Op;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
@@ -29,7 +29,7 @@ pub(crate) struct StateBefore {
     streams: StreamsBefore,
     knew: Vec<Applied>,
     /// The dots of the elements that are shown, by key.
-    pub(super) members: BTreeMap<String, Vec<Dot>>,
+    pub(super) elements: BTreeMap<String, Vec<Dot>>,
     /// See [`World::unrestored`].
     pub(super) unrestored: BTreeSet<String>,
     /// The keys of the records that make up the visible content, except TTL records.
@@ -46,7 +46,7 @@ pub(crate) struct StateBefore {
 #[derive(Clone, Copy)]
 pub(crate) enum AttemptResult<'a> {
     Executed {
-        answer: &'a [u8],
+        output: &'a [u8],
         has_written: bool,
     },
     /// A watched key has changed, or one that a proposal had read.
@@ -66,18 +66,19 @@ impl World {
         let shown = self.shown_at(process, time);
         let tables = self.procs[process].node.tables();
         let reader = tables.reader(self.database());
-        let records = |(key, item): (&String, &Item)| {
+        let records = |(key, item): (&String, &KeyContent)| {
             let found = reader.as_ref().and_then(|it| it.collection(key.as_bytes(), Millis(time)));
             let parts = found.iter().flat_map(|found| found.entries());
-            let parts =
-                parts.filter(|part| part.role().of().map(|of| of as u8) == Some(item.of as u8));
+            let parts = parts.filter(|part| {
+                part.role().of().map(|key_type| key_type as u8) == Some(item.key_type as u8)
+            });
             parts.map(|part| part.key().to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
-        let members = |key: &String| (key.clone(), self.members_shown(process, key, time));
+        let elements = |key: &String| (key.clone(), self.elements_shown(process, key, time));
         StateBefore {
             needed: shown.content.keys.iter().flat_map(records).collect(),
             now,
-            members: shown.content.keys.keys().map(members).collect(),
+            elements: shown.content.keys.keys().map(elements).collect(),
             unrestored: self.unrestored(process),
             shown,
             streams: StreamsBefore {
@@ -93,7 +94,7 @@ impl World {
 
     /// Returns the time that the next transaction of a process gets.
     pub(super) fn time_of_next(&mut self, process: usize) -> u64 {
-        self.local(process);
+        self.refresh_time(process);
         let tables = self.procs[process].node.tables();
         let next = tables.write(self.database(), |writer| millis_at(writer.begin().now()).0);
         let (time, _) = next.expect("the process has the database");
@@ -101,31 +102,31 @@ impl World {
         time
     }
 
-    /// Checks and records an attempt to execute `work`. `packets` has the dots of each commit that
+    /// Checks and records an attempt to execute `batch`. `packets` has the dots of each commit that
     /// the attempt made: first those that freed memory, and last the transaction itself, if it
     /// wrote.
     pub(crate) fn check_attempt(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: StateBefore,
-        ending: AttemptResult<'_>,
+        result: AttemptResult<'_>,
         mut packets: Vec<Vec<Dot>>,
     ) {
-        let has_written = matches!(ending, AttemptResult::Executed { has_written: true, .. });
+        let has_written = matches!(result, AttemptResult::Executed { has_written: true, .. });
         let own = packets.pop_if(|_| has_written).unwrap_or_default();
         if self.config.streams {
-            let judged = self.check_stream_attempt(process, work, &before.streams, ending, &own);
-            self.found = self.found.take().or(judged.err());
+            let checked = self.check_stream_attempt(process, batch, &before.streams, result, &own);
+            self.violation = self.violation.take().or(checked.err());
             return;
         }
-        for key in self.keys_of(work) {
+        for key in self.keys_of(batch) {
             self.clients.history.note_gaps(&key, &before.knew);
             self.note_contest(&key, &before);
         }
-        let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
+        let time = batch.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
         let mut model = before.shown.content.clone();
-        let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
+        let expected = batch.commands.iter().map(|command| model.run(time, command)).collect();
         let (freed, evictions): (Vec<_>, Vec<_>) =
             packets.into_iter().partition(|dots| self.frees_only(&before, &model, dots));
         let [mut freed, mut evictions] = [freed, evictions].map(|packets| packets.concat());
@@ -146,54 +147,54 @@ impl World {
                     .is_some_and(|item| item.at(before.now).is_some())
         };
         evictions.retain(|dot| !freed.contains(dot) || is_of_shown(dot));
-        let mut checked = self.check_evictions(process, work, &before, &model, &evictions);
-        checked = checked.and_then(|()| match ending {
-            AttemptResult::Executed { answer, .. } => {
-                self.check_watch(process, work, &before, true)?;
-                self.check_replies(process, work, &before, expected, answer)?;
+        let mut checked = self.check_evictions(process, batch, &before, &model, &evictions);
+        checked = checked.and_then(|()| match result {
+            AttemptResult::Executed { output, .. } => {
+                self.check_watch(process, batch, &before, true)?;
+                self.check_replies(process, batch, &before, expected, output)?;
                 self.check_writes(process, time, &before, &model, &own)?;
-                self.cover_work(work, &model);
+                self.cover_batch(batch, &model);
                 Ok(())
             }
-            AttemptResult::Changed => self.check_watch(process, work, &before, false),
-            AttemptResult::Full => self.check_refusal(process, work, &before, &model),
+            AttemptResult::Changed => self.check_watch(process, batch, &before, false),
+            AttemptResult::Full => self.check_refusal(process, batch, &before, &model),
             AttemptResult::Nothing => Ok(()),
         });
         if let Err(violation) = checked {
-            self.found.get_or_insert(violation);
+            self.violation.get_or_insert(violation);
         }
     }
 
     fn check_replies(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: &StateBefore,
         expected: Vec<Reply>,
-        answer: &[u8],
+        output: &[u8],
     ) -> Checked {
-        let found = work.replies(answer);
-        let keys = self.keys_of(work);
+        let found = batch.replies(output);
+        let keys = self.keys_of(batch);
         // After a type conflict, a key may contain hidden elements of the type that has lost. The
         // model does not know those.
         let may_have_hidden = keys.iter().any(|key| self.clients.history.may_hide(key));
         if found != expected && !may_have_hidden {
-            let ClientBatch { commands, .. } = work;
+            let ClientBatch { commands, .. } = batch;
             let text =
                 format!("{commands:?} on {:?} gave {found:?}, not {expected:?}", before.shown);
             return Err(self.broken(process, Invariant::RedisReplies, text));
         }
         // The model cannot tell what such commands have done, so stop checking their keys.
-        if found != expected || may_have_hidden && work.commands.len() > 1 {
-            keys.iter().for_each(|key| self.clients.history.give_up(key));
+        if found != expected || may_have_hidden && batch.commands.len() > 1 {
+            keys.iter().for_each(|key| self.clients.history.stop_checking(key));
         }
         Ok(())
     }
 
     /// Returns the keys that the commands may use.
-    fn keys_of(&self, work: &ClientBatch) -> Vec<String> {
+    fn keys_of(&self, batch: &ClientBatch) -> Vec<String> {
         let uses = |key: &&str| {
-            work.commands.iter().any(|words| words.len() == 1 || words.iter().any(|it| it == key))
+            batch.commands.iter().any(|words| words.len() == 1 || words.iter().any(|it| it == key))
         };
         self.clients.workload.keys().filter(uses).map(str::to_string).collect()
     }
@@ -220,15 +221,15 @@ impl World {
                 return Err(self.broken(process, Invariant::RedisContent, text));
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
-            let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
+            let is_present = |name| item.is_some_and(|item| item.position(name).is_some());
             // A list element may be pushed and popped again beside an equal element. The model
             // cannot tell the two apart.
             let is_taken = |name: &String| {
-                let removal = (key.clone(), Effect::Remove(Type::List, name.clone()));
+                let removal = (key.clone(), KeyEffect::Remove(Type::List, name.clone()));
                 model.effects[at + 1..].contains(&removal)
             };
-            let is_put = matches!(effect, Effect::Put(of, it)
-                if is_held(&it.name) && !(*of == Type::List && is_taken(&it.name)));
+            let is_put = matches!(effect, KeyEffect::Put(key_type, it)
+                if is_present(&it.name) && !(*key_type == Type::List && is_taken(&it.name)));
             if is_put && !written.contains(key) && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
                 return Err(self.broken(process, Invariant::WritesStay, text));
@@ -242,7 +243,10 @@ impl World {
         // Also read at the next expiry time, because the content may change before the schedule
         // gets there.
         let items = written.iter().filter_map(|key| expected.keys.get(key));
-        items.flat_map(Item::deadlines).min().map_or(Ok(()), |at| self.check_shown(process, at))
+        items
+            .flat_map(KeyContent::deadlines)
+            .min()
+            .map_or(Ok(()), |at| self.check_shown(process, at))
     }
 
     fn record_commit(&mut self, time: u64, before: &StateBefore, model: &Content, dots: &[Dot]) {
@@ -256,12 +260,12 @@ impl World {
         for earlier in &replaced {
             knew[*earlier] = knew[*earlier].max(Applied::Partly);
         }
-        let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
-        let last = stamp(dots.last());
+        let timestamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).timestamp;
+        let last = timestamp(dots.last());
         let commit = Commit {
             times: time..=last.millis().0.max(time),
             latest: self.clients.latest,
-            stamps: stamp(dots.first()).0..=last.0,
+            timestamps: timestamp(dots.first()).0..=last.0,
             knew,
             replaced,
             versions: self.ttl_record_versions(dots),
@@ -297,22 +301,25 @@ impl World {
                 self.clients.history.fork(&key);
             }
         }
-        let is_marker = |op: &Op| {
+        let ends_ttl_or_reset = |op: &Op| {
             let subject = Subject::of(&op.key);
             let is_reset = |dot: &Dot| self.op(*dot).value.iter().any(|it| subject.is_removal(it));
             subject.aspect == Aspect::Ttl || op.replaces.iter().any(is_reset)
         };
         let deletes = dots.iter().copied().filter(|dot| self.op(*dot).value.is_none());
-        let markers: Vec<Dot> = deletes.filter(|dot| is_marker(self.op(*dot))).collect();
-        self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
+        let freed: Vec<Dot> = deletes.filter(|dot| ends_ttl_or_reset(self.op(*dot))).collect();
+        self.keys_written(&freed)
+            .iter()
+            .for_each(|key| self.clients.history.lost_ttl_or_reset(key));
     }
 
     /// Records the TTL records that the writes `dots` have reclaimed to free memory.
     fn note_reclaimed_ttl_records(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
-        let ends_lifetime = |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Ttl;
+        let reclaims_ttl_record =
+            |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Ttl;
         let reclaims: Vec<Dot> =
-            dots.iter().copied().filter(|it| ends_lifetime(self.op(*it))).collect();
+            dots.iter().copied().filter(|it| reclaims_ttl_record(self.op(*it))).collect();
         for key in self.keys_written(&reclaims) {
             self.clients.history.reclaimed_early(&key, &knows);
         }
@@ -330,9 +337,11 @@ impl World {
             items.all(|item| item.at(before.now).is_none())
         };
         // A range tombstone is a new record, but removes elements all the same.
-        let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::RangeTombstone;
+        let is_range_tombstone = |key: &[u8]| Subject::of(key).aspect == Aspect::RangeTombstone;
         let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
-        keys.all(|key| (!before.needed.contains(key) || has_expired(key)) && !clears(key))
+        keys.all(|key| {
+            (!before.needed.contains(key) || has_expired(key)) && !is_range_tombstone(key)
+        })
     }
 
     /// Checks that the conflict log lists each element that garbage collection has deleted by the
@@ -340,7 +349,7 @@ impl World {
     /// conflict.
     pub(super) fn check_losers(&self, process: usize, dots: &[Dot]) -> Checked {
         let is_noted = |op: &Op| {
-            let noted = self.procs[process].look(self.database(), |t| {
+            let noted = self.procs[process].with_table(self.database(), |t| {
                 let mut lost = t.conflict_log().iter().flat_map(|conflict| &conflict.lost);
                 t.conflict_log().dropped() > 0 || lost.any(|entry| op.replaces.contains(&entry.dot))
             });
@@ -348,10 +357,10 @@ impl World {
         };
         for op in dots.iter().map(|dot| self.op(*dot)) {
             let key = self.clients.workload.key_in(&op.key);
-            let is_member = matches!(Subject::of(&op.key).aspect, Aspect::Element(..));
+            let is_element = matches!(Subject::of(&op.key).aspect, Aspect::Element(..));
             let history = &self.clients.history;
             let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
-            if is_member && !may_expire && !is_noted(op) {
+            if is_element && !may_expire && !is_noted(op) {
                 let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
                 return Err(self.broken(process, Invariant::ConflictLogComplete, text));
             }
@@ -378,19 +387,20 @@ impl World {
         dots.iter().map(|dot| self.clients.workload.key_in(&self.op(*dot).key)).collect()
     }
 
-    /// Tests if memory may be too scarce for `work`, so that an eviction or a refusal is justified.
-    fn is_short(&self, work: &ClientBatch, before: &StateBefore, model: &Content) -> bool {
+    /// Tests if memory may be too scarce for `batch`, so that an eviction or a refusal is justified.
+    fn may_lack_memory(&self, batch: &ClientBatch, before: &StateBefore, model: &Content) -> bool {
         // A generous upper bound for the bytes of a record's key, or of a counter shard.
-        const RECORD: usize = 200;
-        let size = |effect: &Effect| match effect {
-            Effect::Put(_, member) | Effect::Renew(_, member) => {
-                member.name.len() + member.value.len()
+        const MAX_RECORD_BYTES: usize = 200;
+        let size = |effect: &KeyEffect| match effect {
+            KeyEffect::Put(_, element) | KeyEffect::UpdateTtl(_, element) => {
+                element.name.len() + element.value.len()
             }
             _ => 0,
         };
-        let bytes: usize = model.effects.iter().map(|(_, effect)| RECORD + size(effect)).sum();
+        let bytes: usize =
+            model.effects.iter().map(|(_, effect)| MAX_RECORD_BYTES + size(effect)).sum();
         let may_have_hidden =
-            self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
+            self.keys_of(batch).iter().any(|key| self.clients.history.may_hide(key));
         let limit = self.config.tables[0].max_memory.map(|limit| limit as usize);
         before.pressure > MemoryPressure::None
             || limit.is_some_and(|limit| may_have_hidden || before.bytes + 2 * bytes > limit)
@@ -401,7 +411,7 @@ impl World {
     fn check_evictions(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: &StateBefore,
         model: &Content,
         dots: &[Dot],
@@ -417,7 +427,9 @@ impl World {
         for key in self.keys_written(dots) {
             let item = evicted.keys.get(&key);
             let is_written = model.effects.iter().any(|(written, _)| *written == key);
-            let problem = if policy == Evict::NoEviction || !self.is_short(work, before, model) {
+            let problem = if policy == Evict::NoEviction
+                || !self.may_lack_memory(batch, before, model)
+            {
                 "without need"
             } else if policy.only_expiring() && item.is_some_and(|item| item.expires.is_none()) {
                 "although it has no expiry"
@@ -442,18 +454,18 @@ impl World {
     fn check_refusal(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: &StateBefore,
         model: &Content,
     ) -> Checked {
         self.cover(Situation::MemoryFull);
-        let grows = |(_, effect): &(String, Effect)| {
-            matches!(effect, Effect::Put(..) | Effect::Add(..) | Effect::Renew(..))
+        let grows = |(_, effect): &(String, KeyEffect)| {
+            matches!(effect, KeyEffect::Put(..) | KeyEffect::Add(..) | KeyEffect::UpdateTtl(..))
         };
         let may_have_hidden =
-            self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
+            self.keys_of(batch).iter().any(|key| self.clients.history.may_hide(key));
         if (may_have_hidden || model.effects.iter().any(grows))
-            && self.is_short(work, before, model)
+            && self.may_lack_memory(batch, before, model)
         {
             return Ok(());
         }
@@ -461,7 +473,7 @@ impl World {
         let text = format!(
             "{:?} was refused with {bytes} bytes in use and the pressure {pressure:?}; the model \
              expects {:?}",
-            work.commands, model.effects
+            batch.commands, model.effects
         );
         Err(self.broken(process, Invariant::OnlyGrowthIsRefused, text))
     }
@@ -470,28 +482,28 @@ impl World {
     fn check_watch(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: &StateBefore,
         has_run: bool,
     ) -> Checked {
-        let Some(Watch { key, shown, knew }) = &work.watch else { return Ok(()) };
+        let Some(Watch { key, shown, knew }) = &batch.watch else { return Ok(()) };
         self.cover(if has_run { Situation::WatchPassed } else { Situation::WatchAborted });
         let history = &self.clients.history;
         let old = shown.content.keys.get(key);
         let new = before.shown.content.keys.get(key);
         // An expired hash field counts as a change only once the field is removed, so skip such
         // hashes.
-        let has_deadlines = |item: &Item| item.members.iter().any(|it| it.expires.is_some());
-        let differs = old.map(|it| &it.members) != new.map(|it| &it.members)
+        let has_deadlines = |item: &KeyContent| item.elements.iter().any(|it| it.expires.is_some());
+        let differs = old.map(|it| &it.elements) != new.map(|it| &it.elements)
             && ![old, new].into_iter().flatten().any(has_deadlines);
         let is_one_redis =
-            self.config.calm && self.config.tables[0].consistency == Consistency::Ordered;
+            self.config.fault_free && self.config.tables[0].consistency == Consistency::Ordered;
         let time = shown.time.min(before.shown.time);
         let (is_written, is_changed) = history.written_since(key, knew, time);
         let must_abort = differs || is_one_redis && is_changed;
         // A write of another site need not have arrived.
         let has_leader =
-            self.config.calm && self.config.tables[0].consistency != Consistency::Eventual;
+            self.config.fault_free && self.config.tables[0].consistency != Consistency::Eventual;
         let may_abort = !has_leader || is_written || history.may_expire(key, self.clients.latest);
         if if has_run { !must_abort } else { may_abort } {
             return Ok(());
@@ -500,21 +512,21 @@ impl World {
         Err(self.broken(process, Invariant::WatchAborts, text))
     }
 
-    fn cover_work(&mut self, work: &ClientBatch, model: &Content) {
-        match work.form {
+    fn cover_batch(&mut self, batch: &ClientBatch, model: &Content) {
+        match batch.mode {
             SendMode::Script => self.cover(Situation::Script),
             SendMode::Proposal => self.cover(Situation::Proposal),
             SendMode::Pipeline | SendMode::Exec => {}
         }
         for (key, effect) in &model.effects {
             if !self.clients.history.is_serial(key) {
-                self.cover(if matches!(effect, Effect::Add(..)) {
+                self.cover(if matches!(effect, KeyEffect::Add(..)) {
                     Situation::ForkedCounterIncreased
                 } else {
                     Situation::ForkedKeyWritten
                 });
             }
-            let item = model.keys.get(key).filter(|item| item.of != Type::String);
+            let item = model.keys.get(key).filter(|item| item.key_type != Type::String);
             if item.is_some_and(|item| item.bytes() > 2_048) {
                 self.cover(Situation::LargeCollection);
             }

@@ -22,23 +22,25 @@ impl World {
     /// The merge rules still hold for a compacted counter, unless a compacted shard could still
     /// grow (`docs/reference/data-types.md`). In that case the checks of the key end.
     pub(super) fn note_compactions(&mut self, process: usize, dots: &[Dot]) {
-        let is_fold =
+        let is_compaction =
             |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_compaction(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));
         let deletes = ops().filter(|op| op.value.is_none());
-        let mut sources = deletes.filter(|op| op.replaces.iter().any(|it| is_fold(self.op(*it))));
-        let Some(target) = ops().find(|op| is_fold(op)).filter(|_| sources.clone().count() > 0)
+        let mut sources =
+            deletes.filter(|op| op.replaces.iter().any(|it| is_compaction(self.op(*it))));
+        let Some(target) =
+            ops().find(|op| is_compaction(op)).filter(|_| sources.clone().count() > 0)
         else {
             return;
         };
         let key = self.clients.workload.key_in(&target.key);
         let awaits_all = self.procs[process].node.nodes().awaited().len() + 1 == self.config.nodes;
         if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
-            self.clients.history.give_up(&key);
+            self.clients.history.stop_checking(&key);
         }
         for dot in dots.iter().copied() {
             let key = self.clients.workload.key_in(&self.op(dot).key);
-            self.clients.folds.entry(key).or_default().push(dot);
+            self.clients.compactions.entry(key).or_default().push(dot);
         }
         self.cover(Situation::ShardsCompacted);
     }
@@ -48,12 +50,12 @@ impl World {
     pub(super) fn half_compacted(&self, process: usize) -> BTreeSet<String> {
         let table = self.database();
         let me = &self.procs[process];
-        if self.clients.has_settled || me.look(table, |t| t.is_consistent()) != Some(false) {
+        if self.clients.has_settled || me.with_table(table, |t| t.is_consistent()) != Some(false) {
             return BTreeSet::new();
         }
         let has = |dot: &Dot| me.has(table, *dot);
         let is_partial = |dots: &[Dot]| dots.iter().any(has) && !dots.iter().all(has);
-        let keys = self.clients.folds.iter().filter(|(_, dots)| is_partial(dots));
+        let keys = self.clients.compactions.iter().filter(|(_, dots)| is_partial(dots));
         keys.map(|(key, _)| key.clone()).collect()
     }
 
@@ -83,9 +85,9 @@ impl World {
     /// Lets time pass until all counter shards on `process` are frozen. Then lets all nodes
     /// exchange their version vectors, without running garbage collection.
     pub(crate) fn wait_for_frozen_shards(&mut self, process: usize) -> Checked {
-        let is_sealed = |world: &World| {
+        let is_frozen = |world: &World| {
             let mut all = true;
-            world.procs[process].look(world.database(), |t| {
+            world.procs[process].with_table(world.database(), |t| {
                 t.store().each(&mut |record, entry| {
                     all &=
                         entry.value.is_some_and(|value| Subject::of(record).is_compaction(value));
@@ -94,7 +96,7 @@ impl World {
             all
         };
         for _ in 0..100 {
-            if !is_sealed(self) {
+            if !is_frozen(self) {
                 self.round()?;
             }
         }
@@ -106,18 +108,18 @@ impl World {
     /// Checks that no counter has two shards of ended processes. The shards of a hash field are
     /// exempt if their expiries differ, because they cannot be compacted then.
     pub(super) fn check_compacted(&self, process: usize) -> Checked {
-        let mut sums: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        self.procs[process].look(self.database(), |t| {
+        let mut shards: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        self.procs[process].with_table(self.database(), |t| {
             t.store().each(&mut |record, entry| {
                 let subject = Subject::of(record);
                 if matches!(subject.aspect, Aspect::Increments(..)) && !self.runs(record) {
-                    let of_number = sums.entry(format!("{subject:?}")).or_default();
+                    let of_number = shards.entry(format!("{subject:?}")).or_default();
                     of_number.push((record.to_vec(), entry.expires));
                 }
             });
         });
-        for (number, sums) in sums {
-            let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = sums.into_iter().unzip();
+        for (number, shards) in shards {
+            let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = shards.into_iter().unzip();
             if records.len() > 1 && expiries.len() == 1 {
                 let text = format!("{number} has {} sums of ended processes", records.len());
                 return Err(self.broken(process, Invariant::ShardsAreCompacted, text));

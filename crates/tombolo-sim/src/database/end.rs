@@ -7,7 +7,7 @@
 //! C is down, node A keeps the TTL record of an expired set, because C may still have elements that
 //! the record has to hide.
 
-use crate::model::{Item, Type};
+use crate::model::{KeyContent, Type};
 use crate::store::SimStore;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
@@ -26,7 +26,7 @@ impl World {
         self.clients.has_settled = true;
         let time = self.clients.latest;
         let mut alive = self.alive();
-        alive.retain(|process| self.procs[*process].look(self.database(), |_| ()).is_some());
+        alive.retain(|process| self.procs[*process].with_table(self.database(), |_| ()).is_some());
         let Some(one) = alive.first() else { return Ok(()) };
         self.filter.apply(self.check_kept_alive(*one))?;
         if self.config.streams {
@@ -44,7 +44,7 @@ impl World {
         }
         let is_ordered = self.config.tables[0].consistency == Consistency::Ordered;
         let forked = self.clients.workload.keys().find(|key| self.clients.history.has_forked(key));
-        if let Some(key) = forked.filter(|_| self.config.calm && is_ordered) {
+        if let Some(key) = forked.filter(|_| self.config.fault_free && is_ordered) {
             let text = format!("a writer of {key} lacked an earlier write");
             return Err(self.broken(0, Invariant::LeaderOrdersWrites, text));
         }
@@ -57,7 +57,7 @@ impl World {
     fn is_gc_due(&self) -> bool {
         let alive = self.alive();
         let mut is_covered = true;
-        self.procs[alive[0]].look(self.database(), |t| {
+        self.procs[alive[0]].with_table(self.database(), |t| {
             t.store()
                 .each(&mut |_, entry| is_covered &= t.seen_of(entry.dot.origin) >= entry.dot.seq);
         });
@@ -72,7 +72,7 @@ impl World {
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
         // A node takes some rounds to notice an absence, and a schedule may put off the first.
         let noticed = ended
-            .max(self.procs[process].looked.unwrap_or_default())
+            .max(self.procs[process].first_gc_at.unwrap_or_default())
             .plus(3 * self.config.max_drift);
         let mut waits = false;
         store.each(&mut |record, entry| {
@@ -95,7 +95,7 @@ impl World {
     /// every node is up. One of their versions follows a write that was lost with its process.
     fn stranded(&self, process: usize) -> Vec<Vec<u8>> {
         let mut records = Vec::new();
-        self.procs[process].look(self.database(), |t| {
+        self.procs[process].with_table(self.database(), |t| {
             t.store().each(&mut |record, entry| {
                 let Dot { origin, seq } = entry.dot;
                 let is_lost = || !self.procs[self.by_incarnation[&origin]].alive;
@@ -120,7 +120,7 @@ impl World {
         // same names, which have crashed since.
         let Some(process) = self.alive().first().copied() else { return Ok(()) };
         // The only process that is left may never have heard of the database.
-        if self.procs[process].look(self.database(), |_| ()).is_none() {
+        if self.procs[process].with_table(self.database(), |_| ()).is_none() {
             return Ok(());
         }
         let is_due = self.is_gc_due();
@@ -130,12 +130,12 @@ impl World {
         // A lone node that knows the clock of no other node leaves expired values in place
         // (rule "Expiry and clocks").
         let is_alone = self.alive().len() == 1 && !is_due;
-        let may_sweep = self.procs[process].node.may_sweep(self.steady());
+        let may_sweep = self.procs[process].node.may_sweep(self.monotonic());
         let me = self.procs[process].incarnation;
         let stranded = self.stranded(process);
         let mut left = Vec::new();
         let mut elements: BTreeMap<String, usize> = BTreeMap::new();
-        self.procs[process].look(self.database(), |t| {
+        self.procs[process].with_table(self.database(), |t| {
             t.store().each(&mut |record, entry| {
                 let subject = Subject::of(record);
                 let key = String::from_utf8_lossy(subject.key).into_owned();
@@ -151,25 +151,25 @@ impl World {
                     !is_due && (lives_on || is_stranded || self.clients.history.may_hide(&key));
                 // A range tombstone stays until the elements that it covers have arrived. They may
                 // have been lost with their process (rule "Range tombstones").
-                let awaits_members = subject.aspect == Aspect::RangeTombstone
+                let awaits_elements = subject.aspect == Aspect::RangeTombstone
                     && !t.origins().covers_all(&t.store().tombstone_range(record));
-                let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
+                let awaits = || awaits_elements || self.may_await(process, t.store(), subject.key);
                 if may_stay || !is_due && awaits() || streams.contains_key(&key) {
                     return;
                 }
-                let is_spared = match may_sweep {
+                let may_keep = match may_sweep {
                     SweepScope::Nothing => true,
                     SweepScope::Own => entry.dot.origin != me,
                     SweepScope::All => false,
                 };
-                if is_alone && is_spared && entry.expires.is_some_and(|at| at.0 <= time) {
+                if is_alone && may_keep && entry.expires.is_some_and(|at| at.0 <= time) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));
                 if matches!(subject.aspect, Aspect::Element(CollectionType::List, _)) {
                     let number = elements.entry(key).or_default();
                     *number += 1;
-                    is_left |= item.is_some_and(|list| *number > list.members.len());
+                    is_left |= item.is_some_and(|list| *number > list.elements.len());
                 }
                 left.extend(is_left.then(|| format!("{subject:?} {:?}", entry.dot)));
             });
@@ -184,17 +184,18 @@ impl World {
     }
 }
 
-fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&Item>, time: u64) -> bool {
-    let (of, name) = match subject.aspect {
+fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&KeyContent>, time: u64) -> bool {
+    let (key_type, name) = match subject.aspect {
         Aspect::Ttl => {
             return item.is_some() && subject.expiry(value).is_none_or(|at| millis_at(at).0 > time);
         }
         Aspect::RangeTombstone => return false,
         Aspect::String => (CollectionType::Counter, &[][..]),
-        Aspect::Element(of, name) | Aspect::Increments(of, name) => (of, name),
+        Aspect::Element(key_type, name) | Aspect::Increments(key_type, name) => (key_type, name),
     };
     // Both enums have the types in the same order.
-    item.filter(|item| item.of as usize == of as usize && !subject.is_removal(value)).is_some_and(
-        |item| item.of == Type::List || item.position(&String::from_utf8_lossy(name)).is_some(),
-    )
+    item.filter(|item| item.key_type as usize == key_type as usize && !subject.is_removal(value))
+        .is_some_and(|item| {
+            item.key_type == Type::List || item.position(&String::from_utf8_lossy(name)).is_some()
+        })
 }

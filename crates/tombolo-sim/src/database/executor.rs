@@ -28,9 +28,9 @@ pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Ve
 }
 
 /// Splits the output of [`serve`] into one reply for each command, and parses each.
-pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
+pub(super) fn replies(output: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
     let CallResponse { replies, .. } =
-        CallResponse::parse(answer).expect("no call fails as a whole");
+        CallResponse::parse(output).expect("no call fails as a whole");
     let reply = |ended: CommandOutcome<'_>| match ended {
         CommandOutcome::Replied(bytes) => parse(bytes),
         CommandOutcome::WouldBlock => unreachable!("no command blocks"),

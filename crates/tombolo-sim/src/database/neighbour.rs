@@ -29,12 +29,12 @@ impl Outbox for NoPeers {
 /// Writes to a new table that is under the same memory pressure as `database`. Returns the keys of
 /// `database` that this write chooses for eviction.
 pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
-    let declaration = TableConfig::last_writer_wins();
+    let table_config = TableConfig::last_writer_wins();
     let (store, reader) = SimStore::open(true);
     let limits = database.table.limits().to_owned();
     let mut table =
-        Table::new(database.table.me(), store, limits, &declaration, ConfigHistory::default());
-    let mut keyspace = Keyspace::new(TableRules::of(&declaration));
+        Table::new(database.table.me(), store, limits, &table_config, ConfigHistory::default());
+    let mut keyspace = Keyspace::new(TableRules::of(&table_config));
     let mut other = Writer {
         table: &mut table,
         keyspace: &mut keyspace,

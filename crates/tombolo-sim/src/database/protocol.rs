@@ -20,25 +20,25 @@ pub(super) fn call(commands: &[Command], is_exec: bool) -> Vec<u8> {
 }
 
 /// Decodes the output of [`executor::serve`].
-pub(super) fn replies(answer: &[u8]) -> Vec<Reply> {
-    executor::replies(answer, Reply::parse)
+pub(super) fn replies(output: &[u8]) -> Vec<Reply> {
+    executor::replies(output, Reply::parse)
 }
 
 impl ClientBatch {
     /// Encodes the batch as the argument of [`executor::serve`].
     pub(super) fn call(&self) -> Vec<u8> {
-        if self.form != SendMode::Script {
-            return call(&self.commands, self.form != SendMode::Pipeline);
+        if self.mode != SendMode::Script {
+            return call(&self.commands, self.mode != SendMode::Pipeline);
         }
         let head = ["EVAL", SCRIPT, "0"].map(str::to_string).into_iter();
         call(&[head.chain(self.commands.iter().map(|words| words.join(" "))).collect()], false)
     }
 
     /// Returns the reply to each command, given the output of [`executor::serve`].
-    pub(super) fn replies(&self, answer: &[u8]) -> Vec<Reply> {
-        let all = replies(self.proposed.as_ref().map_or(answer, |(_, answer)| answer));
+    pub(super) fn replies(&self, output: &[u8]) -> Vec<Reply> {
+        let all = replies(self.proposed.as_ref().map_or(output, |(_, output)| output));
         match &all[..] {
-            [Reply::Array(of_script)] if self.form == SendMode::Script => of_script.clone(),
+            [Reply::Array(of_script)] if self.mode == SendMode::Script => of_script.clone(),
             _ => all,
         }
     }
@@ -46,7 +46,7 @@ impl ClientBatch {
     /// Returns whether the commands must run on the leader, or wherever the table's consistency
     /// mode allows a write.
     pub(super) fn order(&self) -> Order {
-        let is_local = self.form == SendMode::Pipeline && !self.commands.iter().any(needs_leader);
+        let is_local = self.mode == SendMode::Pipeline && !self.commands.iter().any(needs_leader);
         if is_local { Order::Table } else { Order::Leader }
     }
 }

@@ -6,7 +6,7 @@
 use super::executor::serve;
 use super::protocol::{call, replies};
 use crate::clients::Visible;
-use crate::model::{Applied, Command, Content, Item, Member, Observer, Reply, Type};
+use crate::model::{Applied, Command, Content, Element, KeyContent, Observer, Reply, Type};
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
@@ -36,11 +36,18 @@ impl World {
         };
         for key in self.clients.workload.keys() {
             let name = read(format!("TYPE {key}")).texts().remove(0);
-            let Some(of) = Type::ALL.into_iter().find(|of| of.name() == name) else { continue };
-            let (members, length) = members(key, of, &read);
-            assert!(!members.is_empty(), "{key} exists without members at {time}");
-            assert_eq!(length, Reply::count(members.len()), "{key} is {members:?} at {time}");
-            let item = Item { of, members, expires: read(format!("PEXPIRETIME {key}")).time() };
+            let Some(key_type) = Type::ALL.into_iter().find(|key_type| key_type.name() == name)
+            else {
+                continue;
+            };
+            let (elements, length) = elements(key, key_type, &read);
+            assert!(!elements.is_empty(), "{key} exists without members at {time}");
+            assert_eq!(length, Reply::count(elements.len()), "{key} is {elements:?} at {time}");
+            let item = KeyContent {
+                key_type,
+                elements,
+                expires: read(format!("PEXPIRETIME {key}")).time(),
+            };
             assert!(item.deadlines().all(|at| at > time), "{key} is {item:?} at {time}");
             shown.content.keys.insert(key.to_string(), item);
         }
@@ -50,13 +57,15 @@ impl World {
     /// Returns, for each transaction of the history, how much of it the process has applied.
     pub(super) fn knowledge(&self, process: usize) -> Vec<Applied> {
         let me = &self.procs[process];
-        let seen = me.look(self.database(), |t| t.seen()).unwrap_or_default();
-        let truth = me.truth.get(&self.database());
-        let has = |dot: &Dot| seen.covers(*dot) || truth.is_some_and(|it| it.applied.contains(dot));
-        let holds = |dot: &Dot| has(dot) || truth.is_some_and(|it| it.live.contains_key(dot));
+        let seen = me.with_table(self.database(), |t| t.seen()).unwrap_or_default();
+        let replica_log = me.replica_logs.get(&self.database());
+        let has =
+            |dot: &Dot| seen.covers(*dot) || replica_log.is_some_and(|it| it.applied.contains(dot));
+        let is_stored =
+            |dot: &Dot| has(dot) || replica_log.is_some_and(|it| it.live.contains_key(dot));
         let known = |dots: &Vec<Dot>| match dots.iter().all(has) {
             true => Applied::Fully,
-            false if dots.iter().any(holds) => Applied::Partly,
+            false if dots.iter().any(is_stored) => Applied::Partly,
             false => Applied::No,
         };
         self.clients.writes.iter().map(known).collect()
@@ -91,7 +100,7 @@ impl World {
             let reader = me.node.tables().reader(table).filter(|_| me.writable.contains(&table));
             let Some(changes) = reader.and_then(|reader| reader.change_count()) else { continue };
             if self.clients.checked_at.insert(process, changes) != Some(changes) {
-                let time = self.local(process);
+                let time = self.refresh_time(process);
                 self.check_shown(process, time.0)?;
             }
         }
@@ -100,33 +109,37 @@ impl World {
 
     /// Returns a violation on a process.
     pub(crate) fn broken(&self, process: usize, rule: Invariant, text: String) -> Violation {
-        let slot = self.procs[process].slot;
-        Violation { invariant: rule, slots: vec![slot], text: format!("n{slot}: {text}") }
+        let node_index = self.procs[process].node_index;
+        Violation {
+            invariant: rule,
+            involved: vec![node_index],
+            text: format!("n{node_index}: {text}"),
+        }
     }
 }
 
 /// Reads the elements of a key. Also returns the reply of the type's length command, such as
 /// `HLEN`.
-fn members(key: &str, of: Type, read: &dyn Fn(String) -> Reply) -> (Vec<Member>, Reply) {
-    let pairs = |line: String| -> Vec<Member> {
-        read(line).texts().chunks(2).map(|pair| Member::new(&pair[0], &pair[1])).collect()
+fn elements(key: &str, key_type: Type, read: &dyn Fn(String) -> Reply) -> (Vec<Element>, Reply) {
+    let pairs = |line: String| -> Vec<Element> {
+        read(line).texts().chunks(2).map(|pair| Element::new(&pair[0], &pair[1])).collect()
     };
-    let names = |line: String| read(line).texts().iter().map(|it| Member::new(it, "")).collect();
-    let (mut members, length) = match of {
+    let names = |line: String| read(line).texts().iter().map(|it| Element::new(it, "")).collect();
+    let (mut elements, length) = match key_type {
         Type::String => {
             let value = read(format!("GET {key}")).texts().remove(0);
-            (vec![Member::new("", &value)], "EXISTS")
+            (vec![Element::new("", &value)], "EXISTS")
         }
         Type::Hash => (pairs(format!("HGETALL {key}")), "HLEN"),
         Type::SortedSet => (pairs(format!("ZRANGE {key} 0 -1 WITHSCORES")), "ZCARD"),
         Type::Set => (names(format!("SMEMBERS {key}")), "SCARD"),
         Type::List => (names(format!("LRANGE {key} 0 -1")), "LLEN"),
     };
-    if matches!(of, Type::Hash | Type::Set) {
-        members.sort_by(|one, two| one.name.cmp(&two.name));
+    if matches!(key_type, Type::Hash | Type::Set) {
+        elements.sort_by(|one, two| one.name.cmp(&two.name));
     }
-    for field in members.iter_mut().filter(|_| of == Type::Hash) {
+    for field in elements.iter_mut().filter(|_| key_type == Type::Hash) {
         field.expires = read(format!("HPEXPIRETIME {key} FIELDS 1 {}", field.name)).time();
     }
-    (members, read(format!("{length} {key}")))
+    (elements, read(format!("{length} {key}")))
 }

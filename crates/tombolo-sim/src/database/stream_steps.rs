@@ -10,13 +10,13 @@ use crate::world::World;
 
 /// Largest number of events that are played while waiting for a process to be in the middle of a
 /// sync.
-const EVENTS: usize = 150;
+const MAX_SYNC_EVENTS: usize = 150;
 
 impl World {
     /// Takes the step of a random client of `process`, or plays an episode.
-    pub(crate) fn some_stream_step(&mut self, process: usize) {
+    pub(crate) fn random_stream_step(&mut self, process: usize) {
         let played = match self.rng.below(40) {
-            _ if self.config.calm => self.some_stream_work(process),
+            _ if self.config.fault_free => self.random_stream_batch(process),
             // A *run* is a sequence of entries that one leader has added. A new leader starts a new
             // run, and may compact earlier ones.
             0 if self.config.crashes && self.alive().len() > 1 => {
@@ -25,27 +25,27 @@ impl World {
             }
             1 => self.split_off(process),
             2..4 => self.break_off_sync(),
-            _ => self.some_stream_work(process),
+            _ => self.random_stream_batch(process),
         };
-        self.found = self.found.take().or(played.err());
+        self.violation = self.violation.take().or(played.err());
     }
 
-    fn some_stream_work(&mut self, process: usize) -> Checked {
+    fn random_stream_batch(&mut self, process: usize) -> Checked {
         if !self.procs[process].alive || !self.procs[process].writable.contains(&self.database()) {
             return Ok(());
         }
-        let form = match self.rng.below(40) {
+        let mode = match self.rng.below(40) {
             0..4 => SendMode::Exec,
             4 => SendMode::Script,
             5..9 => SendMode::Proposal,
             _ => SendMode::Pipeline,
         };
-        let now = self.local(process).0;
+        let now = self.refresh_time(process).0;
         let seen = self.streams_at(process, now);
         let count = [1, 1, 2, 3][self.rng.below(4)];
         let draw = |_| self.clients.of_streams.command(&mut self.rng, now, &seen);
         let commands = (0..count).map(draw).collect();
-        self.send_work(process, ClientBatch { form, commands, watch: None, proposed: None });
+        self.send_batch(process, ClientBatch { mode, commands, watch: None, proposed: None });
         self.settle_step()
     }
 
@@ -57,7 +57,7 @@ impl World {
         }
         for _ in 0..6 {
             let other = self.rng.pick(&self.alive()).filter(|_| self.rng.chance(60));
-            self.some_stream_work(other.unwrap_or(process))?;
+            self.random_stream_batch(other.unwrap_or(process))?;
         }
         Ok(())
     }
@@ -65,7 +65,7 @@ impl World {
     /// Heals all cuts, and then cuts off a process in the middle of its sync.
     fn break_off_sync(&mut self) -> Checked {
         self.network.cut.clear();
-        for _ in 0..EVENTS {
+        for _ in 0..MAX_SYNC_EVENTS {
             if !self.drain_one() {
                 self.now += 20;
                 self.alive().into_iter().for_each(|process| self.tick(process, None));
@@ -74,7 +74,8 @@ impl World {
             let table = self.database();
             let has_part = |process: &usize| {
                 let me = &self.procs[*process];
-                me.writable.contains(&table) && me.look(table, |t| t.is_consistent()) == Some(false)
+                me.writable.contains(&table)
+                    && me.with_table(table, |t| t.is_consistent()) == Some(false)
             };
             if let Some(process) = self.alive().into_iter().find(has_part)
                 && self.rng.chance(5)

@@ -14,7 +14,8 @@ use super::protocol::{call, replies};
 use crate::clients::ClientBatch;
 use crate::coverage::Situation;
 use crate::model::{
-    Command, Event, Id, Leeway, Reply, Stream, StreamCommit, StreamObserver, Streams, ids_read,
+    Command, Leeway, Reply, Stream, StreamCommit, StreamEvent, StreamId, StreamObserver, Streams,
+    ids_read,
 };
 use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
@@ -64,95 +65,106 @@ impl World {
             for (name, it) in stream.orphans() {
                 let delivery = (text(it.consumer), it.deliveries as usize);
                 let group = groups.entry(text(name)).or_default();
-                group.pending.insert(Id(it.id.ms, it.id.seq), delivery);
+                group.pending.insert(StreamId(it.id.ms, it.id.seq), delivery);
             }
         }
         streams
     }
 
     pub(super) fn is_catching_up(&self, process: usize) -> bool {
-        self.procs[process].look(self.database(), |t| t.is_catching_up()) == Some(true)
+        self.procs[process].with_table(self.database(), |t| t.is_catching_up()) == Some(true)
     }
 
-    fn witness(&self, process: usize) -> StreamObserver {
+    fn stream_observer(&self, process: usize) -> StreamObserver {
         let log = self.oracle.logs.get(&self.database());
         StreamObserver {
             knows: self.knowledge(process),
-            has_holes: self.is_catching_up(process),
+            is_catching_up: self.is_catching_up(process),
             latest: self.clients.latest,
             has_lost: log.is_some_and(|log| !log.lost.is_empty()),
         }
     }
 
-    /// Checks and records an attempt to execute `work`, which has made the writes `dots`.
+    /// Checks and records an attempt to execute `batch`, which has made the writes `dots`.
     pub(super) fn check_stream_attempt(
         &mut self,
         process: usize,
-        work: &ClientBatch,
+        batch: &ClientBatch,
         before: &StreamsBefore,
-        ending: AttemptResult<'_>,
+        result: AttemptResult<'_>,
         dots: &[Dot],
     ) -> Checked {
-        let AttemptResult::Executed { answer, .. } = ending else { return Ok(()) };
-        let found = work.replies(answer);
-        let time = work.proposed.as_ref().map_or(before.time, |(time, _)| *time);
+        let AttemptResult::Executed { output, .. } = result else { return Ok(()) };
+        let found = batch.replies(output);
+        let time = batch.proposed.as_ref().map_or(before.time, |(time, _)| *time);
         let after = self.time_of_next(process);
         let shown = self.streams_at(process, after);
-        let witness = self.witness(process);
+        let observer = self.stream_observer(process);
         // The table may have been catching up when the transaction ran, and not now.
-        let ran_earlier = (before.has_run || work.proposed.is_some()) && !self.config.calm;
-        let is_uncertain = witness.has_holes || ran_earlier;
+        let ran_earlier = (before.has_run || batch.proposed.is_some()) && !self.config.fault_free;
+        let is_uncertain = observer.is_catching_up || ran_earlier;
         let is_one_redis = self.is_one_redis();
         let is_exact = |key: &str| {
             let history = &self.clients.stream_history;
-            is_one_redis || !is_uncertain && history.is_serial(key, &witness.knows, witness.latest)
+            is_one_redis
+                || !is_uncertain && history.is_serial(key, &observer.knows, observer.latest)
         };
         let is_claim = |command: &&Command| command[0].ends_with("CLAIM") && self.was_zonal();
-        let run = |has_holes: bool, mut free_claims: u64, in_groups: bool| {
+        let run = |is_catching_up: bool, mut free_claims: u64, in_groups: bool| {
             let mut model = before.shown.clone();
-            for (command, found) in work.commands.iter().zip(&found) {
+            for (command, found) in batch.commands.iter().zip(&found) {
                 let in_claims = free_claims & 1 == 1;
                 free_claims >>= u8::from(is_claim(&command));
-                let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
-                let is_tagged = work.proposed.is_some();
-                let in_ids = !self.config.calm || self.was_zonal();
-                let liberty =
-                    Leeway { in_ids, is_tagged, in_deliveries, in_claims, in_groups, has_holes };
-                let expected = model.run(time, command, liberty, found);
+                let in_deliveries = !batch.commands.iter().flatten().all(|word| is_exact(word));
+                let is_tagged = batch.proposed.is_some();
+                let in_ids = !self.config.fault_free || self.was_zonal();
+                let leeway = Leeway {
+                    in_ids,
+                    is_tagged,
+                    in_deliveries,
+                    in_claims,
+                    in_groups,
+                    is_catching_up,
+                };
+                let expected = model.run(time, command, leeway, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
                     return Err((Invariant::RedisReplies, text));
                 }
             }
-            let is_exact = work.commands.iter().flatten().all(|word| is_exact(word));
-            compare(&model, &shown, after, is_exact).map(|()| (model, has_holes))
+            let is_exact = batch.commands.iter().flatten().all(|word| is_exact(word));
+            compare(&model, &shown, after, is_exact).map(|()| (model, is_catching_up))
         };
-        let attempt = |holes: bool| {
+        let attempt = |catching_up: bool| {
             let with = |in_groups: bool| {
                 // The reply of `XCLAIM` does not show whether it has kept a missing entry. So try
                 // all combinations, with one bit for each claim.
-                let choices = 1 << work.commands.iter().filter(is_claim).count();
-                let exact = run(holes, 0, in_groups);
-                (1..choices).fold(exact, |ran, free| ran.or_else(|_| run(holes, free, in_groups)))
+                let choices = 1 << batch.commands.iter().filter(is_claim).count();
+                let exact = run(catching_up, 0, in_groups);
+                (1..choices)
+                    .fold(exact, |ran, free| ran.or_else(|_| run(catching_up, free, in_groups)))
             };
             with(false).or_else(|_| with(self.was_zonal()))
         };
         let other = |wrong| {
-            if is_uncertain { attempt(!witness.has_holes).or(Err(wrong)) } else { Err(wrong) }
+            if is_uncertain { attempt(!observer.is_catching_up).or(Err(wrong)) } else { Err(wrong) }
         };
-        let (model, had_holes) =
-            attempt(witness.has_holes).or_else(other).map_err(|(rule, text)| {
-                self.broken(
-                    process,
-                    rule,
-                    format!("{:?} on {:?}: {text}", work.commands, before.shown),
-                )
+        let (model, was_catching_up) =
+            attempt(observer.is_catching_up).or_else(other).map_err(|(rule, text)| {
+                let text = format!("{:?} on {:?}: {text}", batch.commands, before.shown);
+                self.broken(process, rule, text)
             })?;
         if dots.is_empty() {
             return Ok(());
         }
-        let has_holes = had_holes || witness.has_holes;
-        self.record_on_streams(process, time, StreamObserver { has_holes, ..witness }, &model, dots)
+        let is_catching_up = was_catching_up || observer.is_catching_up;
+        self.record_on_streams(
+            process,
+            time,
+            StreamObserver { is_catching_up, ..observer },
+            &model,
+            dots,
+        )
     }
 
     fn was_zonal(&self) -> bool {
@@ -160,40 +172,42 @@ impl World {
     }
 
     pub(super) fn is_one_redis(&self) -> bool {
-        self.config.calm && self.config.tables[0].consistency == Consistency::Ordered
+        self.config.fault_free && self.config.tables[0].consistency == Consistency::Ordered
     }
 
     fn record_on_streams(
         &mut self,
         process: usize,
         time: u64,
-        StreamObserver { knows, has_holes, latest, .. }: StreamObserver,
+        StreamObserver { knows, is_catching_up, latest, .. }: StreamObserver,
         model: &Streams,
         dots: &[Dot],
     ) -> Checked {
         let me = &self.procs[process];
-        let is_linked = me.look(self.database(), |t| !t.lacks_nodes()) == Some(true);
+        let is_linked = me.with_table(self.database(), |t| !t.lacks_nodes()) == Some(true);
         let peers = me.node.nodes().roster().may_run;
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
-        let site = self.was_zonal().then(|| me.slot % self.config.sites);
+        let site = self.was_zonal().then(|| me.node_index % self.config.sites);
         let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {
             op.value.is_none() && Subject::of(&op.key).stream_part() == Some(StreamPart::Run)
         });
-        let folds = drops_run && model.events.iter().all(|(_, event)| *event != Event::Delete);
-        let writing = StreamCommit {
+        let compacts_runs =
+            drops_run && model.events.iter().all(|(_, event)| *event != StreamEvent::Delete);
+        let commit = StreamCommit {
             process,
             site,
             time,
             knew: knows,
             peers,
-            has_holes,
-            folds: folds && is_linked,
+            is_catching_up,
+            compacts_runs: compacts_runs && is_linked,
         };
         self.clients.writes.push(dots.to_vec());
-        let recorded = self.clients.stream_history.record(writing, model, latest);
-        for (is_seen, situation) in
-            [(folds, Situation::RunsCompacted), (has_holes, Situation::StreamWithHoles)]
-        {
+        let recorded = self.clients.stream_history.record(commit, model, latest);
+        for (is_seen, situation) in [
+            (compacts_runs, Situation::RunsCompacted),
+            (is_catching_up, Situation::StreamWrittenWhileCatchingUp),
+        ] {
             if is_seen {
                 self.cover(situation);
             }
@@ -204,17 +218,17 @@ impl World {
     /// Checks what a process shows at `time`, and what `XREAD` returns there.
     pub(super) fn check_streams(&self, process: usize, time: u64) -> Checked {
         let shown = self.streams_at(process, time);
-        let witness = self.witness(process);
+        let observer = self.stream_observer(process);
         let history = &self.clients.stream_history;
         let broken = |(rule, text)| self.broken(process, rule, format!("at {time} {text}"));
-        history.check(&witness, &shown).map_err(broken)?;
+        history.check(&observer, &shown).map_err(broken)?;
         for (key, stream) in &shown.keys {
-            let middle = stream.after(Id::MIN).nth(stream.entries.len() / 2);
-            for from in [Id::MIN].into_iter().chain(middle) {
+            let middle = stream.after(StreamId::MIN).nth(stream.entries.len() / 2);
+            for from in [StreamId::MIN].into_iter().chain(middle) {
                 let read =
                     self.read(process, time, &[command(&format!("XREAD STREAMS {key} {from}"))]);
                 history
-                    .check_read(&witness, key, stream, from, &ids_read(&read[0]))
+                    .check_read(&observer, key, stream, from, &ids_read(&read[0]))
                     .map_err(broken)?;
             }
         }
@@ -245,19 +259,19 @@ impl World {
     /// Reads every group to its end, in a transaction that is never committed.
     fn check_drained(&mut self, process: usize) -> Checked {
         let time = self.time_of_next(process);
-        let witness = self.witness(process);
+        let observer = self.stream_observer(process);
         for (key, stream) in &self.streams_at(process, time).keys {
-            let counted = self.clients.stream_history.check_count(&witness, key, stream);
+            let counted = self.clients.stream_history.check_count(&observer, key, stream);
             counted.map_err(|(rule, text)| self.broken(process, rule, text))?;
             for (name, group) in &stream.groups {
                 let read =
                     command(&format!("XREADGROUP GROUP {name} last COUNT 3 STREAMS {key} >"));
                 let reads = call(&vec![read; stream.entries.len() / 3 + 2], true);
                 let tables = self.procs[process].node.tables();
-                let answer =
+                let output =
                     tables.write(self.database(), |writer| serve(&mut writer.begin(), &reads));
-                let (answer, _) = answer.expect("the process has the database");
-                let ids: Vec<Id> = replies(&answer).iter().flat_map(ids_read).collect();
+                let (output, _) = output.expect("the process has the database");
+                let ids: Vec<StreamId> = replies(&output).iter().flat_map(ids_read).collect();
                 if !ids.is_sorted_by(|one, two| one < two) {
                     let text = format!("{name} of {key} delivers {ids:?}");
                     return Err(self.broken(process, Invariant::DeliveryOrder, text));
@@ -266,7 +280,7 @@ impl World {
                     self.cover(Situation::DeliveredLate);
                 }
                 let drained =
-                    self.clients.stream_history.check_drained(&witness, key, stream, name, &ids);
+                    self.clients.stream_history.check_drained(&observer, key, stream, name, &ids);
                 drained.map_err(|(rule, text)| self.broken(process, rule, text))?;
             }
         }

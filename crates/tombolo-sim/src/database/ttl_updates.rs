@@ -22,7 +22,7 @@ use tombolo_data::{Aspect, Records, Subject};
 
 impl World {
     /// Returns the dots of the elements that a process shows under a key.
-    pub(super) fn members_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
+    pub(super) fn elements_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
         found.iter().flat_map(|found| found.entries()).map(|part| part.entry().dot).collect()
@@ -45,8 +45,8 @@ impl World {
                 continue;
             }
             let key = self.clients.workload.key_in(&self.op(dot).key);
-            let members = self.members_shown(process, &key, time);
-            self.clients.renewals.push(TtlUpdate { process, dot, members });
+            let elements = self.elements_shown(process, &key, time);
+            self.clients.ttl_updates.push(TtlUpdate { process, dot, elements });
         }
     }
 
@@ -55,7 +55,7 @@ impl World {
     pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
         let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
         let ended: BTreeSet<Dot> = replaced.copied().collect();
-        self.clients.renewals.retain(|renewal| !ended.contains(&renewal.dot));
+        self.clients.ttl_updates.retain(|ttl_update| !ended.contains(&ttl_update.dot));
     }
 
     /// Marks elements as contested if `process` has reclaimed them by the writes `dots`, while it
@@ -78,7 +78,7 @@ impl World {
     /// another node has reclaimed, which are contested from now on. Or it may lack elements that
     /// will come back, so that the key's history is no longer serial.
     pub(super) fn note_contest(&mut self, key: &str, before: &StateBefore) {
-        let mut kept = before.members.get(key).cloned().unwrap_or_default();
+        let mut kept = before.elements.get(key).cloned().unwrap_or_default();
         kept.retain(|dot| self.oracle.logs[&self.database()].was_reclaimed(*dot));
         self.contest(key, kept);
         if before.unrestored.contains(key) {
@@ -90,7 +90,8 @@ impl World {
     /// weaker. After the end phase, a key is listed only if an ended process had the missing
     /// element.
     pub(super) fn unrestored(&self, process: usize) -> BTreeSet<String> {
-        let is_live = |it: &Process, dot| it.look(self.database(), |t| t.origins().is_live(dot));
+        let is_live =
+            |it: &Process, dot| it.with_table(self.database(), |t| t.origins().is_live(dot));
         let me = &self.procs[process];
         let lacks = |dot: &Dot| {
             let mut replacers = self.oracle.logs[&self.database()].replacers(*dot).iter();
@@ -115,19 +116,20 @@ impl World {
     /// writer still runs.
     pub(super) fn check_kept_alive(&self, process: usize) -> Checked {
         let Some(log) = self.oracle.logs.get(&self.database()) else { return Ok(()) };
-        for TtlUpdate { process: writer, dot, members } in &self.clients.renewals {
-            let renewal = self.op(*dot);
+        for TtlUpdate { process: writer, dot, elements } in &self.clients.ttl_updates {
+            let ttl_update = self.op(*dot);
             let is_last =
                 |op: &&Op| log.replacers(op.dot).iter().all(|by| self.op(*by).value.is_none());
             let latest =
-                log.newest_first(&renewal.key).filter(is_last).filter_map(ttl_record_in).max();
-            let counts = latest.filter(|latest| ttl_record_in(renewal) == Some(*latest));
+                log.newest_first(&ttl_update.key).filter(is_last).filter_map(ttl_record_in).max();
+            let counts = latest.filter(|latest| ttl_record_in(ttl_update) == Some(*latest));
             if counts.is_none_or(|it| it.deadline.0 <= self.clients.latest)
                 || !self.procs[*writer].alive
             {
                 continue;
             }
-            if let Some(lost) = members.iter().find(|it| !self.has_survived(process, self.op(**it)))
+            if let Some(lost) =
+                elements.iter().find(|it| !self.has_survived(process, self.op(**it)))
             {
                 let text = format!("{dot:?} kept {:?} alive, and it is gone", self.op(*lost));
                 return Err(self.broken(process, Invariant::ExtendedTtlSurvives, text));
@@ -136,26 +138,26 @@ impl World {
         Ok(())
     }
 
-    /// Tests if `process` still has the element that `member` wrote, or if something other than the
+    /// Tests if `process` still has the element that `element` wrote, or if something other than the
     /// expiry of its key explains why not.
-    fn has_survived(&self, process: usize, member: &Op) -> bool {
+    fn has_survived(&self, process: usize, element: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
-        let subject = Subject::of(&member.key);
+        let subject = Subject::of(&element.key);
         let is_live =
-            self.procs[process].look(self.database(), |t| t.origins().is_live(member.dot));
-        let is_sealed = member.value.as_deref().is_some_and(|value| subject.is_compaction(value));
-        let may_lose = self.clients.history.may_hide(&self.clients.workload.key_in(&member.key));
+            self.procs[process].with_table(self.database(), |t| t.origins().is_live(element.dot));
+        let is_frozen = element.value.as_deref().is_some_and(|value| subject.is_compaction(value));
+        let may_lose = self.clients.history.may_hide(&self.clients.workload.key_in(&element.key));
         let has = |op: &Op| self.procs[process].has(self.database(), op.dot);
         let ends_it = |by: &Op| match &by.value {
             Some(value) if subject.is_removal(value) => true,
             Some(_) => self.may_be_lost(by) || self.has_survived(process, by),
-            None => by.cause != Cause::GarbageCollection || is_sealed || may_lose,
+            None => by.cause != Cause::GarbageCollection || is_frozen || may_lose,
         };
         is_live == Some(true)
-            || log.is_cleared(member)
-            || log.newest_first(&member.key).any(|by| has(by) && resets(by, member))
-            || member.expires.is_some_and(|at| at.0 <= self.clients.latest)
-            || log.replacers(member.dot).iter().any(|by| ends_it(self.op(*by)))
+            || log.is_range_deleted(element)
+            || log.newest_first(&element.key).any(|by| has(by) && resets(by, element))
+            || element.expires.is_some_and(|at| at.0 <= self.clients.latest)
+            || log.replacers(element.dot).iter().any(|by| ends_it(self.op(*by)))
     }
 
     /// Tests if a new `value` of an element may have been freed before it reached the side that
@@ -167,27 +169,29 @@ impl World {
         let key = Subject::of(&value.key).key;
         let of_key = log.iter().filter(|op| Subject::of(&op.key).key == key);
         let was_written_anew =
-            of_key.filter_map(ttl_record_in).any(|it| it.floor > value.stamp.millis());
+            of_key.filter_map(ttl_record_in).any(|it| it.floor > value.timestamp.millis());
         let may_be_unknown = self.config.forgetting || self.procs.iter().any(|it| !it.alive);
-        was_written_anew || may_be_unknown || self.config.short_of_memory
+        was_written_anew || may_be_unknown || self.config.memory_pressure
     }
 }
 
 /// Tests if `by` is a client's reset of a counter shard, and has seen all increments in the shard
-/// version `sum`. The reset need not have seen `sum` itself, which may only repeat the increments
+/// version `shard`. The reset need not have seen `shard` itself, which may only repeat the increments
 /// with another expiry.
-fn resets(by: &Op, sum: &Op) -> bool {
-    let subject = Subject::of(&sum.key);
+fn resets(by: &Op, shard: &Op) -> bool {
+    let subject = Subject::of(&shard.key);
     let version = |value| CounterShard::parse(value).map(CounterShard::version);
-    let Some((reset, sum)) = by.value.as_deref().zip(sum.value.as_deref()) else { return false };
+    let Some((reset, shard)) = by.value.as_deref().zip(shard.value.as_deref()) else {
+        return false;
+    };
     by.cause == Cause::Client
-        && subject.counts(sum)
+        && subject.counts(shard)
         && subject.is_removal(reset)
-        && version(reset) >= version(sum)
+        && version(reset) >= version(shard)
 }
 
 /// Returns the TTL record that `op` writes, if it writes one.
 fn ttl_record_in(op: &Op) -> Option<TtlRecord> {
-    let is_lifetime = Subject::of(&op.key).aspect == Aspect::Ttl;
-    op.value.as_deref().filter(|_| is_lifetime).and_then(TtlRecord::parse)
+    let is_ttl_record = Subject::of(&op.key).aspect == Aspect::Ttl;
+    op.value.as_deref().filter(|_| is_ttl_record).and_then(TtlRecord::parse)
 }

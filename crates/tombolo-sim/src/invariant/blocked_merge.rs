@@ -17,7 +17,7 @@ use tombolo_core::{TableConfig, TableId, VersionVector};
 #[derive(PartialEq)]
 pub(crate) struct BlockedTable {
     table: TableId,
-    declared: Option<TableConfig>,
+    table_config: Option<TableConfig>,
     seen: VersionVector,
     fingerprint: u64,
 }
@@ -28,45 +28,50 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<BlockedT
     let me = &world.procs[process];
     // Return early for speed: the code below copies `seen` for every frame, and few processes ever
     // block a merge.
-    if !me.may_hold && me.short.is_empty() {
+    if !me.may_block_merge && me.blocked_by_memory.is_empty() {
         return Vec::new();
     }
     let from = world.procs[peer].incarnation;
-    let mut apart = Vec::new();
+    let mut blocked_tables = Vec::new();
     for view in me.node.table_views() {
-        if view.blocked.iter().any(|held| held.peer == from) {
-            let found = me.look(view.id, |t| {
+        if view.blocked.iter().any(|blocked| blocked.peer == from) {
+            let found = me.with_table(view.id, |t| {
                 (!t.is_attached(from)).then(|| BlockedTable {
                     table: view.id,
-                    declared: me.node.tables().declared(view.id),
+                    table_config: me.node.tables().config_of(view.id),
                     seen: t.seen(),
                     fingerprint: t.fingerprint(),
                 })
             });
-            apart.extend(found.flatten());
+            blocked_tables.extend(found.flatten());
         }
     }
-    apart
+    blocked_tables
 }
 
 /// Checks that the tables whose merge is still blocked have not changed since `before`.
-pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[BlockedTable]) -> Checked {
-    if apart.is_empty() {
+pub(crate) fn after(
+    world: &World,
+    process: usize,
+    peer: usize,
+    blocked_tables: &[BlockedTable],
+) -> Checked {
+    if blocked_tables.is_empty() {
         return Ok(());
     }
     let still = before(world, process, peer);
-    for before in apart {
+    for before in blocked_tables {
         let now = still.iter().find(|now| now.table == before.table);
         // An alteration may merge or drop entries by itself, whatever the peer sent.
-        let now = now.filter(|now| now.declared == before.declared);
+        let now = now.filter(|now| now.table_config == before.table_config);
         if now.is_some_and(|now| now != before) {
             let table = before.table;
-            let slots = vec![world.procs[process].slot, world.procs[peer].slot];
+            let involved = vec![world.procs[process].node_index, world.procs[peer].node_index];
             let text = format!(
                 "n{} keeps {table:?} apart from n{}, which changed it all the same",
-                slots[0], slots[1]
+                involved[0], involved[1]
             );
-            return Err(Violation { invariant: Invariant::BlockedMergeIsolates, slots, text });
+            return Err(Violation { invariant: Invariant::BlockedMergeIsolates, involved, text });
         }
     }
     Ok(())

@@ -8,23 +8,23 @@
 //! - Every entry is what its origin wrote, or the tombstone of an expired value.
 
 use super::hide::has_hidden_owner;
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::tables::SimTable;
 use crate::violation::Invariant;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, DotSet, Entry, Incarnation, LeaseId, fingerprint_of};
 
-pub(super) fn check(view: &View<'_>) -> Checked {
-    let found = view.process.look(view.table, |table| compare(view, table));
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
+    let found = view.process.with_table(view.table, |table| compare(view, table));
     match found.flatten() {
         Some(text) => Err(view.violation(Invariant::CountersMatchStore, text)),
         None => integrity(view),
     }
 }
 
-fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
+fn compare(view: &ReplicaView<'_>, table: &SimTable) -> Option<String> {
     let mut live: BTreeMap<Incarnation, DotSet> = BTreeMap::new();
-    let mut sums: BTreeMap<Incarnation, u64> = BTreeMap::new();
+    let mut checksums: BTreeMap<Incarnation, u64> = BTreeMap::new();
     let mut values = 0;
     let mut keys: BTreeMap<&[u8], usize> = BTreeMap::new();
     for (key, entry) in &view.entries {
@@ -32,7 +32,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         if let Some(print) = fingerprint_of(key, &entry.as_ref()) {
             values += 1;
             *keys.entry(key).or_default() += 1;
-            let sum = sums.entry(entry.dot.origin).or_default();
+            let sum = checksums.entry(entry.dot.origin).or_default();
             *sum = sum.wrapping_add(print);
         }
     }
@@ -62,7 +62,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
     if table.alarms() > siblings || table.alarms() != table.unresolved(&[], usize::MAX).len() {
         return Some(format!("{} alarms, but {siblings} keys with siblings", table.alarms()));
     }
-    let total = sums.values().fold(0u64, |sum, one| sum.wrapping_add(*one));
+    let total = checksums.values().fold(0u64, |sum, one| sum.wrapping_add(*one));
     if table.fingerprint() != total {
         return Some(format!("fingerprint {:x}, but {total:x}", table.fingerprint()));
     }
@@ -73,25 +73,26 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         if known != walked {
             return Some(format!("live of {origin:?}: {known:?}, but {walked:?}"));
         }
-        if table.origins().checksum(origin) != sums.get(&origin).copied().unwrap_or(0) {
+        if table.origins().checksum(origin) != checksums.get(&origin).copied().unwrap_or(0) {
             return Some(format!("the sum of {origin:?}"));
         }
     }
     if !live.is_empty() {
         return Some(format!("live dots of unknown origins: {live:?}"));
     }
-    let ahead: Vec<Dot> = Dot::each(&table.origins().pending_removals()).collect();
-    if let Some(dot) = ahead.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
+    let pending: Vec<Dot> = Dot::each(&table.origins().pending_removals()).collect();
+    if let Some(dot) = pending.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
         return Some(format!("{dot:?} is covered and still removed ahead"));
     }
-    (ahead.len() != table.origins().pending_removals_len()).then(|| "removed_ahead_len".to_string())
+    (pending.len() != table.origins().pending_removals_len())
+        .then(|| "removed_ahead_len".to_string())
 }
 
-fn integrity(view: &View<'_>) -> Checked {
+fn integrity(view: &ReplicaView<'_>) -> Checked {
     for (at, (key, entry)) in view.entries.iter().enumerate() {
         let written = view.log.find(entry.dot).filter(|op| {
             let made =
-                (op.stamp, op.mark, op.expires) == (entry.timestamp, entry.meta, entry.expires);
+                (op.timestamp, op.meta, op.expires) == (entry.timestamp, entry.meta, entry.expires);
             let same = made && op.key == *key;
             // An expired value becomes a tombstone and keeps its dot (rule "Expiry and clocks").
             let expired = entry.value.is_none() && op.expires.is_some();

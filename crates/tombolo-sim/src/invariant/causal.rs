@@ -5,14 +5,14 @@
 //! then writes `x` with a lower timestamp. Every node that has the tombstone would discard the
 //! write.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::oracle::Op;
 use crate::violation::Invariant;
 
-pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
+pub(super) fn check(view: &ReplicaView<'_>, op: &Op) -> Checked {
     // Compare timestamps, not ranks: a TTL update ranks by the timestamp of the value that it
     // updates.
-    let order = |op: &Op| (op.written_in, op.stamp, op.dot);
+    let order = |op: &Op| (op.written_in, op.timestamp, op.dot);
     for other in view.log.newest_first(&op.key) {
         if order(other) > order(op) && view.has(other.dot) {
             let text = format!(

@@ -23,10 +23,14 @@ pub(super) fn check(world: &World) -> Checked {
         // Skip values with an expiry, which may be gone for that reason alone.
         for op in log.iter().filter(|op| op.value.is_some() && op.expires.is_none()) {
             if was_lost(world, *table, log, op) && !noted.contains(&op.dot) {
-                let slot = world.procs[world.by_incarnation[&op.dot.origin]].slot;
+                let node_index = world.procs[world.by_incarnation[&op.dot.origin]].node_index;
                 let text = format!("{op:?} was discarded, and no ledger says so");
-                let slots = vec![slot];
-                return Err(Violation { invariant: Invariant::ConflictLogComplete, slots, text });
+                let involved = vec![node_index];
+                return Err(Violation {
+                    invariant: Invariant::ConflictLogComplete,
+                    involved,
+                    text,
+                });
             }
         }
     }
@@ -38,7 +42,7 @@ pub(super) fn check(world: &World) -> Checked {
 fn noted(world: &World, table: TableId) -> Option<BTreeSet<Dot>> {
     let mut noted = BTreeSet::new();
     for process in &world.procs {
-        let dropped = process.look(table, |t| {
+        let dropped = process.with_table(table, |t| {
             let lost = t.conflict_log().iter().flat_map(|conflict| &conflict.lost);
             noted.extend(lost.map(|entry| entry.dot));
             t.conflict_log().dropped()
@@ -58,7 +62,7 @@ fn was_lost(world: &World, table: TableId, log: &WriteLog, op: &Op) -> bool {
     if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::GarbageCollection)) {
         return false;
     }
-    let has_ended = log.is_cleared(op) || log.was_reclaimed(op.dot);
+    let has_ended = log.is_range_deleted(op) || log.was_reclaimed(op.dot);
     if has_ended || log.ever_hid() && world.may_have_ended(op) {
         return false;
     }
@@ -69,6 +73,6 @@ fn was_lost(world: &World, table: TableId, log: &WriteLog, op: &Op) -> bool {
     // A value is lost only if every running process has applied it, and none still stores it.
     let alive = world.alive();
     let had = |process: &usize| world.procs[*process].has(table, op.dot);
-    let live = |process: &usize| world.procs[*process].holds(table, op);
+    let live = |process: &usize| world.procs[*process].stores(table, op);
     !alive.is_empty() && alive.iter().all(had) && !alive.iter().any(live)
 }

@@ -13,7 +13,7 @@ use tombolo_core::{Dot, TableConfig, TableId, VersionVector};
 
 #[derive(PartialEq, Debug)]
 struct Content {
-    declared: Option<TableConfig>,
+    table_config: Option<TableConfig>,
     seen: VersionVector,
     values: BTreeMap<Dot, Arc<[u8]>>,
     fingerprint: u64,
@@ -27,7 +27,7 @@ pub(super) fn check(world: &World) -> Checked {
         for other in &alive[..at] {
             // Require a link: unlinked nodes could be equal by chance.
             if world.network.up(*process, *other).is_none() {
-                return Err(apart(world, *process, *other, "are not linked".to_string()));
+                return Err(violation(world, *process, *other, "are not linked".to_string()));
             }
         }
     }
@@ -39,7 +39,7 @@ pub(super) fn check(world: &World) -> Checked {
             let found = content(world, *other, table);
             if found != expected {
                 let text = format!("differ: {expected:#?} and {found:#?}");
-                return Err(apart(world, *first, *other, text));
+                return Err(violation(world, *first, *other, text));
             }
         }
     }
@@ -48,8 +48,8 @@ pub(super) fn check(world: &World) -> Checked {
 
 fn content(world: &World, process: usize, table: TableId) -> Option<Content> {
     let writable = world.procs[process].writable.contains(&table);
-    let declared = world.procs[process].node.tables().declared(table);
-    world.procs[process].look(table, |t| {
+    let table_config = world.procs[process].node.tables().config_of(table);
+    world.procs[process].with_table(table, |t| {
         let mut values = BTreeMap::new();
         t.store().each(&mut |key, entry| {
             if entry.value.is_some() {
@@ -57,12 +57,12 @@ fn content(world: &World, process: usize, table: TableId) -> Option<Content> {
                 values.insert(entry.dot, key.into());
             }
         });
-        Content { declared, seen: t.seen(), values, fingerprint: t.fingerprint(), writable }
+        Content { table_config, seen: t.seen(), values, fingerprint: t.fingerprint(), writable }
     })
 }
 
-fn apart(world: &World, a: usize, b: usize, text: String) -> Violation {
-    let slots = vec![world.procs[a].slot, world.procs[b].slot];
-    let text = format!("n{} and n{} {text}", slots[0], slots[1]);
-    Violation { invariant: Invariant::Convergence, slots, text }
+fn violation(world: &World, a: usize, b: usize, text: String) -> Violation {
+    let involved = vec![world.procs[a].node_index, world.procs[b].node_index];
+    let text = format!("n{} and n{} {text}", involved[0], involved[1]);
+    Violation { invariant: Invariant::Convergence, involved, text }
 }

@@ -14,7 +14,7 @@ use tombolo_core::TableId;
 pub(super) fn check(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let back = me.node.tables().ids().into_iter().find(|id| me.dropped.contains(id));
-    back.map_or(Ok(()), |id| Err(violation(me.slot, id)))
+    back.map_or(Ok(()), |id| Err(violation(me.node_index, id)))
 }
 
 /// Checks at the end that all processes know of the same drops, and that no process has a table
@@ -29,21 +29,22 @@ pub(super) fn check_end(world: &World) -> Checked {
         let me = &world.procs[process];
         let known = me.node.dropped();
         if Some(&known) != expected.as_ref() {
-            let text = format!("n{} knows of {known:?}, another node of {expected:?}", me.slot);
+            let text =
+                format!("n{} knows of {known:?}, another node of {expected:?}", me.node_index);
             return Err(Violation {
                 invariant: Invariant::DroppedStaysDropped,
-                slots: vec![me.slot],
+                involved: vec![me.node_index],
                 text,
             });
         }
         if let Some(id) = me.node.tables().ids().into_iter().find(|id| dropped.contains(id)) {
-            return Err(violation(me.slot, id));
+            return Err(violation(me.node_index, id));
         }
     }
     Ok(())
 }
 
-fn violation(slot: usize, id: TableId) -> Violation {
-    let text = format!("n{slot} has {id:?}, which was dropped");
-    Violation { invariant: Invariant::DroppedStaysDropped, slots: vec![slot], text }
+fn violation(node_index: usize, id: TableId) -> Violation {
+    let text = format!("n{node_index} has {id:?}, which was dropped");
+    Violation { invariant: Invariant::DroppedStaysDropped, involved: vec![node_index], text }
 }

@@ -3,12 +3,12 @@
 //!
 //! A process that opened the table without any peer is exempt, also after it has met other nodes.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::violation::Invariant;
 
-pub(super) fn check(view: &View<'_>) -> Checked {
-    let truth = view.process.truth.get(&view.table);
-    if truth.is_some_and(|truth| truth.synced || truth.opened_alone) {
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
+    let replica_log = view.process.replica_logs.get(&view.table);
+    if replica_log.is_some_and(|replica_log| replica_log.synced || replica_log.opened_alone) {
         return Ok(());
     }
     Err(view

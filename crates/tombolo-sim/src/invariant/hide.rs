@@ -8,7 +8,7 @@
 //!
 //! `leases/checks.rs` checks the visibility of records that belong to a lease.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::leases::lease_of;
 use crate::process::Process;
 use crate::tables::SimTable;
@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
 use tombolo_core::{Dot, Entry, Incarnation, TableId};
 
-pub(super) fn check(view: &View<'_>) -> Checked {
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
     let tables = view.process.node.tables();
     let hides = tables.hides(view.table);
     let up = view.process.node.liveness().up();
     let now = tables.wall();
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.as_ref().is_visible(now)) {
-        let seen = tables.look(view.table, |t| {
+        let seen = tables.with_table(view.table, |t| {
             t.visible(key, now).iter().any(|visible| visible.dot == entry.dot)
         });
         // Take the owner from the log, because the owner in the entry comes from the core under
@@ -46,12 +46,17 @@ pub(super) fn check(view: &View<'_>) -> Checked {
 }
 
 /// Tests if a record was removed together with its owner since the last check of the process.
-pub(super) fn banished(view: &View<'_>, lives: &BTreeMap<Dot, bool>) -> bool {
-    let Some(truth) = view.process.truth.get(&view.table).filter(|_| view.log.ever_hid()) else {
+pub(super) fn removed_with_owner(view: &ReplicaView<'_>, live_dots: &BTreeMap<Dot, bool>) -> bool {
+    let Some(replica_log) =
+        view.process.replica_logs.get(&view.table).filter(|_| view.log.ever_hid())
+    else {
         return false;
     };
     let superseded = view.process.node.nodes().superseded();
-    let gone = truth.live.iter().filter(|(dot, is_value)| **is_value && !lives.contains_key(dot));
+    let gone = replica_log
+        .live
+        .iter()
+        .filter(|(dot, is_value)| **is_value && !live_dots.contains_key(dot));
     let mut owners = gone.filter_map(|(dot, _)| view.log.find(*dot)).map(|op| op.owner);
     owners.any(|owner| superseded.contains(&owner))
 }
@@ -60,7 +65,7 @@ pub(super) fn banished(view: &View<'_>, lives: &BTreeMap<Dot, bool>) -> bool {
 pub(super) fn check_end(world: &World) -> Checked {
     for process in world.alive() {
         for (table, log) in &world.oracle.logs {
-            let view = View::of(world, process, *table, log);
+            let view = ReplicaView::of(world, process, *table, log);
             // An alteration may have turned `owner_down=hide` off.
             if !view.process.node.tables().hides(*table) {
                 continue;
@@ -86,7 +91,7 @@ pub fn is_hidden(process: &Process, table: TableId, key: &[u8], dot: Dot) -> boo
     }
     let up = process.node.liveness().up();
     let mut hidden = false;
-    tables.look(table, |t| {
+    tables.with_table(table, |t| {
         t.store().entries(key, &mut |entry| {
             hidden |= entry.dot == dot && has_hidden_owner(t, &up, &entry.to_entry());
         });

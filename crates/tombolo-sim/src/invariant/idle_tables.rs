@@ -8,18 +8,22 @@ use super::{Checked, Violation};
 use crate::violation::Invariant;
 use tombolo_core::{Effect, Notice, TableId};
 
-/// Checks the effects of a tick that has visited all tables. `resting` lists those that were idle.
-pub(crate) fn check_idle_tick(slot: usize, resting: &[TableId], effects: &[Effect]) -> Checked {
+/// Checks the effects of a tick that has visited all tables. `idle` lists those that were idle.
+pub(crate) fn check_idle_tick(node_index: usize, idle: &[TableId], effects: &[Effect]) -> Checked {
     // Forgetting a node changes stability, which legitimately wakes all tables.
     if effects.iter().any(|effect| matches!(effect, Effect::Notice(Notice::Forgotten { .. }))) {
         return Ok(());
     }
-    let is_missed = |effect: &&Effect| table_of(effect).is_some_and(|id| resting.contains(&id));
+    let is_missed = |effect: &&Effect| table_of(effect).is_some_and(|id| idle.contains(&id));
     match effects.iter().find(is_missed) {
         None => Ok(()),
         Some(missed) => {
-            let text = format!("n{slot} would have missed {missed:?}");
-            Err(Violation { invariant: Invariant::IdleTablesNeedNoTick, slots: vec![slot], text })
+            let text = format!("n{node_index} would have missed {missed:?}");
+            Err(Violation {
+                invariant: Invariant::IdleTablesNeedNoTick,
+                involved: vec![node_index],
+                text,
+            })
         }
     }
 }

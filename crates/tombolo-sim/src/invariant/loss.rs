@@ -18,14 +18,14 @@
 //! The replacing write may itself be gone. Then B must have one of its successors, unless the last
 //! of them was a delete, or was removed with its owner.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::oracle::Op;
 use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::Dot;
 
-pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
+pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
     for op in view.log.iter().filter(|op| op.value.is_some() && view.has(op.dot)) {
         let over = world.oracle.may_be_over(op.expires) || is_removed_with_owner(world, view, op);
         if !over && !view.is_live(op.dot) && !is_accounted_for(world, view, op) {
@@ -41,7 +41,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 /// In tables that keep tombstones (rule "Last writer wins"), the process must know the delete
 /// itself. There are three exceptions, in which stability may have dropped the tombstone before:
 /// the last step of a sync, nodes that were forgotten, and snapshots, which outlive their process.
-pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool {
+pub(super) fn is_accounted_for(world: &World, view: &ReplicaView<'_>, op: &Op) -> bool {
     let deletes_count =
         !view.log.is_always_lww() || world.config.forgetting || is_finishing(world, view);
     let is_delete = |by: &Op| {
@@ -50,10 +50,10 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
     let mut checked: BTreeSet<Dot> = BTreeSet::new();
     let mut open = vec![op];
     while let Some(op) = open.pop() {
-        if view.log.is_cleared(op) || is_reclaimed(view, op.dot) {
+        if view.log.is_range_deleted(op) || is_reclaimed(view, op.dot) {
             return true;
         }
-        for by in beaters(view, op) {
+        for by in replacements(view, op) {
             let ended = is_removed_with_owner(world, view, by) || deletes_count && is_delete(by);
             if ended || view.knows(by.dot) {
                 return true;
@@ -70,29 +70,33 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
 
 /// Tests if some node has reclaimed `dot`, and this process has applied that op or lists the dot as
 /// reclaimed.
-pub(super) fn is_reclaimed(view: &View<'_>, dot: Dot) -> bool {
-    let is_listed = || view.process.look(view.table, |t| t.reclaimed().contains(dot)) == Some(true);
+pub(super) fn is_reclaimed(view: &ReplicaView<'_>, dot: Dot) -> bool {
+    let is_listed =
+        || view.process.with_table(view.table, |t| t.reclaimed().contains(dot)) == Some(true);
     view.log.reclaimers(dot).iter().any(|by| view.has(*by) || is_listed())
 }
 
 /// Returns the versions that replace `op`: the writes that saw it, and under
 /// rule "Last writer wins" every newer version.
-pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = &'a Op> {
+pub(super) fn replacements<'a>(
+    view: &'a ReplicaView<'_>,
+    op: &'a Op,
+) -> impl Iterator<Item = &'a Op> {
     let log = view.log;
     let replacers = log.replacers(op.dot).iter().filter_map(|dot| log.find(*dot));
     let newer = log.newest_first(&op.key).take_while(|other| other.rank() > op.rank());
     // A newer version that had not seen `op` replaces it only if the policy was last-writer-wins in
     // some config version between the two.
     replacers.chain(
-        newer.filter(|other| log.may_beat(op.mark.config_version, other.mark.config_version)),
+        newer.filter(|other| log.may_beat(op.meta.config_version, other.meta.config_version)),
     )
 }
 
-pub(super) fn is_removed_with_owner(world: &World, view: &View<'_>, op: &Op) -> bool {
+pub(super) fn is_removed_with_owner(world: &World, view: &ReplicaView<'_>, op: &Op) -> bool {
     view.log.ever_hid() && world.may_have_ended(op)
 }
 
-fn is_finishing(world: &World, view: &View<'_>) -> bool {
+fn is_finishing(world: &World, view: &ReplicaView<'_>) -> bool {
     let mut peers = world.by_incarnation.keys();
-    peers.any(|peer| view.process.look(view.table, |t| t.is_finishing(*peer)) == Some(true))
+    peers.any(|peer| view.process.with_table(view.table, |t| t.is_finishing(*peer)) == Some(true))
 }

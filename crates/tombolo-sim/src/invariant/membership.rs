@@ -16,27 +16,28 @@ pub(super) fn check(world: &World) -> Checked {
     for process in &alive {
         let me = &world.procs[*process];
         let found = known(world, *process);
-        let doubted = me.node.liveness().flapping_nodes();
+        let flapping = me.node.liveness().flapping_nodes();
         // All links are stable by now, so writers must wait for every peer again.
-        if !doubted.is_empty() {
-            let text = format!("no writer on n{} waits for {doubted:?}", me.slot);
-            let slots = vec![me.slot];
-            return Err(Violation { invariant: Invariant::PeersAwaitedAgain, slots, text });
+        if !flapping.is_empty() {
+            let text = format!("no writer on n{} waits for {flapping:?}", me.node_index);
+            let involved = vec![me.node_index];
+            return Err(Violation { invariant: Invariant::PeersAwaitedAgain, involved, text });
         }
         let missing = alive.iter().find(|other| !found.contains(&world.procs[**other].id));
         if missing.is_some() || found != expected {
-            let slots = vec![me.slot, world.procs[*first].slot];
-            let text = format!("n{} knows {found:?}, another node {expected:?}", me.slot);
-            return Err(Violation { invariant: Invariant::SameMembership, slots, text });
+            let involved = vec![me.node_index, world.procs[*first].node_index];
+            let text = format!("n{} knows {found:?}, another node {expected:?}", me.node_index);
+            return Err(Violation { invariant: Invariant::SameMembership, involved, text });
         }
         let reported = me.node.liveness().up();
         let running = |id: &NodeId| alive.iter().any(|other| world.procs[*other].id == *id);
         if let Some(id) =
             found.iter().find(|id| reported.contains(&id.incarnation()) != running(id))
         {
-            let text = format!("n{} reports {reported:?} as up, and is wrong about {id}", me.slot);
-            let slots = vec![me.slot];
-            return Err(Violation { invariant: Invariant::RunningNodesUp, slots, text });
+            let text =
+                format!("n{} reports {reported:?} as up, and is wrong about {id}", me.node_index);
+            let involved = vec![me.node_index];
+            return Err(Violation { invariant: Invariant::RunningNodesUp, involved, text });
         }
     }
     Ok(())
@@ -45,7 +46,7 @@ pub(super) fn check(world: &World) -> Checked {
 /// Returns the nodes in the membership of a process that have not left, including the process
 /// itself.
 fn known(world: &World, process: usize) -> BTreeSet<NodeId> {
-    let members = world.procs[process].node.nodes();
-    let others = members.others().filter(|known| !known.node.left);
-    others.chain([members.me()]).map(|known| known.node.id.clone()).collect()
+    let membership = world.procs[process].node.nodes();
+    let others = membership.others().filter(|known| !known.node.left);
+    others.chain([membership.me()]).map(|known| known.node.id.clone()).collect()
 }

@@ -15,7 +15,7 @@ pub(super) fn check(world: &World, process: usize) -> Checked {
             continue;
         }
         let open = |id| {
-            me.look(id, |t| {
+            me.with_table(id, |t| {
                 t.sync_activity(*incarnation).is_some()
                     || t.is_responding(*incarnation)
                     || t.is_attached(*incarnation)
@@ -23,9 +23,9 @@ pub(super) fn check(world: &World, process: usize) -> Checked {
         };
         let left = me.node.tables().ids().into_iter().any(|id| open(id) == Some(true));
         if left {
-            let slots = vec![me.slot, world.procs[*peer].slot];
-            let text = format!("n{}: a sync with n{} outlived its link", slots[0], slots[1]);
-            return Err(Violation { invariant: Invariant::BoundedMemory, slots, text });
+            let involved = vec![me.node_index, world.procs[*peer].node_index];
+            let text = format!("n{}: a sync with n{} outlived its link", involved[0], involved[1]);
+            return Err(Violation { invariant: Invariant::BoundedMemory, involved, text });
         }
     }
     Ok(())

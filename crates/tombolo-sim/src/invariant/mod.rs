@@ -10,7 +10,7 @@
 //!
 //! [`check`] runs after every step, for the processes that the step changed. [`check_write`] runs
 //! when a write is made. [`check_end`] runs once, after all faults were repaired and the cluster
-//! has settled. Most checks read a [`View`] of one replica.
+//! has settled. Most checks read a [`ReplicaView`] of one replica.
 
 mod acks;
 pub(crate) mod blocked_merge;
@@ -44,7 +44,7 @@ mod transactions;
 mod watch;
 mod zombie;
 
-pub use bootstrap::{check_begin, check_open, check_site_restart};
+pub use bootstrap::{check_bootstrap, check_open, check_site_restart};
 pub use hide::is_hidden;
 pub(crate) use idle_tables::check_idle_tick;
 pub(crate) use transactions::check_lost;
@@ -53,13 +53,13 @@ pub use watch::{check_watcher, shown_by};
 use crate::coverage::Situation;
 use crate::oracle::{Op, WriteLog};
 use crate::process::Process;
-use crate::summary::Summary;
+use crate::summary::TableSummary;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Entry, TableId, VersionVector};
 
 /// The present state of one table on one process, read once for all invariants.
-pub struct View<'a> {
+pub struct ReplicaView<'a> {
     /// The process under check.
     pub process: &'a Process,
     /// The table under check.
@@ -72,18 +72,23 @@ pub struct View<'a> {
     pub seen: VersionVector,
 }
 
-impl<'a> View<'a> {
+impl<'a> ReplicaView<'a> {
     /// Reads the present state of a table.
-    pub fn of(world: &'a World, process: usize, table: TableId, log: &'a WriteLog) -> View<'a> {
+    pub fn of(
+        world: &'a World,
+        process: usize,
+        table: TableId,
+        log: &'a WriteLog,
+    ) -> ReplicaView<'a> {
         let process = &world.procs[process];
         let mut entries = Vec::new();
-        let seen = process.look(table, |t| {
+        let seen = process.with_table(table, |t| {
             t.store().each(&mut |key, entry| {
                 entries.push((key.into(), entry.to_entry()));
             });
             t.seen()
         });
-        View { process, table, log, entries, seen: seen.unwrap_or_default() }
+        ReplicaView { process, table, log, entries, seen: seen.unwrap_or_default() }
     }
 
     /// Tests if the dot is live, as a value or as a tombstone.
@@ -94,8 +99,9 @@ impl<'a> View<'a> {
     /// Tests if the process has applied the write: `seen` covers the dot, or the dot arrived beyond
     /// a gap.
     pub fn has(&self, dot: Dot) -> bool {
-        let truth = || self.process.truth.get(&self.table);
-        self.seen.covers(dot) || truth().is_some_and(|truth| truth.applied.contains(&dot))
+        let replica_log = || self.process.replica_logs.get(&self.table);
+        self.seen.covers(dot)
+            || replica_log().is_some_and(|replica_log| replica_log.applied.contains(&dot))
     }
 
     /// Tests if the process has applied the write, or stores its entry. During a sync, an entry
@@ -106,8 +112,8 @@ impl<'a> View<'a> {
 
     /// Returns a violation on this process.
     pub fn violation(&self, invariant: Invariant, text: String) -> Violation {
-        let slots = vec![self.process.slot];
-        Violation { invariant, slots, text: format!("n{}: {text}", self.process.slot) }
+        let involved = vec![self.process.node_index];
+        Violation { invariant, involved, text: format!("n{}: {text}", self.process.node_index) }
     }
 }
 
@@ -122,13 +128,13 @@ pub fn check(world: &mut World) -> Checked {
         world.filter.apply(memory::check(world, process))?;
         world.filter.apply(dropped::check(world, process))?;
         for table in world.procs[process].node.tables().ids() {
-            if world.config.calm {
+            if world.config.fault_free {
                 transactions::note_waits(world, process, table);
             }
             world.filter.apply(world.check_gateway(process, table))?;
             check_records(world, process, table)?;
-            let told = acks::check(world, &world.procs[process], table)?;
-            acks::remember(world, process, table, told)?;
+            let acks = acks::check(world, &world.procs[process], table)?;
+            acks::remember(world, process, table, acks)?;
         }
     }
     Ok(())
@@ -137,8 +143,8 @@ pub fn check(world: &mut World) -> Checked {
 /// Checks the records of a table, unless nothing has changed since the last check.
 fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     let me = &mut world.procs[process];
-    let applied = me.truth.get(&table).map_or(0, |truth| truth.applied.len());
-    let summary = Summary::of(&me.node, table, applied).expect("the process has the table");
+    let applied = me.replica_logs.get(&table).map_or(0, |replica_log| replica_log.applied.len());
+    let summary = TableSummary::of(&me.node, table, applied).expect("the process has the table");
     if me.checked.get(&table) == Some(&summary) {
         return Ok(());
     }
@@ -146,14 +152,14 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     // A table without any write has no log yet.
     let empty = WriteLog::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
-    let view = View::of(world, process, table, log);
+    let view = ReplicaView::of(world, process, table, log);
     world.filter.apply(bookkeeping::check(&view))?;
     world.filter.apply(zombie::check(&view))?;
     world.filter.apply(pending_removals::check(&view))?;
     world.filter.apply(hide::check(&view))?;
     // Count the hidden records only further below, because `view` borrows the world until
     // then.
-    let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
+    let hidden = view.process.with_table(table, |t| t.hidden()).unwrap_or(0);
     world.filter.apply(paused::check(&view))?;
     world.filter.apply(loss::check(world, &view))?;
     world.filter.apply(transactions::check(world, &view))?;
@@ -162,20 +168,20 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     if !world.config.forgetting {
         world.filter.apply(newest_wins::check(world, &view))?;
     }
-    let lives = stays_removed::check(world, &view)?;
-    let banished = hide::banished(&view, &lives);
-    if banished {
+    let live_dots = stays_removed::check(world, &view)?;
+    let removed_with_owner = hide::removed_with_owner(&view, &live_dots);
+    if removed_with_owner {
         world.cover(Situation::RemovedWithOwner);
     }
     if hidden > 0 {
         world.cover(Situation::RecordHidden);
     }
     let of_store =
-        world.procs[process].look(table, |t| std::mem::take(&mut t.store_mut().situations));
+        world.procs[process].with_table(table, |t| std::mem::take(&mut t.store_mut().situations));
     of_store.into_iter().flatten().for_each(|situation| world.cover(situation));
     // Record the new state last, because the checks above compare with the state at the
     // previous check.
-    stays_removed::remember(world, process, table, lives);
+    stays_removed::remember(world, process, table, live_dots);
     if let Some(log) = world.oracle.logs.get_mut(&table) {
         log.exemptions.add(exemptions);
     }
@@ -186,7 +192,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
 pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Checked {
     let empty = WriteLog::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
-    let view = View::of(world, process, table, log);
+    let view = ReplicaView::of(world, process, table, log);
     world.filter.apply(fresh::check(&view))?;
     world.filter.apply(causal::check(&view, op))?;
     world.filter.apply(once::check(&view, op))?;

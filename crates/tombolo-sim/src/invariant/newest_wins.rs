@@ -12,11 +12,11 @@
 //! In an altered table, a version removes an older one if the policy was last-writer-wins in any
 //! config version from the older one's to its own.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::violation::Invariant;
 use crate::world::World;
 
-pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
+pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
         let mut is_replaced = false;
         for op in view.log.newest_first(key) {
@@ -25,7 +25,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
                 break;
             }
             if !view.has(op.dot)
-                || !view.log.must_beat(entry.meta.config_version, op.mark.config_version)
+                || !view.log.must_beat(entry.meta.config_version, op.meta.config_version)
             {
                 continue;
             }

@@ -4,13 +4,13 @@
 //! update repeats the value, and would undo the delete, so a node deletes the update by itself. It
 //! may do so only if a client has really deleted that value.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::oracle::{Cause, Op, WriteLog};
 use crate::violation::Invariant;
 use tombolo_core::{Dot, Timestamp};
 use tombolo_data::Subject;
 
-pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
+pub(super) fn check(view: &ReplicaView<'_>, op: &Op) -> Checked {
     if op.cause != Cause::Overtaken {
         return Ok(());
     }
@@ -20,10 +20,12 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
         deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::GarbageCollection));
     let deleted: Vec<(Timestamp, Dot)> =
         by_clients.flat_map(|op| &op.replaces).filter_map(|dot| written(log, *dot)).collect();
-    let is_deleted = |renewal: Dot| written(log, renewal).is_some_and(|it| deleted.contains(&it));
-    match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
-        Some(renewal) => {
-            let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
+    let is_deleted =
+        |ttl_update: Dot| written(log, ttl_update).is_some_and(|it| deleted.contains(&it));
+    match op.replaces.iter().find(|ttl_update| !is_deleted(**ttl_update)) {
+        Some(ttl_update) => {
+            let text =
+                format!("{:?} deletes {ttl_update:?}, whose value no client deleted", op.dot);
             Err(view.violation(Invariant::TtlUpdateDeleteHasCause, text))
         }
         None => Ok(()),
@@ -38,10 +40,10 @@ fn written(log: &WriteLog, dot: Dot) -> Option<(Timestamp, Dot)> {
     // its sibling.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
-    let renewed = replaced.filter(|it| !counts(op) || counts(it));
-    let is_visible = |it: &Op| it.expires.is_none_or(|at| op.stamp.millis() < at);
-    match op.mark.original {
-        Some(_) => renewed.map(|it| (is_visible(it), written(log, it.dot))).max()?.1,
-        None => Some((op.stamp, op.dot)),
+    let updated = replaced.filter(|it| !counts(op) || counts(it));
+    let is_visible = |it: &Op| it.expires.is_none_or(|at| op.timestamp.millis() < at);
+    match op.meta.original {
+        Some(_) => updated.map(|it| (is_visible(it), written(log, it.dot))).max()?.1,
+        None => Some((op.timestamp, op.dot)),
     }
 }

@@ -1,14 +1,14 @@
 //! A paused table does not change: its live dots and its `seen` stay equal until the last pause
 //! guard is dropped.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::process::PausedState;
 use crate::violation::Invariant;
 use tombolo_core::Dot;
 
 impl PausedState {
     /// Reads the present contents of a table.
-    pub fn of(view: &View<'_>) -> PausedState {
+    pub fn of(view: &ReplicaView<'_>) -> PausedState {
         let live = view.entries.iter().map(|(_, entry)| (entry.dot, entry.value.is_some()));
         let mut live: Vec<(Dot, bool)> = live.collect();
         live.sort_unstable();
@@ -16,7 +16,7 @@ impl PausedState {
     }
 }
 
-pub(super) fn check(view: &View<'_>) -> Checked {
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
     let Some(before) = view.process.paused.get(&view.table) else { return Ok(()) };
     let now = PausedState::of(view);
     if now.seen == before.seen && now.live == before.live {

@@ -10,23 +10,23 @@
 //! A reclaimed dot must be refused too, and must not be live. Otherwise it could be stored twice,
 //! or be restored after its delete (rule "Expired collections").
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::violation::Invariant;
 use tombolo_core::{Dot, Dots};
 
-pub(super) fn check(view: &View<'_>) -> Checked {
-    let mut ahead: Option<Dots> = None;
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
+    let mut pending: Option<Dots> = None;
     for (dot, replacers) in view.log.replaced_beyond(&view.seen) {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };
         // Read the pending removals lazily: few processes have dots that were replaced beyond
         // `seen`.
-        let removed = || view.process.look(view.table, |t| t.origins().pending_removals());
-        if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {
+        let removed = || view.process.with_table(view.table, |t| t.origins().pending_removals());
+        if !dot.is_in(pending.get_or_insert_with(|| removed().unwrap_or_default())) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");
             return Err(view.violation(Invariant::PendingRemovalsComplete, text));
         }
     }
-    let admitted = view.process.look(view.table, |t| {
+    let admitted = view.process.with_table(view.table, |t| {
         let is_admitted = |dot: &Dot| !t.origins().refuses(*dot) || t.origins().is_live(*dot);
         Dot::each(&t.reclaimed().to_dots()).find(is_admitted)
     });

@@ -7,13 +7,13 @@
 //! Three cases are exempt, because stability cannot cover them: a delete that was lost with all
 //! processes that had it, records that expired, and records whose owner was superseded.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::oracle::{Cause, Op};
 use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::Dot;
 
-pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
+pub(super) fn check(world: &World, view: &ReplicaView<'_>, op: &Op) -> Checked {
     // Skip schedules that forget nodes: a forgotten node may hold the write that orders the
     // siblings.
     if op.cause != Cause::Resolution || world.config.forgetting {
@@ -40,12 +40,12 @@ pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
 
 /// Tests if a running process has the version that replaced `older`, so that the order of the
 /// siblings could be known.
-fn counts(world: &World, view: &View<'_>, older: Dot) -> bool {
+fn counts(world: &World, view: &ReplicaView<'_>, older: Dot) -> bool {
     let Some(older) = view.log.find(older) else { return false };
-    let banished = view.log.ever_hid() && world.may_have_ended(older);
-    let between = super::loss::beaters(view, older);
+    let removed_with_owner = view.log.ever_hid() && world.may_have_ended(older);
+    let between = super::loss::replacements(view, older);
     let alive = world.alive();
     let mut known = between
         .filter(|by| alive.iter().any(|process| world.procs[*process].has(view.table, by.dot)));
-    !banished && !world.oracle.may_be_over(older.expires) && known.next().is_some()
+    !removed_with_owner && !world.oracle.may_be_over(older.expires) && known.next().is_some()
 }

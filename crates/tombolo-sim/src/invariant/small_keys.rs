@@ -15,9 +15,9 @@
 //!   `old`, without having seen `old`, or without `y` after the replay of a damaged snapshot.
 //! - The TTL record of a key that only loses records. A sync removes that after the elements.
 
-use super::View;
+use super::ReplicaView;
 use crate::oracle::{Exemptions, Op, WriteLog};
-use crate::store::Exchange;
+use crate::store::RecordChange;
 use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,12 +28,13 @@ use tombolo_data::{Aspect, Subject};
 const MAX_BYTES: usize = 4 << 10;
 
 /// Returns the live dots before and after each step since the last check, the oldest first.
-fn states(view: &View<'_>) -> Vec<BTreeSet<Dot>> {
-    let steps = view.process.look(view.table, |t| t.store_mut().take_steps()).unwrap_or_default();
+fn states(view: &ReplicaView<'_>) -> Vec<BTreeSet<Dot>> {
+    let steps =
+        view.process.with_table(view.table, |t| t.store_mut().take_steps()).unwrap_or_default();
     let mut live: BTreeSet<Dot> = view.entries.iter().map(|(_, entry)| entry.dot).collect();
     let mut states = vec![live.clone()];
     for step in steps.iter().rev() {
-        for Exchange { removed, added } in step.iter().rev() {
+        for RecordChange { removed, added } in step.iter().rev() {
             added.inspect(|dot| _ = live.remove(dot));
             live.extend(removed);
         }
@@ -44,9 +45,9 @@ fn states(view: &View<'_>) -> Vec<BTreeSet<Dot>> {
 }
 
 /// Checks the steps since the last check. Returns the exemptions that follow from them.
-pub(super) fn check(world: &World, view: &View<'_>) -> Result<Exemptions, Violation> {
+pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Result<Exemptions, Violation> {
     if !world.config.database {
-        view.process.look(view.table, |t| t.store_mut().take_steps());
+        view.process.with_table(view.table, |t| t.store_mut().take_steps());
         return Ok(Exemptions::default());
     }
     let states = states(view);
@@ -107,13 +108,13 @@ fn large_keys(world: &World, log: &WriteLog, live: &BTreeSet<Dot>) -> Vec<Box<[u
 /// Returns the first dots of the transactions that this process shows, but could pass on only in
 /// part: it lacks one of their values, still has a value that they have replaced, or has not seen
 /// that value.
-fn incomplete_transactions(view: &View<'_>) -> BTreeSet<Dot> {
-    if view.process.look(view.table, |t| t.is_consistent()) == Some(true)
+fn incomplete_transactions(view: &ReplicaView<'_>) -> BTreeSet<Dot> {
+    if view.process.with_table(view.table, |t| t.is_consistent()) == Some(true)
         && view.log.lost.is_empty()
     {
         return BTreeSet::new();
     }
-    let is_known = |dot: &Dot| view.process.look(view.table, |t| t.origins().refuses(*dot));
+    let is_known = |dot: &Dot| view.process.with_table(view.table, |t| t.origins().refuses(*dot));
     let is_removed = |dot: &Dot| is_known(dot) == Some(true) && !view.is_live(*dot);
     let is_shown = |op: &Op| view.is_live(op.dot) || op.replaces.iter().any(is_removed);
     let is_unsettled = |dot: &Dot| view.is_live(*dot) || !view.seen.covers(*dot);

@@ -10,18 +10,19 @@ pub(super) fn check(world: &World) -> Checked {
         let me = &world.procs[process];
         for table in me.node.tables().ids() {
             let mut stores: [Vec<(Vec<u8>, Entry)>; 2] = Default::default();
-            me.look(table, |t| {
+            me.with_table(table, |t| {
                 t.store().each(&mut |key, entry| stores[0].push((key.into(), entry.to_entry())));
-                let shipped = &t.store().shipped;
-                shipped.walk_all(&mut |key, entry| stores[1].push((key.into(), entry.to_entry())));
+                let production = &t.store().production;
+                production
+                    .walk_all(&mut |key, entry| stores[1].push((key.into(), entry.to_entry())));
             });
             stores.iter_mut().for_each(|entries| entries.sort_by_key(|(_, entry)| entry.dot));
             let [expected, found] = stores;
             if expected != found {
-                let text = format!("n{} holds {found:?}, not {expected:?}", me.slot);
+                let text = format!("n{} holds {found:?}, not {expected:?}", me.node_index);
                 return Err(Violation {
                     invariant: Invariant::StoresAgree,
-                    slots: vec![me.slot],
+                    involved: vec![me.node_index],
                     text,
                 });
             }

@@ -34,8 +34,9 @@ pub(crate) fn before(world: &World, process: usize) -> Option<MemoryBefore> {
         return None;
     }
     let used = me.node.tables().memory().filter(|_| world.config.one_step_bytes == 0)?.used;
-    let is_judged = |id| me.look(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
-    let all = me.node.tables().ids().into_iter().all(|id| is_judged(id) == Some(true));
+    let is_checked =
+        |id| me.with_table(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
+    let all = me.node.tables().ids().into_iter().all(|id| is_checked(id) == Some(true));
     let added_by_evictions = me.added_by_evictions;
     all.then(|| MemoryBefore { used, received: received(world, process), added_by_evictions })
 }
@@ -49,7 +50,7 @@ pub(crate) fn after(
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
-    let ceiling = now.limit + now.limit / 10 + dropped_markers(world, process, sender);
+    let ceiling = now.limit + now.limit / 10 + dropped_range_tombstones(world, process, sender);
     let allowed = ceiling.max(before.used + now.limit / 128) + ESTIMATE_SLACK;
     let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
     if now.used <= allowed + resets || received(world, process) <= before.received {
@@ -58,21 +59,22 @@ pub(crate) fn after(
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
     Err(Violation {
         invariant: Invariant::SyncWithinMemoryLimit,
-        slots: vec![world.procs[process].slot],
+        involved: vec![world.procs[process].node_index],
         text,
     })
 }
 
 /// Returns the bytes of the range tombstones that `sender` has dropped, and that `process` keeps
 /// because their elements may still arrive. Only tables with an open sync from `sender` count.
-fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
+fn dropped_range_tombstones(world: &World, process: usize, sender: usize) -> u64 {
     let sender = &world.procs[sender];
     let mut growth = 0_i64;
     for id in world.procs[process].node.tables().ids() {
         let is_dropped = |dot| {
-            sender.look(id, |t| t.seen().covers(dot) && !t.origins().is_live(dot)) == Some(true)
+            sender.with_table(id, |t| t.seen().covers(dot) && !t.origins().is_live(dot))
+                == Some(true)
         };
-        world.procs[process].look(id, |t| {
+        world.procs[process].with_table(id, |t| {
             if !t.progress().any(|(peer, _)| peer == sender.incarnation) {
                 return;
             }
@@ -80,8 +82,8 @@ fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
             for key in t.store().range_tombstones() {
                 let mut gone = Vec::new();
                 t.store().entries(key, &mut |entry| gone.push(entry.dot));
-                let awaits_members = !t.origins().covers_all(&t.store().tombstone_range(key));
-                if awaits_members && gone.iter().copied().all(is_dropped) {
+                let awaits_elements = !t.origins().covers_all(&t.store().tombstone_range(key));
+                if awaits_elements && gone.iter().copied().all(is_dropped) {
                     removals.push(Replacement { key, gone, new: Vec::new() });
                 }
             }
@@ -94,6 +96,6 @@ fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
 /// Returns the number of entries that the open syncs of a process have brought.
 fn received(world: &World, process: usize) -> u64 {
     let me = &world.procs[process];
-    let of_table = |id| me.look(id, |t| t.progress().map(|(_, it)| it.received).sum::<u64>());
+    let of_table = |id| me.with_table(id, |t| t.progress().map(|(_, it)| it.received).sum::<u64>());
     me.node.tables().ids().into_iter().filter_map(of_table).sum()
 }

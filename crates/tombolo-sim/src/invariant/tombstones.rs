@@ -13,27 +13,29 @@ use crate::world::World;
 use tombolo_core::{Dot, TableId};
 
 /// Lower bound of the memory that a table counts for a tombstone, in bytes.
-const TOMBSTONE: usize = 100;
+const MIN_TOMBSTONE_BYTES: usize = 100;
 
 pub(super) fn check(world: &World) -> Checked {
     let alive = world.alive();
-    let everybody = alive.len() == world.config.nodes;
+    let are_all_up = alive.len() == world.config.nodes;
     for process in &alive {
         let me = &world.procs[*process];
         for table in me.node.tables().ids() {
             let lives = |dot: &Dot| world.procs[world.by_incarnation[&dot.origin]].alive;
-            let ahead = me.look(table, |t| t.origins().pending_removals()).unwrap_or_default();
-            if let Some(dot) = Dot::each(&ahead).find(lives) {
+            let pending =
+                me.with_table(table, |t| t.origins().pending_removals()).unwrap_or_default();
+            if let Some(dot) = Dot::each(&pending).find(lives) {
                 let text = format!("{dot:?} of a live origin is still removed ahead");
-                return Err(left(me.slot, text));
+                return Err(left(me.node_index, text));
             }
             // `seen` never covers a dot whose origin ended before any node had all earlier dots.
             let lost = |dot: &Dot| !lives(dot) && me.seen_of(table, dot.origin) < dot.seq;
             let kept = tombstones(world, *process, table);
             // While a node is down, it reports no version vector, so no new delete becomes stable.
-            let may_wait = if everybody { 0 } else { world.config.waiting_bytes / TOMBSTONE };
+            let may_wait =
+                if are_all_up { 0 } else { world.config.waiting_bytes / MIN_TOMBSTONE_BYTES };
             if let Some(dot) = kept.into_iter().filter(|dot| !lost(dot)).nth(may_wait) {
-                return Err(left(me.slot, format!("the tombstone {dot:?} is left")));
+                return Err(left(me.node_index, format!("the tombstone {dot:?} is left")));
             }
         }
     }
@@ -42,7 +44,7 @@ pub(super) fn check(world: &World) -> Checked {
 
 fn tombstones(world: &World, process: usize, table: TableId) -> Vec<Dot> {
     let mut dots = Vec::new();
-    world.procs[process].look(table, |t| {
+    world.procs[process].with_table(table, |t| {
         t.store().each(&mut |_, entry| {
             dots.extend(entry.value.is_none().then_some(entry.dot));
         });
@@ -50,7 +52,7 @@ fn tombstones(world: &World, process: usize, table: TableId) -> Vec<Dot> {
     dots
 }
 
-fn left(slot: usize, text: String) -> Violation {
-    let text = format!("n{slot}: {text}");
-    Violation { invariant: Invariant::DeletesLeaveNothing, slots: vec![slot], text }
+fn left(node_index: usize, text: String) -> Violation {
+    let text = format!("n{node_index}: {text}");
+    Violation { invariant: Invariant::DeletesLeaveNothing, involved: vec![node_index], text }
 }

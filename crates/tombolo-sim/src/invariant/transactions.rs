@@ -12,7 +12,7 @@
 //! The one exception is writes that some node has stopped waiting for, because no running process
 //! had them.
 
-use super::{Checked, View, loss};
+use super::{Checked, ReplicaView, loss};
 use crate::config::SYNC_INTERVAL;
 use crate::oracle::Op;
 use crate::violation::{Invariant, Violation};
@@ -21,12 +21,15 @@ use tombolo_core::{Dot, Incarnation, TableId, VersionVector};
 
 const NO_PARTIAL: Invariant = Invariant::NoPartialTransactions;
 
-pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
+pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
     // This is stricter than the promise to users: it also checks a table that is consistent again,
     // but still reports that it is catching up.
-    let state = view.process.look(view.table, |t| (t.is_consistent(), t.is_catching_up()));
+    let state = view.process.with_table(view.table, |t| (t.is_consistent(), t.is_catching_up()));
     match state {
-        Some((_, true)) if world.config.calm && !view.process.truth[&view.table].has_waited_out => {
+        Some((_, true))
+            if world.config.fault_free
+                && !view.process.replica_logs[&view.table].has_waited_out =>
+        {
             return Err(view.violation(NO_PARTIAL, "is catching up without a fault".to_string()));
         }
         Some((true, _)) => {}
@@ -45,7 +48,8 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
         let next = Dot { seq: op.dot.seq + 1, ..op.dot };
         let text = if !op.ends_transaction && !view.seen.covers(next) {
             format!("{:?} is shown without the rest of its transaction", op.dot)
-        } else if is_gone(world, view, op) && !loss::beaters(view, op).any(|by| counts(by.dot)) {
+        } else if is_gone(world, view, op) && !loss::replacements(view, op).any(|by| counts(by.dot))
+        {
             format!("{:?} was removed by a write ahead of its turn", op.dot)
         } else if let Some(earlier) = followed(world, view, op).find(|dot| !counts(*dot)) {
             format!("{:?} is shown without {earlier:?}, which its leader had", op.dot)
@@ -61,27 +65,28 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 /// table may be catching up even in a schedule without faults.
 pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let me = &mut world.procs[process];
-    let waits: Option<Vec<_>> = me.look(table, |t| {
+    let waits: Option<Vec<_>> = me.with_table(table, |t| {
         let responses =
             t.attached_peers().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
         let ops = t.waiting_ops().map(|(peer, dot)| (peer, Some(dot)));
         ops.chain(responses.map(|peer| (peer, None))).collect()
     });
-    let is_catching_up = me.look(table, |t| t.is_catching_up()) == Some(true);
-    let truth = me.truth.entry(table).or_default();
-    let before = std::mem::take(&mut truth.waits_since);
-    truth.has_waited_out &= is_catching_up;
-    truth.has_waited_out |= before.values().any(|since| world.now - since >= SYNC_INTERVAL / 4);
+    let is_catching_up = me.with_table(table, |t| t.is_catching_up()) == Some(true);
+    let replica_log = me.replica_logs.entry(table).or_default();
+    let before = std::mem::take(&mut replica_log.waits_since);
+    replica_log.has_waited_out &= is_catching_up;
+    replica_log.has_waited_out |=
+        before.values().any(|since| world.now - since >= SYNC_INTERVAL / 4);
     let since = |wait| (wait, before.get(&wait).copied().unwrap_or(world.now));
-    truth.waits_since = waits.into_iter().flatten().map(since).collect();
+    replica_log.waits_since = waits.into_iter().flatten().map(since).collect();
 }
 
 /// Tests if the value of `op` is missing for no other reason than a replacement: it was not covered
 /// by a range tombstone, reclaimed, expired, or removed with its owner.
-pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
+pub(super) fn is_gone(world: &World, view: &ReplicaView<'_>, op: &Op) -> bool {
     op.value.is_some()
         && !view.is_live(op.dot)
-        && !view.log.is_cleared(op)
+        && !view.log.is_range_deleted(op)
         && !loss::is_reclaimed(view, op.dot)
         && !world.oracle.may_be_over(op.expires)
         && !loss::is_removed_with_owner(world, view, op)
@@ -95,17 +100,19 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
 /// site without them, so they are left out here.
 fn followed<'a>(
     world: &'a World,
-    view: &'a View<'_>,
+    view: &'a ReplicaView<'_>,
     op: &'a Op,
 ) -> impl Iterator<Item = Dot> + 'a {
     let writer = world.by_incarnation[&op.dot.origin];
     let viewer = world.by_incarnation[&view.process.incarnation];
-    let truth = view.process.truth.get(&view.table);
-    let has_come_as_op = truth.is_some_and(|truth| truth.applied.contains(&op.dot));
-    let has_come_round = world.are_far(writer, viewer) || !world.config.calm && !has_come_as_op;
+    let replica_log = view.process.replica_logs.get(&view.table);
+    let has_come_as_op =
+        replica_log.is_some_and(|replica_log| replica_log.applied.contains(&op.dot));
+    let has_come_round =
+        world.are_in_different_sites(writer, viewer) || !world.config.fault_free && !has_come_as_op;
     let may_lack = move |origin: &Incarnation| {
         let origin = world.by_incarnation[origin];
-        view.log.is_zonal(op) && world.are_far(writer, origin) && has_come_round
+        view.log.is_zonal(op) && world.are_in_different_sites(writer, origin) && has_come_round
     };
     let had = op.leader_had.iter().flat_map(VersionVector::iter);
     let lacked = had.filter(move |(origin, _)| !may_lack(origin)).flat_map(|(origin, last)| {
@@ -125,7 +132,7 @@ pub(crate) fn check_lost(
     let me = &world.procs[process];
     // Nothing comes from a peer whose merge is blocked for lack of memory
     // (rule "Memory for a sync").
-    let is_fed = |peer: &usize| !me.short.contains(&(table, *peer));
+    let is_fed = |peer: &usize| !me.blocked_by_memory.contains(&(table, *peer));
     let peers = world.network.peers(process).into_iter().filter(is_fed);
     let peers = peers.map(|peer| &world.procs[peer]);
     // The link to a process that has ended may still seem to be up.
@@ -133,9 +140,9 @@ pub(crate) fn check_lost(
     let Some(origin) = origins.find(|peer| missing.seq_of(peer.incarnation) > 0) else {
         return Ok(());
     };
-    let slots = vec![world.procs[process].slot, origin.slot];
-    let text = format!("n{} gave up on writes of its peer n{}", slots[0], slots[1]);
-    Err(Violation { invariant: NO_PARTIAL, slots, text })
+    let involved = vec![world.procs[process].node_index, origin.node_index];
+    let text = format!("n{} gave up on writes of its peer n{}", involved[0], involved[1]);
+    Err(Violation { invariant: NO_PARTIAL, involved, text })
 }
 
 /// Checks that no table is catching up for ever.
@@ -143,13 +150,14 @@ pub(super) fn check_end(world: &World) -> Checked {
     for process in world.alive() {
         let me = &world.procs[process];
         let is_late = |id: &TableId| {
-            me.look(*id, |t| t.is_catching_up() || t.waiting_ops().next().is_some()) == Some(true)
+            me.with_table(*id, |t| t.is_catching_up() || t.waiting_ops().next().is_some())
+                == Some(true)
         };
         if let Some(table) = me.node.tables().ids().into_iter().find(is_late) {
-            let text = format!("n{} is still catching up on {table:?}", me.slot);
+            let text = format!("n{} is still catching up on {table:?}", me.node_index);
             return Err(Violation {
                 invariant: Invariant::CatchingUpEnds,
-                slots: vec![me.slot],
+                involved: vec![me.node_index],
                 text,
             });
         }

@@ -18,26 +18,28 @@ use tombolo_core::{SweepScope, TableId};
 /// Returns the visible value of a key on a process.
 pub fn shown_by(world: &World, process: usize, table: TableId, key: &[u8]) -> Option<Vec<u8>> {
     let tables = world.procs[process].node.tables();
-    let declared = tables.declared(table)?;
+    let table_config = tables.config_of(table)?;
     let now = tables.wall();
-    let visible = tables.look(table, |t| t.visible(key, now))?;
-    shown(&declared.policy, &visible).map(<[u8]>::to_vec)
+    let visible = tables.with_table(table, |t| t.visible(key, now))?;
+    shown(&table_config.policy, &visible).map(<[u8]>::to_vec)
 }
 
 /// Compares the map of a watcher with the visible contents of its table.
 pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked {
-    let Some(process) = world.current[watcher.slot] else { return Ok(()) };
+    let Some(process) = world.current[watcher.node_index] else { return Ok(()) };
     let tables = world.procs[process].node.tables();
-    let Some(turning) = tables.look(watcher.table, |t| t.has_visibility_changes()) else {
+    let Some(has_unreported_changes) =
+        tables.with_table(watcher.table, |t| t.has_visibility_changes())
+    else {
         return Ok(());
     };
-    if turning && !at_end {
+    if has_unreported_changes && !at_end {
         return Ok(());
     }
     // Include the keys of the watcher's map, to catch a delete that was never reported.
     let mut keys: BTreeSet<Box<[u8]>> = watcher.map.keys().cloned().collect();
     let mut expiring: BTreeSet<Box<[u8]>> = BTreeSet::new();
-    tables.look(watcher.table, |t| {
+    tables.with_table(watcher.table, |t| {
         t.store().each(&mut |key, entry| {
             keys.insert(key.into());
             if entry.expires.is_some() {
@@ -47,17 +49,19 @@ pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked 
     });
     // A node that knows other nodes but none of their clocks removes no expired record, so no
     // watcher is notified.
-    let may_sweep = world.procs[process].node.may_sweep(world.steady());
+    let may_sweep = world.procs[process].node.may_sweep(world.monotonic());
     let removes_expired = at_end && may_sweep == SweepScope::All;
-    for key in keys.iter().filter(|key| watcher.wanted.has(key)) {
+    for key in keys.iter().filter(|key| watcher.keys.has(key)) {
         let shown = shown_by(world, process, watcher.table, key);
-        let told = watcher.map.get(key);
-        if told != shown.as_ref() && (removes_expired || !expiring.contains(key)) {
-            let slot = watcher.slot;
-            let text = format!("n{slot} shows {shown:?} of {key:?}, and {watcher:?} has {told:?}");
+        let watched = watcher.map.get(key);
+        if watched != shown.as_ref() && (removes_expired || !expiring.contains(key)) {
+            let node_index = watcher.node_index;
+            let text = format!(
+                "n{node_index} shows {shown:?} of {key:?}, and {watcher:?} has {watched:?}"
+            );
             return Err(Violation {
                 invariant: Invariant::WatcherHasTable,
-                slots: vec![slot],
+                involved: vec![node_index],
                 text,
             });
         }
@@ -83,6 +87,6 @@ pub(super) fn is_settled(world: &World) -> bool {
             });
             !unswept && !table.has_visibility_changes()
         };
-        tables.ids().into_iter().all(|id| tables.look(id, settled) != Some(false))
+        tables.ids().into_iter().all(|id| tables.with_table(id, settled) != Some(false))
     })
 }

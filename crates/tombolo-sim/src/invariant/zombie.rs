@@ -7,10 +7,10 @@
 //! Writes that arrived beyond a gap count as applied, because they are acknowledged. Replaced
 //! tombstones are not checked, because no reader sees them.
 
-use super::{Checked, View};
+use super::{Checked, ReplicaView};
 use crate::violation::Invariant;
 
-pub(super) fn check(view: &View<'_>) -> Checked {
+pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
         // Only writes that saw the entry count here. `newest_wins.rs` checks concurrent ones.
         let mut replacers = view.log.replacers(entry.dot).iter();

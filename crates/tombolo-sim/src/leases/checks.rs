@@ -89,8 +89,9 @@ impl World {
         }
         // A record can arrive long before its grant, and be freed. The sync that first brings the
         // grant may then bring that record later, like a record that the process never had.
-        let is_catching_up =
-            || self.procs[process].look(self.lease_table(), |t| t.is_consistent()) == Some(false);
+        let is_catching_up = || {
+            self.procs[process].with_table(self.lease_table(), |t| t.is_consistent()) == Some(false)
+        };
         let is_due = |dot: &&Dot| !(copy.freed_before_grant.contains(dot) && is_catching_up());
         let mut gone = copy.had.difference(&copy.stored.records).filter(is_due);
         let lost = gone.find(|dot| !lease.missed.contains(dot) && self.is_current(**dot))?;
@@ -157,7 +158,7 @@ impl World {
         // record have ended.
         let is_reclaimed_on = |process: usize, dot: Dot| {
             let table = self.lease_table();
-            self.procs[process].look(table, |t| t.reclaimed().contains(dot)) == Some(true)
+            self.procs[process].with_table(table, |t| t.reclaimed().contains(dot)) == Some(true)
         };
         let is_reclaimed = |dot: &&Dot| self.alive().iter().any(|it| is_reclaimed_on(*it, **dot));
         records.extend(lease.missed.iter().filter(is_reclaimed));
@@ -174,9 +175,11 @@ impl World {
     /// lease without that record. The other nodes were right to believe that the node has it.
     fn was_lost_by_restart(&self, lease: &LeaseHistory, record: Dot) -> bool {
         let had_before = |later: usize| {
-            let slot = self.procs[later].slot;
+            let node_index = self.procs[later].node_index;
             let mut earlier = lease.copies.range(..later);
-            earlier.any(|(it, copy)| self.procs[*it].slot == slot && copy.had.contains(&record))
+            earlier.any(|(it, copy)| {
+                self.procs[*it].node_index == node_index && copy.had.contains(&record)
+            })
         };
         lease.copies.iter().any(|(process, copy)| {
             let lacks = copy.had_grant && !copy.had.contains(&record);
@@ -218,7 +221,7 @@ impl World {
     /// Checks that a write without a client is not that of the idle node.
     fn check_idle_write(&self, op: &Op) -> Checked {
         let writer = self.by_incarnation[&op.dot.origin];
-        if self.lease_clients.idle_node != Some(self.procs[writer].slot) {
+        if self.lease_clients.idle_node != Some(self.procs[writer].node_index) {
             return Ok(());
         }
         let text = format!("has no clients, but writes {op:?}");
@@ -247,7 +250,7 @@ impl World {
     /// renewing node had the record, and then restarted from an older snapshot.
     fn may_have_lost(&self, lease: &LeaseHistory, record: Dot) -> bool {
         let has_cause = self.config.forgetting
-            || self.config.short_of_memory
+            || self.config.memory_pressure
             || self.procs.iter().any(|process| process.has_restored);
         has_cause && lease.missed.contains(&record)
     }
@@ -270,7 +273,7 @@ impl World {
         let key = &self.oracle.logs[&table].find(record).expect("every entry was written").key;
         let me = &self.procs[process];
         let time = me.node.tables().wall();
-        let visible = me.look(table, |t| t.visible(key, time)).unwrap_or_default();
+        let visible = me.with_table(table, |t| t.visible(key, time)).unwrap_or_default();
         visible.iter().any(|entry| entry.dot == record)
     }
 

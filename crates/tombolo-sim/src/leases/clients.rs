@@ -70,9 +70,9 @@ impl World {
     }
 
     /// Takes the step of a random client. Most steps go to `process`.
-    pub(crate) fn some_lease_client(&mut self, process: usize) {
+    pub(crate) fn random_lease_step(&mut self, process: usize) {
         self.renew_due_leases();
-        if self.lease_clients.idle_node == Some(self.procs[process].slot) {
+        if self.lease_clients.idle_node == Some(self.procs[process].node_index) {
             return;
         }
         let number = self.rng.below(MAX_CLIENTS);
@@ -91,14 +91,14 @@ impl World {
                 }
             }
             27 => _ = self.lease_clients.clients.remove(number),
-            28..30 if self.config.short_of_memory => {
+            28..30 if self.config.memory_pressure => {
                 let pressure =
                     if self.rng.chance(50) { MemoryPressure::High } else { MemoryPressure::None };
                 self.procs[process].node.tables().pressure.set(pressure);
             }
             // Short steps of the garbage collection let syncs meet a lease that is half freed.
-            28..42 => self.upkeep(process, 2),
-            _ => self.some_write(process),
+            28..42 => self.collect_garbage(process, 2),
+            _ => self.random_write(process),
         }
     }
 
@@ -158,7 +158,7 @@ impl World {
 
     /// Writes a key that other clients write too, or a key that nobody will overwrite.
     fn write_with_lease(&mut self, process: usize, lease: LeaseId) {
-        let PlannedWrite { mut key, value, expires, .. } = self.wanted(process);
+        let PlannedWrite { mut key, value, expires, .. } = self.draw_write(process);
         if value.is_some() && self.rng.chance(60) {
             key = [b'z', self.counts.ops as u8].into();
         }
@@ -180,7 +180,7 @@ impl World {
     ) -> Option<R> {
         let table = self.lease_table();
         let me = &self.procs[process];
-        let is_idle = self.lease_clients.idle_node == Some(me.slot);
+        let is_idle = self.lease_clients.idle_node == Some(me.node_index);
         if !me.alive || !me.writable.contains(&table) || is_idle {
             return None;
         }
@@ -198,7 +198,9 @@ impl World {
     pub(crate) fn free_ended_leases(&mut self, process: usize, steps: usize) {
         let table = self.lease_table();
         let me = &self.procs[process];
-        if !me.writable.contains(&table) || me.look(table, |t| t.needs_lease_gc()) != Some(true) {
+        if !me.writable.contains(&table)
+            || me.with_table(table, |t| t.needs_lease_gc()) != Some(true)
+        {
             return;
         }
         for step in 0..steps {
@@ -206,7 +208,7 @@ impl World {
             let done = self.with_writer(process, table, (Cause::GarbageCollection, None), |it| {
                 it.collect_garbage()
             });
-            if !done.is_some_and(|(upkeep, _)| upkeep.has_more) {
+            if !done.is_some_and(|(progress, _)| progress.has_more) {
                 return;
             }
         }

@@ -175,10 +175,10 @@ impl World {
         let mut has_changed = false;
         for process in alive.iter().copied() {
             let me = &self.procs[process];
-            let state = me.look(table, |t| (t.store().changes, t.last_timestamp().millis()));
-            let Some((changes, stamp)) = state else { continue };
+            let state = me.with_table(table, |t| (t.store().changes, t.last_timestamp().millis()));
+            let Some((changes, timestamp)) = state else { continue };
             // A transaction runs at the time of its HLC timestamp, which may be ahead of the clock.
-            let time = me.node.tables().wall().max(stamp);
+            let time = me.node.tables().wall().max(timestamp);
             if me.node.tables().pressure.get() > MemoryPressure::None {
                 let up = me.node.liveness().up();
                 let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
@@ -186,7 +186,7 @@ impl World {
             }
             if self.leases.read_at.insert(process, changes) != Some(changes) {
                 has_changed = true;
-                let reading = me.look(table, |t| TableReading::of(t)).unwrap_or_default();
+                let reading = me.with_table(table, |t| TableReading::of(t)).unwrap_or_default();
                 self.read_leases(process, reading);
             }
             for lease in self.leases.leases.values_mut() {
@@ -201,8 +201,8 @@ impl World {
     /// Adds a state that `process` had in the middle of the present step.
     pub(crate) fn observe_reading(&mut self, process: usize, reading: TableReading) {
         let me = &self.procs[process];
-        let stamp = me.look(self.lease_table(), |t| t.last_timestamp().millis());
-        let time = me.node.tables().wall().max(stamp.unwrap_or_default());
+        let timestamp = me.with_table(self.lease_table(), |t| t.last_timestamp().millis());
+        let time = me.node.tables().wall().max(timestamp.unwrap_or_default());
         self.read_leases(process, reading);
         self.leases.leases.values_mut().for_each(|lease| lease.advance(process, time));
     }

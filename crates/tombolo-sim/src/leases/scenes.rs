@@ -21,7 +21,7 @@ impl World {
     /// Plays a schedule up to its end phase. The cluster must have formed.
     pub(crate) fn play_leases(&mut self) -> Checked {
         self.random_steps(self.config.steps / 3)?;
-        if self.config.calm {
+        if self.config.fault_free {
             return self.idle_absence_with_leases();
         }
         for _ in 0..PARTITIONS {
@@ -36,7 +36,7 @@ impl World {
         let alive = self.alive();
         if !self.config.restarts_all_at_end && alive.len() == self.config.nodes {
             let process = self.rng.pick(&alive).expect("a cluster has two nodes");
-            self.fault(Fault::Crash, &[self.procs[process].slot]);
+            self.fault(Fault::Crash, &[self.procs[process].node_index]);
             self.crash(process);
         }
         Ok(())
@@ -48,17 +48,17 @@ impl World {
         self.rounds(20)?;
         let mut others = self.alive();
         let idle = others.swap_remove(self.rng.below(others.len()));
-        let slot = self.procs[idle].slot;
-        self.lease_clients.idle_node = Some(slot);
+        let node_index = self.procs[idle].node_index;
+        self.lease_clients.idle_node = Some(node_index);
         // All nodes get the last writes of the idle node.
         self.rounds(8)?;
-        self.config.calm = false;
+        self.config.fault_free = false;
         self.config.forgetting = self.rng.chance(60);
         self.send_away(idle);
         for _ in 0..4 {
             self.busy_rounds(15)?;
-            if self.current[slot].is_none() && self.rng.chance(40) {
-                self.restart(slot);
+            if self.current[node_index].is_none() && self.rng.chance(40) {
+                self.restart(node_index);
             }
             if self.config.forgetting {
                 self.forget_all_absent();
@@ -75,8 +75,8 @@ impl World {
         if !self.lease_clients.shown_before_return.is_empty() {
             self.cover(Situation::IdleAbsenceWithLeases);
         }
-        if self.current[slot].is_none() {
-            self.restart(slot);
+        if self.current[node_index].is_none() {
+            self.restart(node_index);
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl World {
     fn busy_rounds(&mut self, count: usize) -> Checked {
         for _ in 0..count {
             if let Some(process) = self.rng.pick(&self.alive()) {
-                self.some_lease_client(process);
+                self.random_lease_step(process);
             }
             self.settle_step()?;
             self.round()?;
@@ -103,7 +103,7 @@ impl World {
     pub(crate) fn settle_leases(&mut self) -> bool {
         if self.lease_clients.agreed_rounds < AGREED_ROUNDS {
             let table = self.lease_table();
-            let seen = |process: usize| self.procs[process].look(table, |t| t.seen());
+            let seen = |process: usize| self.procs[process].with_table(table, |t| t.seen());
             let is_agreed = self.alive().windows(2).all(|two| seen(two[0]) == seen(two[1]))
                 && self.check_leases_at_end().is_ok();
             let rounds = &mut self.lease_clients.agreed_rounds;

@@ -1,34 +1,34 @@
 //! The model's implementation of the Redis commands that simulated clients send.
 //!
 //! It is as simple as possible: each command edits a `Content` in place, and leaves a list of
-//! `Effect`s for the history.
+//! `KeyEffect`s for the history.
 
-use super::content::{Content, Item, Member, Type};
+use super::content::{Content, Element, KeyContent, Type};
 use super::reply::Reply;
 
 /// A reply, or the first word of an error.
-type Outcome = Result<Reply, &'static str>;
+type CommandResult = Result<Reply, &'static str>;
 
 impl Content {
     /// Executes a command at `now`. The content must be that of [`Content::at`] for this time.
     pub(crate) fn run(&mut self, now: u64, command: &[String]) -> Reply {
-        let words: Vec<&str> = command.iter().map(String::as_str).collect();
-        let outcome = match words[0] {
-            "SET" | "GET" | "GETDEL" | "APPEND" | "MSET" | "INCRBY" => self.on_string(now, &words),
-            "SADD" | "SREM" | "SMOVE" | "SISMEMBER" | "SUNIONSTORE" => self.on_set(&words),
-            name if name.starts_with('H') => self.on_hash(now, &words),
-            name if name.starts_with('Z') => self.on_sorted_set(&words),
-            name if name.starts_with('L') || name.starts_with("RP") => self.on_list(&words),
-            _ => self.on_key(now, &words),
+        let args: Vec<&str> = command.iter().map(String::as_str).collect();
+        let outcome = match args[0] {
+            "SET" | "GET" | "GETDEL" | "APPEND" | "MSET" | "INCRBY" => self.on_string(now, &args),
+            "SADD" | "SREM" | "SMOVE" | "SISMEMBER" | "SUNIONSTORE" => self.on_set(&args),
+            name if name.starts_with('H') => self.on_hash(now, &args),
+            name if name.starts_with('Z') => self.on_sorted_set(&args),
+            name if name.starts_with('L') || name.starts_with("RP") => self.on_list(&args),
+            _ => self.on_key(now, &args),
         };
         outcome.unwrap_or_else(|word| Reply::Error(word.to_string()))
     }
 
     /// Returns the elements of a key, none if the key does not exist.
-    fn members(&self, key: &str, of: Type) -> Result<Vec<Member>, &'static str> {
+    fn elements(&self, key: &str, key_type: Type) -> Result<Vec<Element>, &'static str> {
         match self.keys.get(key) {
-            Some(item) if item.of != of => Err("WRONGTYPE"),
-            item => Ok(item.map(|item| item.members.clone()).unwrap_or_default()),
+            Some(item) if item.key_type != key_type => Err("WRONGTYPE"),
+            item => Ok(item.map(|item| item.elements.clone()).unwrap_or_default()),
         }
     }
 
@@ -36,14 +36,16 @@ impl Content {
     fn find(
         &self,
         key: &str,
-        of: Type,
+        key_type: Type,
         name: &str,
-    ) -> Result<Option<(usize, Member)>, &'static str> {
-        Ok(self.members(key, of)?.into_iter().enumerate().find(|(_, one)| one.name == name))
+    ) -> Result<Option<(usize, Element)>, &'static str> {
+        Ok(self.elements(key, key_type)?.into_iter().enumerate().find(|(_, one)| one.name == name))
     }
 
-    fn value(&self, key: &str, of: Type, name: &str) -> Outcome {
-        Ok(self.find(key, of, name)?.map_or(Reply::Nil, |(_, member)| Reply::Text(member.value)))
+    fn value(&self, key: &str, key_type: Type, name: &str) -> CommandResult {
+        Ok(self
+            .find(key, key_type, name)?
+            .map_or(Reply::Nil, |(_, element)| Reply::Text(element.value)))
     }
 
     fn expires(&self, key: &str) -> Option<u64> {
@@ -51,21 +53,28 @@ impl Content {
     }
 
     fn set(&mut self, key: &str, value: &str, expires: Option<u64>) {
-        let members = vec![Member::new("", value)];
-        self.replace(key, Item { of: Type::String, members, expires });
+        let elements = vec![Element::new("", value)];
+        self.replace(key, KeyContent { key_type: Type::String, elements, expires });
     }
 
     /// Writes elements. Returns the number of new ones.
-    fn put_all(&mut self, key: &str, of: Type, members: impl Iterator<Item = Member>) -> Outcome {
-        self.members(key, of)?;
-        Ok(Reply::count(members.filter(|member| self.put(key, of, member.clone())).count()))
+    fn put_all(
+        &mut self,
+        key: &str,
+        key_type: Type,
+        elements: impl Iterator<Item = Element>,
+    ) -> CommandResult {
+        self.elements(key, key_type)?;
+        Ok(Reply::count(
+            elements.filter(|element| self.put(key, key_type, element.clone())).count(),
+        ))
     }
 
     /// Removes the first element with each name. Returns the number of removed ones.
-    fn remove_all(&mut self, key: &str, of: Type, names: &[&str]) -> Outcome {
+    fn remove_all(&mut self, key: &str, key_type: Type, names: &[&str]) -> CommandResult {
         let mut removed = 0usize;
         for name in names {
-            if let Some((at, _)) = self.find(key, of, name)? {
+            if let Some((at, _)) = self.find(key, key_type, name)? {
                 self.remove(key, at);
                 removed += 1;
             }
@@ -73,17 +82,24 @@ impl Content {
         Ok(Reply::count(removed))
     }
 
-    fn increase(&mut self, key: &str, of: Type, name: &str, by: &str) -> Result<i64, &'static str> {
-        let old = self.find(key, of, name)?.map_or(Member::new(name, "0"), |(_, member)| member);
+    fn increase(
+        &mut self,
+        key: &str,
+        key_type: Type,
+        name: &str,
+        by: &str,
+    ) -> Result<i64, &'static str> {
+        let old =
+            self.find(key, key_type, name)?.map_or(Element::new(name, "0"), |(_, element)| element);
         let amount = number(by) as i64;
         let sum = old.value.parse::<i64>().map_err(|_| "ERR")? + amount;
-        self.add(key, of, Member { value: sum.to_string(), ..old }, amount);
+        self.add(key, key_type, Element { value: sum.to_string(), ..old }, amount);
         Ok(sum)
     }
 
-    fn on_key(&mut self, now: u64, words: &[&str]) -> Outcome {
-        let item = words.get(1).and_then(|key| self.keys.get(*key)).cloned();
-        Ok(match (words, item) {
+    fn on_key(&mut self, now: u64, args: &[&str]) -> CommandResult {
+        let item = args.get(1).and_then(|key| self.keys.get(*key)).cloned();
+        Ok(match (args, item) {
             (["DEL", keys @ ..], _) => {
                 Reply::count(keys.iter().filter(|key| self.delete(key)).count())
             }
@@ -116,19 +132,19 @@ impl Content {
                 self.expire(key, Some(number(at)));
                 Reply::Integer(1)
             }
-            (["PERSIST", key], Some(Item { expires: Some(_), .. })) => {
+            (["PERSIST", key], Some(KeyContent { expires: Some(_), .. })) => {
                 self.expire(key, None);
                 Reply::Integer(1)
             }
             (["COPY" | "PEXPIREAT" | "PERSIST", ..], _) => Reply::Integer(0),
-            _ => unknown(words),
+            _ => unknown(args),
         })
     }
 
-    fn on_string(&mut self, now: u64, words: &[&str]) -> Outcome {
-        let key = words[1];
+    fn on_string(&mut self, now: u64, args: &[&str]) -> CommandResult {
+        let key = args[1];
         let exists = self.keys.contains_key(key);
-        match words {
+        match args {
             ["SET", _, _, "NX"] if exists => return Ok(Reply::Nil),
             ["SET", _, _, "XX"] if !exists => return Ok(Reply::Nil),
             ["SET", _, value] | ["SET", _, value, "NX" | "XX"] => self.set(key, value, None),
@@ -146,7 +162,7 @@ impl Content {
                 return Ok(value);
             }
             ["APPEND", _, more] => {
-                let old = self.members(key, Type::String)?.pop().map(|old| old.value);
+                let old = self.elements(key, Type::String)?.pop().map(|old| old.value);
                 let value = old.unwrap_or_default() + more;
                 self.set(key, &value, self.expires(key));
                 return Ok(Reply::count(value.len()));
@@ -154,34 +170,44 @@ impl Content {
             ["INCRBY", _, by] => {
                 return self.increase(key, Type::String, "", by).map(Reply::Integer);
             }
-            _ => unknown(words),
+            _ => unknown(args),
         }
         Ok(Reply::text("OK"))
     }
 
-    fn on_hash(&mut self, now: u64, words: &[&str]) -> Outcome {
-        let key = words[1];
-        let of = Type::Hash;
-        match words {
-            ["HSETNX", _, field, _] if self.find(key, of, field)?.is_some() => {
+    fn on_hash(&mut self, now: u64, args: &[&str]) -> CommandResult {
+        let key = args[1];
+        let key_type = Type::Hash;
+        match args {
+            ["HSETNX", _, field, _] if self.find(key, key_type, field)?.is_some() => {
                 Ok(Reply::Integer(0))
             }
-            ["HSET" | "HSETNX", _, pairs @ ..] => {
-                self.put_all(key, of, pairs.chunks(2).map(|pair| Member::new(pair[0], pair[1])))
+            ["HSET" | "HSETNX", _, pairs @ ..] => self.put_all(
+                key,
+                key_type,
+                pairs.chunks(2).map(|pair| Element::new(pair[0], pair[1])),
+            ),
+            ["HGET", _, field] => self.value(key, key_type, field),
+            ["HLEN", _] => Ok(Reply::count(self.elements(key, key_type)?.len())),
+            ["HDEL", _, fields @ ..] => self.remove_all(key, key_type, fields),
+            ["HINCRBY", _, field, by] => {
+                self.increase(key, key_type, field, by).map(Reply::Integer)
             }
-            ["HGET", _, field] => self.value(key, of, field),
-            ["HLEN", _] => Ok(Reply::count(self.members(key, of)?.len())),
-            ["HDEL", _, fields @ ..] => self.remove_all(key, of, fields),
-            ["HINCRBY", _, field, by] => self.increase(key, of, field, by).map(Reply::Integer),
             ["HPEXPIREAT", _, at, "FIELDS", "1", field] => {
                 self.on_expiry_of_field(now, key, field, Some(number(at)))
             }
             ["HPERSIST", _, "FIELDS", "1", field] => self.on_expiry_of_field(now, key, field, None),
-            _ => unknown(words),
+            _ => unknown(args),
         }
     }
 
-    fn on_expiry_of_field(&mut self, now: u64, key: &str, name: &str, to: Option<u64>) -> Outcome {
+    fn on_expiry_of_field(
+        &mut self,
+        now: u64,
+        key: &str,
+        name: &str,
+        to: Option<u64>,
+    ) -> CommandResult {
         let code = match self.find(key, Type::Hash, name)? {
             None => -2,
             Some((_, field)) if field.expires.is_none() && to.is_none() => -1,
@@ -197,62 +223,67 @@ impl Content {
         Ok(Reply::Array(vec![Reply::Integer(code)]))
     }
 
-    fn on_set(&mut self, words: &[&str]) -> Outcome {
-        let key = words[1];
-        let of = Type::Set;
-        match words {
+    fn on_set(&mut self, args: &[&str]) -> CommandResult {
+        let key = args[1];
+        let key_type = Type::Set;
+        match args {
             ["SADD", _, names @ ..] => {
-                self.put_all(key, of, names.iter().map(|name| Member::new(name, "")))
+                self.put_all(key, key_type, names.iter().map(|name| Element::new(name, "")))
             }
-            ["SREM", _, names @ ..] => self.remove_all(key, of, names),
-            ["SISMEMBER", _, name] => Ok(Reply::count(self.find(key, of, name)?.is_some())),
+            ["SREM", _, names @ ..] => self.remove_all(key, key_type, names),
+            ["SISMEMBER", _, name] => Ok(Reply::count(self.find(key, key_type, name)?.is_some())),
             ["SMOVE", ..] if !self.keys.contains_key(key) => Ok(Reply::Integer(0)),
             ["SMOVE", _, to, name] => {
-                self.members(to, of)?;
-                let found = self.find(key, of, name)?;
-                if let Some((at, member)) = found.clone().filter(|_| key != *to) {
+                self.elements(to, key_type)?;
+                let found = self.find(key, key_type, name)?;
+                if let Some((at, element)) = found.clone().filter(|_| key != *to) {
                     self.remove(key, at);
-                    self.put(to, of, member);
+                    self.put(to, key_type, element);
                 }
                 Ok(Reply::count(found.is_some()))
             }
             ["SUNIONSTORE", _, one, two] => {
-                let members = [self.members(one, of)?, self.members(two, of)?].concat();
+                let elements =
+                    [self.elements(one, key_type)?, self.elements(two, key_type)?].concat();
                 self.delete(key);
-                self.put_all(key, of, members.into_iter())
+                self.put_all(key, key_type, elements.into_iter())
             }
-            _ => unknown(words),
+            _ => unknown(args),
         }
     }
 
-    fn on_sorted_set(&mut self, words: &[&str]) -> Outcome {
-        let key = words[1];
-        let of = Type::SortedSet;
-        match words {
-            ["ZADD", _, pairs @ ..] => {
-                self.put_all(key, of, pairs.chunks(2).map(|pair| Member::new(pair[1], pair[0])))
-            }
+    fn on_sorted_set(&mut self, args: &[&str]) -> CommandResult {
+        let key = args[1];
+        let key_type = Type::SortedSet;
+        match args {
+            ["ZADD", _, pairs @ ..] => self.put_all(
+                key,
+                key_type,
+                pairs.chunks(2).map(|pair| Element::new(pair[1], pair[0])),
+            ),
             ["ZINCRBY", _, by, name] => {
-                self.increase(key, of, name, by).map(|score| Reply::Text(score.to_string()))
+                self.increase(key, key_type, name, by).map(|score| Reply::Text(score.to_string()))
             }
-            ["ZREM", _, names @ ..] => self.remove_all(key, of, names),
-            ["ZSCORE", _, name] => self.value(key, of, name),
+            ["ZREM", _, names @ ..] => self.remove_all(key, key_type, names),
+            ["ZSCORE", _, name] => self.value(key, key_type, name),
             ["ZRANK", _, name] => {
-                Ok(self.find(key, of, name)?.map_or(Reply::Nil, |(at, _)| Reply::count(at)))
+                Ok(self.find(key, key_type, name)?.map_or(Reply::Nil, |(at, _)| Reply::count(at)))
             }
-            ["ZPOPMIN", _] if self.members(key, of)?.is_empty() => Ok(Reply::Array(Vec::new())),
+            ["ZPOPMIN", _] if self.elements(key, key_type)?.is_empty() => {
+                Ok(Reply::Array(Vec::new()))
+            }
             ["ZPOPMIN", _] => {
-                let Member { name, value, .. } = self.remove(key, 0);
+                let Element { name, value, .. } = self.remove(key, 0);
                 Ok(Reply::Array(vec![Reply::Text(name), Reply::Text(value)]))
             }
-            _ => unknown(words),
+            _ => unknown(args),
         }
     }
 
-    fn on_list(&mut self, words: &[&str]) -> Outcome {
-        let key = words[1];
-        let list = self.members(key, Type::List)?;
-        Ok(match words {
+    fn on_list(&mut self, args: &[&str]) -> CommandResult {
+        let key = args[1];
+        let list = self.elements(key, Type::List)?;
+        Ok(match args {
             [name @ ("LPUSH" | "RPUSH"), _, elements @ ..] => {
                 for (pushed, element) in elements.iter().enumerate() {
                     let at = if *name == "LPUSH" { 0 } else { list.len() + pushed };
@@ -265,7 +296,7 @@ impl Content {
             ["RPOP", _] => Reply::Text(self.remove(key, list.len() - 1).name),
             ["LMOVE", _, to, ..] if key == *to && list.len() == 1 => Reply::text(&list[0].name),
             ["LMOVE", _, to, "LEFT", "RIGHT"] => {
-                let end = self.members(to, Type::List)?.len();
+                let end = self.elements(to, Type::List)?.len();
                 self.insert(to, end, &list[0].name);
                 Reply::Text(self.remove(key, 0).name)
             }
@@ -286,7 +317,7 @@ impl Content {
             ["LINDEX", _, at] => {
                 list.get(number(at) as usize).map_or(Reply::Nil, |one| Reply::text(&one.name))
             }
-            _ => unknown(words),
+            _ => unknown(args),
         })
     }
 }
@@ -295,6 +326,6 @@ fn number(word: &str) -> u64 {
     word.parse().expect("a number")
 }
 
-fn unknown(words: &[&str]) -> ! {
-    panic!("the model lacks the command {words:?}")
+fn unknown(args: &[&str]) -> ! {
+    panic!("the model lacks the command {args:?}")
 }

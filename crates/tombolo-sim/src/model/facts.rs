@@ -9,7 +9,7 @@
 //! `Expectation` for a fact has three kinds: the node must show it, must not show it, or may do
 //! either. When in doubt the model allows both, because a false alarm would make a seed fail.
 
-use super::content::{Effect, Item, Member, Type};
+use super::content::{Element, KeyContent, KeyEffect, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -33,7 +33,7 @@ pub(crate) struct Commit {
     /// The latest time that any process had used when the transaction committed.
     pub(crate) latest: u64,
     /// The timestamps of its writes, which order concurrent values.
-    pub(crate) stamps: RangeInclusive<u64>,
+    pub(crate) timestamps: RangeInclusive<u64>,
     /// For each earlier transaction, how much of it the writer had applied.
     pub(crate) knew: Vec<Applied>,
     /// The transactions with a record that this one has replaced, directly or through others.
@@ -47,18 +47,18 @@ pub(crate) struct Commit {
 pub(super) struct Fact {
     /// Number of the transaction that wrote the fact.
     pub(super) by: usize,
-    pub(super) of: Type,
+    pub(super) key_type: Type,
     pub(super) name: String,
-    pub(super) what: FactKind,
+    pub(super) kind: FactKind,
     /// The earliest expiry that the fact itself was ever given.
     expires: Option<u64>,
     /// Expiry of the key when the fact was written.
     key_expires: Option<u64>,
     /// The transactions that changed the fact's own expiry.
-    renewed_by: Vec<usize>,
+    ttl_updated_by: Vec<usize>,
     /// The transactions with later increments of the same counter shard, up to the fact's removal.
     /// Each may have stored the fact again, as a part of the shard's total.
-    summed_by: Vec<usize>,
+    included_by: Vec<usize>,
     /// The time of the latest write that has stored the fact. That is its own write, or a later
     /// increment whose counter shard includes it.
     stored_at: u64,
@@ -102,7 +102,7 @@ pub(super) enum Expectation {
 }
 
 /// The process whose content is checked, with the transactions that it has applied.
-pub(super) struct Reader<'a> {
+pub(super) struct ObserverView<'a> {
     pub(super) commits: &'a [Commit],
     pub(super) knows: &'a [Applied],
     pub(super) time: u64,
@@ -125,9 +125,13 @@ pub(super) struct Facts {
     pub(super) early_reclaimers: Vec<Vec<Applied>>,
 }
 
-/// Returns how much of transaction `of` the writer of transaction `by` had applied.
-pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Applied {
-    if by == of { Applied::Fully } else { commits[by].knew.get(of).copied().unwrap_or(Applied::No) }
+/// Returns how much of transaction `other` the writer of transaction `by` had applied.
+pub(super) fn knew(commits: &[Commit], by: usize, other: usize) -> Applied {
+    if by == other {
+        Applied::Fully
+    } else {
+        commits[by].knew.get(other).copied().unwrap_or(Applied::No)
+    }
 }
 
 impl Fact {
@@ -139,31 +143,36 @@ impl Fact {
         let saw = |write: &usize| knew(commits, by, *write) == Applied::Fully;
         // A removal names the last version of a record (rule "Applying ops"). An earlier version
         // stays until the writes between them have arrived.
-        let between = self.renewed_by.iter().chain(&self.summed_by).filter(|it| saw(it));
+        let between = self.ttl_updated_by.iter().chain(&self.included_by).filter(|it| saw(it));
         between.chain([&by]).all(|it| knows[*it] == Applied::Fully)
-            && self.renewed_by.iter().all(saw)
+            && self.ttl_updated_by.iter().all(saw)
     }
 
     /// Tests if the fact ends with the expiry of its key. A string has an expiry of its own.
     fn is_part(&self) -> bool {
-        self.of != Type::String || matches!(self.what, FactKind::Increment(_))
+        self.key_type != Type::String || matches!(self.kind, FactKind::Increment(_))
     }
 }
 
 impl Facts {
     /// Records an effect of the last transaction. `after` is the key after that transaction.
-    pub(super) fn record(&mut self, commits: &[Commit], effect: Effect, after: Option<&Item>) {
+    pub(super) fn record(
+        &mut self,
+        commits: &[Commit],
+        effect: KeyEffect,
+        after: Option<&KeyContent>,
+    ) {
         let by = commits.len() - 1;
         let key_expires = after.and_then(|item| item.expires);
-        let fact = |of, name, what, expires| Fact {
+        let fact = |key_type, name, kind, expires| Fact {
             by,
-            of,
+            key_type,
             name,
-            what,
+            kind,
             expires,
             key_expires,
-            renewed_by: Vec::new(),
-            summed_by: Vec::new(),
+            ttl_updated_by: Vec::new(),
+            included_by: Vec::new(),
             stored_at: *commits[by].times.end(),
             removed_by: None,
             may_be_removed: false,
@@ -172,29 +181,29 @@ impl Facts {
             is_hidden_by_gap: false,
         };
         match effect {
-            Effect::Put(of, Member { name, value, expires }) => {
-                if of != Type::List {
-                    self.remove(commits, of, &name);
+            KeyEffect::Put(key_type, Element { name, value, expires }) => {
+                if key_type != Type::List {
+                    self.remove(commits, key_type, &name);
                 }
-                self.all.push(fact(of, name, FactKind::Value(value), expires));
+                self.all.push(fact(key_type, name, FactKind::Value(value), expires));
             }
-            Effect::Add(of, name, amount, taken) => {
-                let field = after.and_then(|item| Some(&item.members[item.position(&name)?]));
+            KeyEffect::Add(key_type, name, amount, taken) => {
+                let field = after.and_then(|item| Some(&item.elements[item.position(&name)?]));
                 let expires = field.and_then(|field| field.expires);
-                for at in self.seen(commits, of, &name) {
+                for at in self.seen(commits, key_type, &name) {
                     let earlier = &mut self.all[at];
-                    if matches!(earlier.what, FactKind::Increment(_)) {
+                    if matches!(earlier.kind, FactKind::Increment(_)) {
                         earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
-                        let is_summed = commits[by].replaced.contains(&earlier.by);
+                        let is_included = commits[by].replaced.contains(&earlier.by);
                         earlier
-                            .summed_by
-                            .extend((is_summed && earlier.removed_by.is_none()).then_some(by));
+                            .included_by
+                            .extend((is_included && earlier.removed_by.is_none()).then_some(by));
                     }
                 }
-                self.all.push(fact(of, name, FactKind::Increment(amount), expires));
+                self.all.push(fact(key_type, name, FactKind::Increment(amount), expires));
                 // The increments of a counter take over the expiry of the string that it started
                 // from.
-                if of == Type::String {
+                if key_type == Type::String {
                     // A later command of the transaction may have given the key another expiry.
                     if taken.is_some() && taken != key_expires {
                         self.expiries.push(Expiry { by, deadline: taken, is_explicit: false });
@@ -202,12 +211,12 @@ impl Facts {
                     self.expiries.push(Expiry { by, deadline: key_expires, is_explicit: false });
                 }
             }
-            Effect::Remove(of, name) => self.remove(commits, of, &name),
-            Effect::Renew(of, member) => self.renew(commits, of, &member),
-            Effect::Expire(of, deadline) => {
-                self.expiries.push(Expiry { by, deadline, is_explicit: of != Type::String });
+            KeyEffect::Remove(key_type, name) => self.remove(commits, key_type, &name),
+            KeyEffect::UpdateTtl(key_type, element) => self.update_ttl(commits, key_type, &element),
+            KeyEffect::Expire(key_type, deadline) => {
+                self.expiries.push(Expiry { by, deadline, is_explicit: key_type != Type::String });
             }
-            Effect::Turn => {
+            KeyEffect::CreateOrDelete => {
                 self.expiries.push(Expiry { by, deadline: None, is_explicit: false });
                 // Deleting or replacing a key also removes the hidden elements of types that have
                 // lost a conflict.
@@ -222,20 +231,20 @@ impl Facts {
     }
 
     /// Returns the positions of an element's facts that the last transaction may have seen.
-    fn seen(&self, commits: &[Commit], of: Type, name: &str) -> Vec<usize> {
+    fn seen(&self, commits: &[Commit], key_type: Type, name: &str) -> Vec<usize> {
         let is_seen = |at: &usize| {
             let fact = &self.all[*at];
             let is_known = knew(commits, commits.len() - 1, fact.by) > Applied::No;
-            fact.of == of && fact.name == name && is_known
+            fact.key_type == key_type && fact.name == name && is_known
         };
         (0..self.all.len()).filter(is_seen).collect()
     }
 
-    fn remove(&mut self, commits: &[Commit], of: Type, name: &str) {
+    fn remove(&mut self, commits: &[Commit], key_type: Type, name: &str) {
         let by = commits.len() - 1;
-        let seen = self.seen(commits, of, name);
+        let seen = self.seen(commits, key_type, name);
         // Of equal elements of a list only one is removed.
-        let is_meant = of != Type::List || seen.len() == 1;
+        let is_meant = key_type != Type::List || seen.len() == 1;
         for at in seen {
             let fact = &self.all[at];
             // The removal names the fact only if nothing else can have removed the fact before.
@@ -250,22 +259,22 @@ impl Facts {
         }
     }
 
-    fn renew(&mut self, commits: &[Commit], of: Type, renewed: &Member) {
-        for at in self.seen(commits, of, &renewed.name) {
+    fn update_ttl(&mut self, commits: &[Commit], key_type: Type, updated: &Element) {
+        for at in self.seen(commits, key_type, &updated.name) {
             let fact = &mut self.all[at];
-            fact.renewed_by.push(commits.len() - 1);
-            fact.expires = fact.expires.into_iter().chain(renewed.expires).min();
+            fact.ttl_updated_by.push(commits.len() - 1);
+            fact.expires = fact.expires.into_iter().chain(updated.expires).min();
             // A TTL update replaces the concurrent values that readers did not see.
             fact.may_be_removed |=
-                matches!(&fact.what, FactKind::Value(own) if *own != renewed.value);
+                matches!(&fact.kind, FactKind::Value(own) if *own != updated.value);
         }
     }
 
     /// Tests if any deadline of the key or of an element lies in `times`.
     pub(super) fn has_deadline(&self, times: RangeInclusive<u64>) -> bool {
         let of_key = self.expiries.iter().filter_map(|expiry| expiry.deadline);
-        let of_members = self.all.iter().filter_map(|fact| fact.expires);
-        of_key.chain(of_members).any(|deadline| times.contains(&deadline))
+        let of_elements = self.all.iter().filter_map(|fact| fact.expires);
+        of_key.chain(of_elements).any(|deadline| times.contains(&deadline))
     }
 
     /// Tests if some process may have seen the fact expire by the time `latest`.
@@ -304,7 +313,7 @@ impl Facts {
     }
 
     /// Returns the expiry that a collection must have, or `None` if the rules leave it open.
-    pub(super) fn expiry(&self, reader: &Reader<'_>) -> Option<Option<u64>> {
+    pub(super) fn expiry(&self, reader: &ObserverView<'_>) -> Option<Option<u64>> {
         let all = 0..self.expiries.len();
         let is_latest =
             |at: &usize| all.clone().all(|one| self.overrules(reader.commits, *at, one));
@@ -315,7 +324,7 @@ impl Facts {
     }
 
     /// Tests if the fact has certainly expired because of the expiry change at index `at`.
-    fn has_ended(&self, reader: &Reader<'_>, at: usize, fact: &Fact) -> bool {
+    fn has_ended(&self, reader: &ObserverView<'_>, at: usize, fact: &Fact) -> bool {
         let Expiry { by, deadline: Some(deadline), is_explicit } = self.expiries[at] else {
             return false;
         };
@@ -346,7 +355,7 @@ impl Facts {
             let fact = &self.all[at];
             let hides = |other: &Fact| {
                 let (older, newer) = if fact.by < other.by { (fact, other) } else { (other, fact) };
-                other.of < fact.of
+                other.key_type < fact.key_type
                     && (older.by..=newer.by).contains(&gap)
                     && !older.is_removed_for(commits, knows)
                     && knows[older.by].min(knows[newer.by]) > Applied::No
@@ -375,15 +384,15 @@ impl Facts {
     fn is_hidden_by(&self, commits: &[Commit], fact: &Fact, lasts: impl Fn(&Fact) -> bool) -> bool {
         let meets = |other: &Fact| {
             are_concurrent(commits, fact.by, other.by)
-                || self.is_renewed_beside(commits, fact, other)
-                || self.is_renewed_beside(commits, other, fact) && lasts(other)
+                || self.is_extended_concurrently(commits, fact, other)
+                || self.is_extended_concurrently(commits, other, fact) && lasts(other)
         };
-        self.all.iter().any(|other| other.of < fact.of && meets(other))
+        self.all.iter().any(|other| other.key_type < fact.key_type && meets(other))
     }
 
     /// Tests if one node may have extended the TTL of the fact `old`, while another node wrote
     /// `new` after `old` had expired or was deleted there.
-    fn is_renewed_beside(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
+    fn is_extended_concurrently(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
         let is_beside = |by: &usize| old.by < *by && are_concurrent(commits, *by, new.by);
         let extends = |it: &Expiry| {
             is_beside(&it.by) && it.deadline.is_none_or(|at| at > commits[new.by].time())
@@ -392,15 +401,15 @@ impl Facts {
             (old.is_part() && self.expiries.iter().any(extends))
                 && self.may_expire(commits, old, commits[new.by].latest)
         };
-        old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
+        old.by < new.by && (old.ttl_updated_by.iter().any(is_beside) || is_extended())
     }
 
     /// Tests if a concurrent value of the same element may have a later timestamp than the fact.
     fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
         let is_value =
-            |fact: &Fact| fact.of != Type::List && matches!(fact.what, FactKind::Value(_));
+            |fact: &Fact| fact.key_type != Type::List && matches!(fact.kind, FactKind::Value(_));
         self.all.iter().any(|other| {
-            (other.of, &other.name) == (fact.of, &fact.name)
+            (other.key_type, &other.name) == (fact.key_type, &fact.name)
                 && (is_value(other) && is_value(fact))
                 && !commits[fact.by].outranks(&commits[other.by])
                 && are_concurrent(commits, fact.by, other.by)
@@ -415,10 +424,11 @@ impl Facts {
     /// Tests if the fact is one of several concurrent writes of a hash field, one of which has
     /// expired. Until the expired write is removed, either its expiry or that of the others may
     /// apply to the field.
-    fn is_field_in_doubt(&self, fact: &Fact, latest: u64) -> bool {
-        let writes = || self.all.iter().filter(|it| it.of == Type::Hash && it.name == fact.name);
+    fn is_field_ambiguous(&self, fact: &Fact, latest: u64) -> bool {
+        let writes =
+            || self.all.iter().filter(|it| it.key_type == Type::Hash && it.name == fact.name);
         self.has_forked
-            && fact.of == Type::Hash
+            && fact.key_type == Type::Hash
             && writes().count() > 1
             && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
     }
@@ -428,29 +438,34 @@ impl Facts {
     fn was_missed(&self, fact: &Fact) -> bool {
         self.early_reclaimers.iter().any(|knows| {
             let lacks = |by: &usize| knows.get(*by) != Some(&Applied::Fully);
-            lacks(&fact.by) || fact.summed_by.iter().any(lacks)
+            lacks(&fact.by) || fact.included_by.iter().any(lacks)
         })
     }
 
-    /// Returns what the rules require of a fact on `reader`. `is_whole` is false if the reader may
+    /// Returns what the rules require of a fact on `reader`. `has_all_records` is false if the reader may
     /// lack reclaimed records of the key, such as its TTL record.
-    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Expectation {
+    pub(super) fn expectation(
+        &self,
+        reader: &ObserverView<'_>,
+        fact: &Fact,
+        has_all_records: bool,
+    ) -> Expectation {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
             return Expectation::Removed;
         }
-        if self.is_field_in_doubt(fact, reader.latest) {
+        if self.is_field_ambiguous(fact, reader.latest) {
             return Expectation::Open;
         }
         let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
         let ends = |at: usize| self.has_ended(reader, at, fact);
-        if is_over && fact.renewed_by.is_empty() {
+        if is_over && fact.ttl_updated_by.is_empty() {
             return Expectation::Expired;
         }
         if fact.is_part() && (0..self.expiries.len()).any(ends) {
             // An element that arrives late is visible until a sync restores the TTL record, which
             // the element's writer has kept.
-            let may_show = !is_whole && self.was_missed(fact);
+            let may_show = !has_all_records && self.was_missed(fact);
             return if may_show { Expectation::Open } else { Expectation::Expired };
         }
         let is_open = reader.knows[fact.by] != Applied::Fully
@@ -468,7 +483,7 @@ fn are_concurrent(commits: &[Commit], one: usize, two: usize) -> bool {
 impl Commit {
     /// Tests if all writes of this transaction count as later than those of `other`.
     pub(super) fn outranks(&self, other: &Commit) -> bool {
-        self.stamps.start() > other.stamps.end()
+        self.timestamps.start() > other.timestamps.end()
     }
 
     fn time(&self) -> u64 {

@@ -8,31 +8,31 @@
 //! `facts.rs` decides for each write whether a node must show it. This module checks that the
 //! content is made of such writes: nothing is missing, nothing removed is back, and numbers add up.
 
-use super::content::{Content, Effect, Item, Member, Type};
-use super::facts::{Applied, Commit, Expectation, Fact, FactKind, Facts, Reader};
+use super::content::{Content, Element, KeyContent, KeyEffect, Type};
+use super::facts::{Applied, Commit, Expectation, Fact, FactKind, Facts, ObserverView};
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The violated invariant, and the details.
-pub(crate) type Broken = (Invariant, String);
+pub(crate) type ModelViolation = (Invariant, String);
 
 /// All transactions of a database that wrote something.
 #[derive(Default, Debug)]
 pub(crate) struct History {
     commits: Vec<Commit>,
-    keys: BTreeMap<String, Key>,
+    keys: BTreeMap<String, KeyHistory>,
 }
 
 #[derive(Default, Debug)]
-struct Key {
+struct KeyHistory {
     facts: Facts,
     /// The value after each transaction that wrote the key, with the transaction's number.
-    states: Vec<(usize, Option<Item>)>,
+    states: Vec<(usize, Option<KeyContent>)>,
     /// True once the rules promise nothing about the key any more. The key is then not checked.
-    is_open: bool,
+    is_unchecked: bool,
     /// True once a TTL record or a counter reset may have been freed before every node had it. The
     /// rules promise nothing about writes that are concurrent with that.
-    lost_marker: bool,
+    lost_ttl_or_reset: bool,
 }
 
 /// A process whose content is checked.
@@ -69,13 +69,13 @@ impl History {
             if key.states.last().is_none_or(|(last, _)| *last != number) {
                 let lacks = |by: usize| self.commits[number].knew[by] != Applied::Fully;
                 key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
-                key.is_open |= key.lost_marker && key.facts.has_forked;
+                key.is_unchecked |= key.lost_ttl_or_reset && key.facts.has_forked;
                 key.states.push((number, item.cloned()));
                 if let Some(version) = self.commits[number].versions.get(name) {
                     key.facts.versions.insert(number, *version);
                 }
             }
-            key.facts.record(&self.commits, Effect::clone(effect), item);
+            key.facts.record(&self.commits, KeyEffect::clone(effect), item);
         }
     }
 
@@ -94,10 +94,10 @@ impl History {
     }
 
     /// Records that a TTL record or a reset of a key was deleted, perhaps before it was stable.
-    pub(crate) fn lost_marker(&mut self, key: &str) {
+    pub(crate) fn lost_ttl_or_reset(&mut self, key: &str) {
         let key = self.keys.entry(key.to_string()).or_default();
-        key.lost_marker = true;
-        key.is_open |= key.facts.has_forked;
+        key.lost_ttl_or_reset = true;
+        key.is_unchecked |= key.facts.has_forked;
     }
 
     /// Records that a process with the transactions `knows` has reclaimed the TTL record of a key
@@ -120,39 +120,41 @@ impl History {
     /// Records the writes of `key` that a process lacks, when the process executes commands on the
     /// key. `knows` has the transactions that it has applied.
     pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Applied]) {
-        let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
+        let Some(KeyHistory { states, facts, .. }) = self.keys.get_mut(key) else { return };
         let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Applied::Fully);
         lacked.for_each(|gap| facts.note_gap(&self.commits, knows, gap));
     }
 
     /// Ends all checks of a key.
-    pub(crate) fn give_up(&mut self, key: &str) {
-        self.keys.entry(key.to_string()).or_default().is_open = true;
+    pub(crate) fn stop_checking(&mut self, key: &str) {
+        self.keys.entry(key.to_string()).or_default().is_unchecked = true;
     }
 
     /// For `WATCH`: returns whether transactions beyond `knew` have written the key, and whether
     /// they have changed its value. A removal from a collection that has expired at `time` is no
     /// change.
     pub(crate) fn written_since(&self, key: &str, knew: &[Applied], time: u64) -> (bool, bool) {
-        let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
+        let Some(KeyHistory { states, is_unchecked, .. }) = self.keys.get(key) else {
+            return (false, false);
+        };
         let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Applied::Fully));
         let (old, new) = states.split_at(known.count());
         let old = old.last().and_then(|(_, state)| state.as_ref());
         let expired = old.filter(|old| old.expires.is_some_and(|at| at <= time));
-        let is_rest = |item: &Item| {
+        let is_rest = |item: &KeyContent| {
             expired.is_some_and(|old| {
                 item.expires == old.expires
-                    && item.members.iter().all(|it| old.members.contains(it))
+                    && item.elements.iter().all(|it| old.elements.contains(it))
             })
         };
         let mut items = new.iter().filter_map(|(_, state)| state.as_ref());
         let is_changed = items.any(|item| Some(item) != old && !is_rest(item));
-        (*is_open || !new.is_empty(), is_changed && !is_open)
+        (*is_unchecked || !new.is_empty(), is_changed && !is_unchecked)
     }
 
     /// Tests if a key or one of its fields may have had a deadline by the time `latest`.
     pub(crate) fn may_expire(&self, key: &str, latest: u64) -> bool {
-        self.keys.get(key).is_some_and(|key| key.is_open || key.facts.has_deadline(0..=latest))
+        self.keys.get(key).is_some_and(|key| key.is_unchecked || key.facts.has_deadline(0..=latest))
     }
 
     /// Tests if a writer of a key lacked an earlier write of it.
@@ -162,31 +164,31 @@ impl History {
 
     /// Tests if the history of a key is serial.
     pub(crate) fn is_serial(&self, key: &str) -> bool {
-        self.keys.get(key).is_none_or(|key| !key.facts.has_forked && !key.is_open)
+        self.keys.get(key).is_none_or(|key| !key.facts.has_forked && !key.is_unchecked)
     }
 
     /// Tests if a key may contain elements that readers do not see, and that a write may uncover.
     pub(crate) fn may_hide(&self, key: &str) -> bool {
         self.keys
             .get(key)
-            .is_some_and(|key| key.is_open || key.facts.has_several_types(&self.commits))
+            .is_some_and(|key| key.is_unchecked || key.facts.has_several_types(&self.commits))
     }
 
     /// Checks the content that a process shows.
-    pub(crate) fn check(&self, observer: &Observer, shown: &Content) -> Result<(), Broken> {
+    pub(crate) fn check(&self, observer: &Observer, shown: &Content) -> Result<(), ModelViolation> {
         if let Some(name) = shown.keys.keys().find(|name| !self.keys.contains_key(*name)) {
             return Err((NOT_WRITTEN, format!("{name} exists")));
         }
         let Observer { knows, time, latest, .. } = observer;
-        let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
-        for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
+        let reader = ObserverView { commits: &self.commits, knows, time: *time, latest: *latest };
+        for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_unchecked) {
             if observer.half_compacted.contains(name) {
                 continue;
             }
             let item = shown.keys.get(name);
-            let is_whole = !observer.unrestored.contains(name);
-            let serial = if is_whole { key.check_serial(observer, item) } else { Ok(()) };
-            let checked = serial.and_then(|()| key.check(&reader, item, is_whole));
+            let has_all_records = !observer.unrestored.contains(name);
+            let serial = if has_all_records { key.check_serial(observer, item) } else { Ok(()) };
+            let checked = serial.and_then(|()| key.check(&reader, item, has_all_records));
             checked.map_err(|(rule, text)| (rule, format!("{name} is {item:?}, but {text}")))?;
         }
         Ok(())
@@ -196,10 +198,14 @@ impl History {
 const NOT_WRITTEN: Invariant = Invariant::RemovalsHold;
 const STAYS: Invariant = Invariant::WritesStay;
 
-impl Key {
+impl KeyHistory {
     /// Checks a serial key against the sequential model, if it is clear which writes the process
     /// has.
-    fn check_serial(&self, observer: &Observer, item: Option<&Item>) -> Result<(), Broken> {
+    fn check_serial(
+        &self,
+        observer: &Observer,
+        item: Option<&KeyContent>,
+    ) -> Result<(), ModelViolation> {
         let has = |by: usize| observer.knows[by];
         let known = self.states.iter().take_while(|(by, _)| has(*by) == Applied::Fully).count();
         let is_ahead = |by: usize| has(by) == Applied::No && by >= observer.synced_at;
@@ -222,55 +228,65 @@ impl Key {
     /// Checks the merge rules.
     fn check(
         &self,
-        reader: &Reader<'_>,
-        item: Option<&Item>,
-        is_whole: bool,
-    ) -> Result<(), Broken> {
-        let judged: Vec<(&Fact, Expectation)> = self
+        reader: &ObserverView<'_>,
+        item: Option<&KeyContent>,
+        has_all_records: bool,
+    ) -> Result<(), ModelViolation> {
+        let expectations: Vec<(&Fact, Expectation)> = self
             .facts
             .all
             .iter()
-            .map(|fact| (fact, self.facts.verdict(reader, fact, is_whole)))
+            .map(|fact| (fact, self.facts.expectation(reader, fact, has_all_records)))
             .collect();
-        for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Expectation::Stays) {
+        for (fact, _) in
+            expectations.iter().filter(|(_, expectation)| *expectation == Expectation::Stays)
+        {
             let is_covered = item.is_some_and(|item| {
-                item.of < fact.of || item.of == fact.of && item.position(&fact.name).is_some()
+                item.key_type < fact.key_type
+                    || item.key_type == fact.key_type && item.position(&fact.name).is_some()
             });
             if !is_covered {
                 return Err((STAYS, format!("nothing has removed {fact:?}")));
             }
         }
         let Some(item) = item else { return Ok(()) };
-        for member in &item.members {
-            let is_its = |fact: &Fact| fact.of == item.of && fact.name == member.name;
-            let its: Vec<_> = judged.iter().copied().filter(|(fact, _)| is_its(fact)).collect();
-            check_member(reader.commits, member, &its)?;
+        for element in &item.elements {
+            let is_its = |fact: &Fact| fact.key_type == item.key_type && fact.name == element.name;
+            let its: Vec<_> =
+                expectations.iter().copied().filter(|(fact, _)| is_its(fact)).collect();
+            check_element(reader.commits, element, &its)?;
         }
-        let expiry = self.facts.expiry(reader).filter(|_| item.of != Type::String);
+        let expiry = self.facts.expiry(reader).filter(|_| item.key_type != Type::String);
         if let Some(expires) = expiry.filter(|expires| *expires != item.expires) {
             return Err((Invariant::LatestExpiryCounts, format!("that expiry is {expires:?}")));
         }
-        if item.of == Type::List { self.check_order(item) } else { Ok(()) }
+        if item.key_type == Type::List { self.check_order(item) } else { Ok(()) }
     }
 
     /// Checks that a list has its elements in the order in which each writer saw them, and none
     /// more often than it was pushed.
-    fn check_order(&self, list: &Item) -> Result<(), Broken> {
+    fn check_order(&self, list: &KeyContent) -> Result<(), ModelViolation> {
         let rule = Invariant::ListOrder;
         let pushes = |name: &str| {
-            self.facts.all.iter().filter(|fact| fact.of == Type::List && fact.name == name).count()
+            self.facts
+                .all
+                .iter()
+                .filter(|fact| fact.key_type == Type::List && fact.name == name)
+                .count()
         };
-        let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-        for (at, element) in list.members.iter().enumerate() {
-            places.entry(&element.name).or_default().push(at);
+        let mut positions: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        for (at, element) in list.elements.iter().enumerate() {
+            positions.entry(&element.name).or_default().push(at);
         }
-        if let Some((name, _)) = places.iter().find(|(name, places)| places.len() > pushes(name)) {
+        if let Some((name, _)) =
+            positions.iter().find(|(name, positions)| positions.len() > pushes(name))
+        {
             return Err((rule, format!("{name} was not pushed so often")));
         }
-        places.retain(|name, _| pushes(name) == 1);
+        positions.retain(|name, _| pushes(name) == 1);
         let states = self.states.iter().filter_map(|(_, state)| state.as_ref());
-        for state in states.filter(|state| state.of == Type::List) {
-            if !state.members.iter().filter_map(|one| places.get(&*one.name)).is_sorted() {
+        for state in states.filter(|state| state.key_type == Type::List) {
+            if !state.elements.iter().filter_map(|one| positions.get(&*one.name)).is_sorted() {
                 return Err((rule, format!("a writer saw {state:?}")));
             }
         }
@@ -280,31 +296,31 @@ impl Key {
 
 /// Checks that an element's value is that of a write which may count, plus increments that may
 /// count.
-fn check_member(
+fn check_element(
     commits: &[Commit],
-    member: &Member,
+    element: &Element,
     facts: &[(&Fact, Expectation)],
-) -> Result<(), Broken> {
+) -> Result<(), ModelViolation> {
     let with = |wanted: Expectation| {
-        facts.iter().filter(move |(_, verdict)| *verdict == wanted).map(|(fact, _)| *fact)
+        facts.iter().filter(move |(_, expectation)| *expectation == wanted).map(|(fact, _)| *fact)
     };
-    let amount = |fact: &Fact| match fact.what {
+    let amount = |fact: &Fact| match fact.kind {
         FactKind::Increment(amount) => Some(amount),
         FactKind::Value(_) => None,
     };
     let sure: i64 = with(Expectation::Stays).filter_map(amount).sum();
     let open: Vec<i64> = with(Expectation::Open).filter_map(amount).collect();
     let adds_up = |base: i64| {
-        member.value.parse::<i64>().is_ok_and(|total| is_sum_of_some(total - base - sure, &open))
+        element.value.parse::<i64>().is_ok_and(|total| is_sum_of_some(total - base - sure, &open))
     };
     let staying: Vec<&Fact> =
         with(Expectation::Stays).filter(|fact| amount(fact).is_none()).collect();
     let explains = |fact: &Fact| {
-        let FactKind::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
+        let FactKind::Value(value) = &fact.kind else { return staying.is_empty() && adds_up(0) };
         let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
         // A value that is not a number must be shown as it is, whatever increments there are.
-        let fits = value.parse().map_or(*value == member.value, adds_up);
-        fits && (is_latest || fact.of == Type::List)
+        let fits = value.parse().map_or(*value == element.value, adds_up);
+        fits && (is_latest || fact.key_type == Type::List)
     };
     if with(Expectation::Stays).chain(with(Expectation::Open)).any(explains) {
         return Ok(());
@@ -318,7 +334,7 @@ fn check_member(
     } else {
         (Invariant::MergedValues, "the latest value is not shown")
     };
-    Err((invariant, format!("{diagnosis}: {:?} has the writes {facts:#?}", member.name)))
+    Err((invariant, format!("{diagnosis}: {:?} has the writes {facts:#?}", element.name)))
 }
 
 /// Tests if some of the amounts, which are powers of two, add up to `total`.

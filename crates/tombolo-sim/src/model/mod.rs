@@ -14,9 +14,9 @@ mod history;
 mod reply;
 mod streams;
 
-pub(crate) use content::{Content, Effect, Item, Member, Type};
+pub(crate) use content::{Content, Element, KeyContent, KeyEffect, Type};
 pub(crate) use facts::{Applied, Commit};
 pub(crate) use history::{History, Observer};
 pub(crate) use reply::{Command, Reply, encode};
-pub(crate) use streams::{Event, Id, Leeway, Stream, StreamHistory, Streams};
+pub(crate) use streams::{Leeway, Stream, StreamEvent, StreamHistory, StreamId, Streams};
 pub(crate) use streams::{StreamCommit, StreamObserver, ids_read};

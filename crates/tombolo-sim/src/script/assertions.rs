@@ -9,7 +9,7 @@ use crate::world::World;
 use tombolo_core::{Budget, TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 27] = [
+pub(super) const COMMANDS: [&str; 27] = [
     "expect",
     "siblings",
     "tombstones",
@@ -42,10 +42,10 @@ pub(super) const WORDS: [&str; 27] = [
 pub(super) fn check(world: &mut World, words: &[&str]) -> Checked {
     let number = |at: usize| words[at].parse::<usize>().expect("a number");
     match words[0] {
-        "resolutions" => outcomes(world, words[1], number(2)),
+        "resolutions" => check_resolutions(world, words[1], number(2)),
         "stopped" | "runs" => {
             // Use the node's latest process, even if that process has ended.
-            let last = world.procs.iter().rposition(|process| process.slot == number(1));
+            let last = world.procs.iter().rposition(|process| process.node_index == number(1));
             let last = last.expect("the node ran");
             let runs = world.procs[last].alive;
             require(world, last, runs == (words[0] == "runs"), || format!("it runs: {runs}"))
@@ -120,15 +120,15 @@ fn check_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
 
 /// Returns the visible value of a key, or all its visible values.
 fn values(world: &mut World, process: usize, words: &[&str]) -> String {
-    let now = world.local(process);
+    let now = world.refresh_time(process);
     let table = world.table_id(process, 0);
     let tables = world.procs[process].node.tables();
-    let declared = tables.declared(table).expect("the table is there");
+    let table_config = tables.config_of(table).expect("the table is there");
     let key = words[2].as_bytes();
-    let visible = tables.look(table, |t| t.visible(key, now)).unwrap_or_default();
+    let visible = tables.with_table(table, |t| t.visible(key, now)).unwrap_or_default();
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
     if words[0] == "expect" {
-        return shown(&declared.policy, &visible).map_or("-".to_string(), text);
+        return shown(&table_config.policy, &visible).map_or("-".to_string(), text);
     }
     let values = visible.iter().filter_map(|entry| entry.value.as_deref());
     let mut values: Vec<String> = values.map(text).collect();
@@ -149,27 +149,27 @@ fn of_view(world: &World, process: usize, words: &[&str]) -> String {
         word => {
             let peer = running(world, words[2].parse().expect("a node"));
             let peer = world.procs[peer].incarnation;
-            let held = view.blocked.iter().any(|held| held.peer == peer);
+            let is_blocked = view.blocked.iter().any(|merge| merge.peer == peer);
             // Return the expected word if the test holds, so that the caller's single comparison
             // passes.
-            let as_said = held == (word == "merge-blocked");
-            if as_said { words[2].to_string() } else { "the other".to_string() }
+            let is_expected = is_blocked == (word == "merge-blocked");
+            if is_expected { words[2].to_string() } else { "the other".to_string() }
         }
     }
 }
 
-fn outcomes(world: &World, key: &str, expected: usize) -> Checked {
+fn check_resolutions(world: &World, key: &str, expected: usize) -> Checked {
     let log = world.oracle.logs.get(&TableId::of(&World::table_name(0)));
     let of_key = log.into_iter().flat_map(|log| log.newest_first(key.as_bytes()));
-    let found = of_key.filter(|op| op.mark.is_resolution).count();
+    let found = of_key.filter(|op| op.meta.is_resolution).count();
     if found == expected {
         return Ok(());
     }
     let text = format!("{found} outcomes were written");
-    Err(Violation { invariant: SCRIPT, slots: Vec::new(), text })
+    Err(Violation { invariant: SCRIPT, involved: Vec::new(), text })
 }
 
-fn of_table<R>(world: &World, process: usize, look: impl FnOnce(&mut SimTable) -> R) -> R {
+fn of_table<R>(world: &World, process: usize, visit: impl FnOnce(&mut SimTable) -> R) -> R {
     let table = world.table_id(process, 0);
-    world.procs[process].look(table, look).expect("the table is there")
+    world.procs[process].with_table(table, visit).expect("the table is there")
 }

@@ -1,6 +1,6 @@
 //! The script commands for a database. They send Redis commands, or set the memory pressure.
 
-use super::{declaration, require, running};
+use super::{parse_config, require, running};
 use crate::clients::{ClientBatch, SendMode};
 use crate::model::{Command, Reply};
 use crate::violation::Checked;
@@ -9,7 +9,7 @@ use tombolo_core::TableConfig;
 use tombolo_data::MemoryPressure;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 13] = [
+pub(super) const COMMANDS: [&str; 13] = [
     "database",
     "streams",
     "no-faults",
@@ -29,12 +29,12 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if ["database", "streams"].contains(&words[0]) {
         world.config.database = true;
         world.config.streams = words[0] == "streams";
-        let TableConfig { consistency, evict, .. } = declaration(&words[1..]);
+        let TableConfig { consistency, evict, .. } = parse_config(&words[1..]);
         world.config.tables[0] = TableConfig { evict, ..TableConfig::database(consistency) };
         return Ok(());
     }
     if words[0] == "no-faults" {
-        world.config.calm = true;
+        world.config.fault_free = true;
         return Ok(());
     }
     let process = running(world, words[1].parse().expect("a node"));
@@ -55,14 +55,14 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }
-    let now = world.local(process).0;
+    let now = world.refresh_time(process).0;
     let word = |word: &&str| match word.strip_prefix('+') {
         Some(span) => (now + span.parse::<u64>().expect("a number")).to_string(),
         None => word.to_string(),
     };
     let parts = words[2..].split(|word| [";", "="].contains(word));
     let commands: Vec<Command> = parts.map(|words| words.iter().map(word).collect()).collect();
-    let form = match words[0] {
+    let mode = match words[0] {
         "read" => {
             let found = match world.read(process, now, &commands[..1]).remove(0) {
                 Reply::Integer(number) => vec![number.to_string()],
@@ -76,6 +76,6 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         "propose" => SendMode::Proposal,
         _ => SendMode::Pipeline,
     };
-    world.send_work(process, ClientBatch { form, commands, watch: None, proposed: None });
+    world.send_batch(process, ClientBatch { mode, commands, watch: None, proposed: None });
     Ok(())
 }

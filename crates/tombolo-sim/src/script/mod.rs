@@ -105,7 +105,7 @@ mod assertions;
 mod database;
 
 use crate::config::Config;
-use crate::network::{Channel, LANES, Lane};
+use crate::network::{Channel, FRAME_CLASSES, FrameClass};
 use crate::rng::Rng;
 use crate::tables::PlannedWrite;
 use crate::violation::{Checked, Invariant, Violation};
@@ -125,7 +125,7 @@ pub fn play(nodes: usize, script: &str) -> Result<(), String> {
         if line.is_empty() {
             continue;
         }
-        world.trace.say(world.now, &[], || format!("--- {line}"));
+        world.trace.record(world.now, &[], || format!("--- {line}"));
         let words: Vec<&str> = line.split_whitespace().collect();
         let done = command(&mut world, &words).and_then(|()| world.settle_step());
         if let Err(violation) = done {
@@ -142,11 +142,11 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
     match words[0] {
         "fails" => {
             let done = command(world, &words[1..]);
-            let slots = Vec::new();
+            let involved = Vec::new();
             let text = "it did not fail".to_string();
-            return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, slots, text });
+            return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, involved, text });
         }
-        "config" => world.config.tables[0] = declaration(&words[1..]),
+        "config" => world.config.tables[0] = parse_config(&words[1..]),
         "sites" => world.config.sites = number(1),
         "expected" => world.config.expect = Some(number(1)),
         "separate-pieces" => world.config.separate_pieces = true,
@@ -157,7 +157,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             let nodes = if all { world.config.nodes } else { words.len() - 1 };
             for at in 0..nodes {
                 let process = world.start(if all { at } else { number(at + 1) });
-                begin(world, process);
+                start_up(world, process);
             }
         }
         "one-step" => world.config.one_step_bytes = number(1),
@@ -171,12 +171,12 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         "drain" => return world.drain(),
         "sync-until" => return sync_until(world, words),
         "watch" => world.watch(number(1)),
-        "watchers-agree" => return world.told(number(1)),
+        "watchers-agree" => return world.check_watchers_of(number(1)),
         "has-config" => {
             let process = running(world, number(1));
-            let declared = world.procs[process].node.tables().declared(TableId::of("t0"));
-            let agrees = declared.as_ref() == Some(&declaration(&words[2..]));
-            return require(world, process, agrees, || format!("it is {declared:?}"));
+            let table_config = world.procs[process].node.tables().config_of(TableId::of("t0"));
+            let agrees = table_config.as_ref() == Some(&parse_config(&words[2..]));
+            return require(world, process, agrees, || format!("it is {table_config:?}"));
         }
         "wait" => return wait(world, number(1)),
         "one-leader" => return world.check_leaders(),
@@ -188,8 +188,8 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
                 alive[..at].iter().for_each(|b| world.replace_link(*b, *a));
             }
         }
-        word if database::WORDS.contains(&word) => return database::run(world, words),
-        word if assertions::WORDS.contains(&word) => return assertions::check(world, words),
+        word if database::COMMANDS.contains(&word) => return database::run(world, words),
+        word if assertions::COMMANDS.contains(&word) => return assertions::check(world, words),
         _ => return on_processes(world, words),
     }
     Ok(())
@@ -197,10 +197,10 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
 
 /// Lets discovery return the address of a node, and dials it. This keeps the process from
 /// bootstrapping a cluster of its own.
-fn dial(world: &mut World, process: usize, slot: usize) {
-    let addresses = vec![format!("n{slot}:1")];
+fn dial(world: &mut World, process: usize, node_index: usize) {
+    let addresses = vec![format!("n{node_index}:1")];
     world.event(process, Event::Discovered { addresses, complete: true });
-    world.attempts.push((process, slot));
+    world.pending_dials.push((process, node_index));
 }
 
 /// Runs the commands that name running processes.
@@ -223,7 +223,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         "unpause" => world.unpause(process, TableId::of("t0")),
         "tick" => {
             world.tick(process, None);
-            world.upkeep(process, usize::MAX);
+            world.collect_garbage(process, usize::MAX);
         }
         "finish" => drop(world.finish(process)),
         "put" | "del" => write(world, process, words)?,
@@ -232,12 +232,12 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let key = words[2].as_bytes();
             let value = words[3].as_bytes().into();
             let edit = Edit::Put { value, expiry: Expiry::Default };
-            let asked = world.request(process, TableId::of("t0"), key, Expect::Absent, edit);
-            return require(world, process, asked, || "nothing was asked for".to_string());
+            let was_sent = world.request(process, TableId::of("t0"), key, Expect::Absent, edit);
+            return require(world, process, was_sent, || "nothing was asked for".to_string());
         }
         "respond" => {
             let peer = peer();
-            (0..count(words[3])).for_each(|_| world.answer(process, peer));
+            (0..count(words[3])).for_each(|_| world.respond_step(process, peer));
         }
         "resume" => {
             let peer = peer();
@@ -266,7 +266,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             stall(world, process, peer, count(words[3]));
         }
         "deliver" | "delay" => {
-            let channel = Channel { from: process, to: peer(), lane: lane(words[3]) };
+            let channel = Channel { from: process, to: peer(), class: parse_class(words[3]) };
             on_channel(world, channel, words);
         }
         other => panic!("{other} is no command"),
@@ -278,12 +278,12 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
 fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let done = match words[0] {
         "alter" if world.config.database => {
-            world.alter(process, "t0", TableConfig::database(declaration(&words[2..]).consistency))
+            world.alter(process, "t0", TableConfig::database(parse_config(&words[2..]).consistency))
         }
-        "alter" => world.alter(process, "t0", declaration(&words[2..])),
+        "alter" => world.alter(process, "t0", parse_config(&words[2..])),
         "drop" => world.drop_table(process, 0),
         "forget" => world.forget(process, count(words[2]) as usize),
-        word => world.decide(process, "t0", word == "choose"),
+        word => world.decide_merge(process, "t0", word == "choose"),
     };
     require(world, process, done, || "nothing was done".to_string())
 }
@@ -293,18 +293,18 @@ fn on_channel(world: &mut World, channel: Channel, words: &[&str]) {
     if words[0] == "deliver" {
         (0..count(words[4])).for_each(|_| world.deliver(channel, 1));
     } else if let Some(queue) = world.network.queue_mut(channel) {
-        queue.held_until = world.now + count(words[4]);
+        queue.blocked_until = world.now + count(words[4]);
     }
 }
 
 /// Blocks a link in both directions for `millis`, without closing it.
 fn stall(world: &mut World, one: usize, other: usize, millis: u64) {
     for (from, to) in [(one, other), (other, one)] {
-        for lane in LANES {
-            let queue = world.network.queue_mut(Channel { from, to, lane });
-            queue.expect("the nodes are linked").held_until = world.now + millis;
+        for class in FRAME_CLASSES {
+            let queue = world.network.queue_mut(Channel { from, to, class });
+            queue.expect("the nodes are linked").blocked_until = world.now + millis;
         }
-        world.set_silent(to, from, true);
+        world.set_unresponsive(to, from, true);
     }
 }
 
@@ -312,8 +312,8 @@ fn count(word: &str) -> u64 {
     word.parse().expect("a number")
 }
 
-fn running(world: &World, slot: usize) -> usize {
-    world.current[slot].expect("the node runs")
+fn running(world: &World, node_index: usize) -> usize {
+    world.current[node_index].expect("the node runs")
 }
 
 fn sync_stage(word: &str) -> SyncStage {
@@ -328,18 +328,18 @@ fn sync_stage(word: &str) -> SyncStage {
     }
 }
 
-fn lane(word: &str) -> Lane {
+fn parse_class(word: &str) -> FrameClass {
     match word {
-        "messages" => Lane::Messages,
-        "ops" => Lane::Ops,
-        "control" => Lane::Control,
-        "pieces" => Lane::Pieces,
+        "messages" => FrameClass::Messages,
+        "ops" => FrameClass::Ops,
+        "control" => FrameClass::Control,
+        "pieces" => FrameClass::Pieces,
         other => panic!("{other} is no lane"),
     }
 }
 
 fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
-    let now = world.local(process);
+    let now = world.refresh_time(process);
     let span = words.get(4).map(|word| word.parse::<u64>().expect("a number"));
     let wanted = PlannedWrite {
         table: world.table_id(process, 0),
@@ -356,8 +356,8 @@ fn change(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let table = TableId::of("t0");
     let key = words[2].as_bytes();
     let done = if words[0] == "set-ttl" {
-        let expires = Some(world.local(process).plus(count(words[3])));
-        world.renew(process, table, key, expires)
+        let expires = Some(world.refresh_time(process).plus(count(words[3])));
+        world.update_ttl(process, table, key, expires)
     } else {
         world.retract(process, table, key)
     };
@@ -373,8 +373,8 @@ fn wait(world: &mut World, span: usize) -> Checked {
 }
 
 /// Lets time pass until a process reports the latest process of a node as down.
-fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
-    let about = world.procs.iter().rev().find(|about| about.slot == slot);
+fn wait_until_down(world: &mut World, process: usize, node_index: usize) -> Checked {
+    let about = world.procs.iter().rev().find(|about| about.node_index == node_index);
     let about = about.expect("the node ran").incarnation;
     let is_down = |world: &World| !world.procs[process].node.liveness().state(about).is_up();
     for _ in 0..20 {
@@ -383,34 +383,34 @@ fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
         }
         world.round()?;
     }
-    require(world, process, is_down(world), || format!("n{slot} is still up"))
+    require(world, process, is_down(world), || format!("n{node_index} is still up"))
 }
 
 /// Parses a config from words like `policy=newest`. The rest has its default.
-fn declaration(words: &[&str]) -> TableConfig {
-    let mut declaration = TableConfig::last_writer_wins();
+fn parse_config(words: &[&str]) -> TableConfig {
+    let mut table_config = TableConfig::last_writer_wins();
     for word in words {
         let (name, value) = word.split_once('=').expect("NAME=VALUE");
         let read = match name {
-            "kind" => value.parse().map(|kind| declaration.kind = kind),
-            "policy" => value.parse().map(|policy| declaration.policy = policy),
-            "owner_down" => value.parse().map(|choice| declaration.owner_down = choice),
-            "consistency" => value.parse().map(|choice| declaration.consistency = choice),
-            "merge" => value.parse().map(|choice| declaration.merge = choice),
-            "evict" => value.parse().map(|policy| declaration.evict = policy),
+            "kind" => value.parse().map(|kind| table_config.kind = kind),
+            "policy" => value.parse().map(|policy| table_config.policy = policy),
+            "owner_down" => value.parse().map(|choice| table_config.owner_down = choice),
+            "consistency" => value.parse().map(|choice| table_config.consistency = choice),
+            "merge" => value.parse().map(|choice| table_config.merge = choice),
+            "evict" => value.parse().map(|policy| table_config.evict = policy),
             other => panic!("{other} is no part of a declaration"),
         };
         read.expect("a word of a declaration");
     }
-    declaration
+    table_config
 }
 
 fn require(world: &World, process: usize, holds: bool, text: impl FnOnce() -> String) -> Checked {
     if holds {
         return Ok(());
     }
-    let slots = vec![world.procs[process].slot];
-    Err(Violation { invariant: SCRIPT, slots, text: text() })
+    let involved = vec![world.procs[process].node_index];
+    Err(Violation { invariant: SCRIPT, involved, text: text() })
 }
 
 /// Plays events until a sync has reached the stage that the command names.
@@ -422,7 +422,9 @@ fn sync_until(world: &mut World, words: &[&str]) -> Checked {
     let peer = world.procs[peer].incarnation;
     // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {
-        if world.procs[process].look(table, |t| t.sync_stage(peer)) == Some(sync_stage(words[3])) {
+        if world.procs[process].with_table(table, |t| t.sync_stage(peer))
+            == Some(sync_stage(words[3]))
+        {
             return Ok(());
         }
         // Time passes only when nothing else is left to happen, so that no stage is skipped.
@@ -436,16 +438,16 @@ fn sync_until(world: &mut World, words: &[&str]) -> Checked {
 
 fn reload(world: &mut World, process: usize) {
     world.config.snapshots = true;
-    (0..50).for_each(|_| world.some_snapshot(process));
+    (0..50).for_each(|_| world.random_snapshot_step(process));
     let dropped = world.procs[process].node.dropped();
     world.crash(process);
-    let next = world.start(world.procs[process].slot);
+    let next = world.start(world.procs[process].node_index);
     world.start_from_disk(next, dropped);
-    begin(world, next);
+    start_up(world, next);
 }
 
 /// Lets a new process create the table, and look for its cluster.
-fn begin(world: &mut World, process: usize) {
+fn start_up(world: &mut World, process: usize) {
     world.create(process, 0);
     // The script opens the links itself. Until then, an address where nothing ever responds keeps
     // the node from bootstrapping a cluster.

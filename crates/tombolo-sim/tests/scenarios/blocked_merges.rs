@@ -310,9 +310,9 @@ fn restored_copies_that_ask_each_other_in_a_ring_open() {
 /// Returns a story in which nodes 0 and 1 make `writes` while they are cut off. The others write
 /// nothing, and are in random sides. Then the links come back in a random order, on slow lanes.
 fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str) -> String {
-    let islands: Vec<_> = (0..nodes).map(|it| if it < 2 { it } else { rng.below(5) }).collect();
+    let sides: Vec<_> = (0..nodes).map(|it| if it < 2 { it } else { rng.below(5) }).collect();
     let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
-    let mut cuts: Vec<_> = pairs.filter(|(a, b)| islands[*a] != islands[*b]).collect();
+    let mut cuts: Vec<_> = pairs.filter(|(a, b)| sides[*a] != sides[*b]).collect();
     let mut story = format!(
         "one-step {} \n config {policy}
          start all \n link all \n wait 100 \n put 0 gone old \n wait 60 \n",

@@ -33,9 +33,9 @@ fn every_node_writes_whatever_the_shape_of_the_network() {
     let ring = [(0, 1), (1, 2), (2, 3), (3, 4), (0, 4)];
     let star = [(0, 4), (1, 4), (2, 4), (3, 4)];
     let leader_at_the_edge = [(0, 1), (1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)];
-    let two_islands = [(0, 3), (1, 4), (2, 4)];
+    let two_sides = [(0, 3), (1, 4), (2, 4)];
     // One shape follows the other, so that links also come back, and count as flapping.
-    let shapes: [&[_]; 6] = [&line, &ring, &star, &leader_at_the_edge, &two_islands, &line];
+    let shapes: [&[_]; 6] = [&line, &ring, &star, &leader_at_the_edge, &two_sides, &line];
     let shapes = shapes.iter().enumerate().map(|(round, links)| shape(5, links, round));
     scenario(5, &format!("{ORDERED}{}settle", shapes.collect::<String>()));
 }

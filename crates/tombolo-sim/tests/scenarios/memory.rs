@@ -4,9 +4,9 @@
 use crate::scenario;
 
 /// Plays `before` on two nodes, then `during` a partition, then `after`. `$` stands for a value.
-fn across_a_partition(declared: &str, before: &str, during: &str, after: &str) {
+fn across_a_partition(table_config: &str, before: &str, during: &str, after: &str) {
     let script = format!(
-        "database consistency=ordered {declared}
+        "database consistency=ordered {table_config}
          start all \n wait 60 \n link all \n wait 60
          limit 0 2300 \n limit 1 2300
          {before} \n wait 60
@@ -169,11 +169,11 @@ fn nodes_do_not_sync_from_each_other_while_the_only_open_copy_does_not_fit() {
 
 /// Plays `then` on a cache that is nearly full. It has three hashes, each with 16 counters of an
 /// ended process. So many resets turn a hash into a tree, which is larger than the hash was.
-fn with_counts_of_an_ended_process(leftovers: usize, then: &str) {
+fn with_counts_of_an_ended_process(garbage_budget: usize, then: &str) {
     let add = |at| format!("send 0 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
     let counts: String = (0..48).map(add).collect();
     let script = format!(
-        "database consistency=ordered evict=allkeys-lru \n garbage-budget {leftovers}
+        "database consistency=ordered evict=allkeys-lru \n garbage-budget {garbage_budget}
          start all \n wait 60 \n link all \n wait 60
          {counts} wait 60 \n crash 0 \n restart 0 \n link all \n wait 300
          low-memory 0 \n low-memory 1 \n {then} \n wait 200 \n settle"

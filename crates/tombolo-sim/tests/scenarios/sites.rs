@@ -14,7 +14,7 @@ fn between(command: &str, rest: &str) -> String {
 
 #[test]
 fn a_write_is_done_while_nothing_reaches_the_other_site() {
-    let hold = between("delay", "ops 200");
+    let delays = between("delay", "ops 200");
     let story = "leads 0
         leads 1
         send 2 INCRBY k0 1
@@ -26,7 +26,7 @@ fn a_write_is_done_while_nothing_reaches_the_other_site() {
         read 3 GET k0 = 10
         wait 300
         read 3 GET k0 = 11";
-    in_two_sites("zonal", &format!("{hold}{story}"));
+    in_two_sites("zonal", &format!("{delays}{story}"));
 }
 
 /// No time passes, so no gossip can trigger a sync.
@@ -233,10 +233,10 @@ fn a_new_element_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
 /// The leader receives a sync while the request of a follower is on its way.
 #[test]
 fn exec_fails_only_for_its_own_key_also_after_a_sync() {
-    for (far_write, expected) in [("SET k1 other", 1), ("SET k0 own", 0)] {
+    for (remote_write, expected) in [("SET k1 other", 1), ("SET k0 own", 0)] {
         let story = format!(
             "overflow 1 0
-             send 1 {far_write}
+             send 1 {remote_write}
              watch-key 2 k0
              exec 2 SET k2 done
              resume 1 0

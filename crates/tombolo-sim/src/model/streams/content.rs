@@ -7,15 +7,15 @@ use std::ops::RangeInclusive;
 
 /// The id of an entry: milliseconds and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Id(pub(crate) u64, pub(crate) u64);
+pub(crate) struct StreamId(pub(crate) u64, pub(crate) u64);
 
 /// A stream.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Stream {
     /// The entries, each with the value of its only field, `v`.
-    pub(crate) entries: BTreeMap<Id, String>,
-    pub(crate) last: Id,
-    pub(super) max_deleted: Id,
+    pub(crate) entries: BTreeMap<StreamId, String>,
+    pub(crate) last: StreamId,
+    pub(super) max_deleted: StreamId,
     pub(super) added: usize,
     pub(crate) groups: BTreeMap<String, Group>,
     pub(crate) expires: Option<u64>,
@@ -24,20 +24,20 @@ pub(crate) struct Stream {
 /// A consumer group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Group {
-    pub(crate) last: Id,
+    pub(crate) last: StreamId,
     /// The pending entries, each with its consumer and its number of deliveries.
-    pub(crate) pending: BTreeMap<Id, (String, usize)>,
+    pub(crate) pending: BTreeMap<StreamId, (String, usize)>,
 }
 
 /// A change of a stream, in the terms that the history checks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Event {
+pub(crate) enum StreamEvent {
     /// An entry is added with this value. True if its id was generated.
-    Add(Id, String, bool),
+    Add(StreamId, String, bool),
     /// The stream with this key is copied here. These are its entries.
-    Copy(String, BTreeMap<Id, String>),
+    Copy(String, BTreeMap<StreamId, String>),
     /// An entry is deleted or trimmed.
-    Remove(Id),
+    Remove(StreamId),
     /// The key is deleted.
     Delete,
     /// The key gets this deadline.
@@ -49,10 +49,10 @@ pub(crate) enum Event {
     /// A group is destroyed.
     Destroy(String),
     /// A group delivers an entry, which becomes pending.
-    Deliver(String, Id),
+    Deliver(String, StreamId),
     /// The group need not deliver these entries, or not again. For example, a client has
     /// acknowledged them, or has moved the group past them.
-    Waive(String, RangeInclusive<Id>),
+    Waive(String, RangeInclusive<StreamId>),
     /// The number of added entries is set.
     Recount,
     /// Something else may have changed.
@@ -66,34 +66,34 @@ pub(crate) struct Streams {
     /// The pending entries whose group is missing, by key and group. No command shows them.
     pub(crate) orphans: BTreeMap<String, BTreeMap<String, Group>>,
     /// The changes that commands have made, each with its key.
-    pub(crate) events: Vec<(String, Event)>,
+    pub(crate) events: Vec<(String, StreamEvent)>,
 }
 
-impl Id {
-    pub(crate) const MIN: Id = Id(0, 0);
+impl StreamId {
+    pub(crate) const MIN: StreamId = StreamId(0, 0);
 
     /// Parses an id whose second half may be missing.
-    pub(crate) fn parse(text: &str) -> Option<Id> {
+    pub(crate) fn parse(text: &str) -> Option<StreamId> {
         let (ms, seq) = text.split_once('-').unwrap_or((text, "0"));
-        Some(Id(ms.parse().ok()?, seq.parse().ok()?))
+        Some(StreamId(ms.parse().ok()?, seq.parse().ok()?))
     }
 
     pub(super) fn reply(self) -> Reply {
         Reply::Text(self.to_string())
     }
 
-    fn of(reply: &Reply) -> Id {
-        Id::parse(&text(reply)).expect("an id")
+    fn of(reply: &Reply) -> StreamId {
+        StreamId::parse(&text(reply)).expect("an id")
     }
 }
 
-impl fmt::Display for Id {
+impl fmt::Display for StreamId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.0, self.1)
     }
 }
 
-impl fmt::Debug for Id {
+impl fmt::Debug for StreamId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -102,10 +102,11 @@ impl fmt::Debug for Id {
 impl Stream {
     /// Parses the reply of `XINFO STREAM key FULL COUNT 0`.
     pub(crate) fn of(info: &Reply, expires: Option<u64>) -> Stream {
-        let entry = |it: &Reply| (Id::of(&all(it)[0]), text(&all(&all(it)[1])[1]));
-        let pending = |it: &Reply| (Id::of(&all(it)[0]), (text(&all(it)[1]), count(&all(it)[3])));
+        let entry = |it: &Reply| (StreamId::of(&all(it)[0]), text(&all(&all(it)[1])[1]));
+        let pending =
+            |it: &Reply| (StreamId::of(&all(it)[0]), (text(&all(it)[1]), count(&all(it)[3])));
         let group = |it: &Reply| {
-            let last = Id::of(field(it, "last-delivered-id"));
+            let last = StreamId::of(field(it, "last-delivered-id"));
             let pending = all(field(it, "pending")).iter().map(pending).collect();
             (text(field(it, "name")), Group { last, pending })
         };
@@ -114,8 +115,8 @@ impl Stream {
         assert_eq!(count(field(info, "length")), entries.len(), "the length of {entries:?}");
         Stream {
             entries: entries.into_iter().collect(),
-            last: Id::of(field(info, "last-generated-id")),
-            max_deleted: Id::of(field(info, "max-deleted-entry-id")),
+            last: StreamId::of(field(info, "last-generated-id")),
+            max_deleted: StreamId::of(field(info, "max-deleted-entry-id")),
             added: count(field(info, "entries-added")),
             groups: all(field(info, "groups")).iter().map(group).collect(),
             expires,
@@ -124,28 +125,29 @@ impl Stream {
 
     /// Returns the stream without the numbers that a merge may leave open.
     pub(crate) fn without_numbers(&self) -> Stream {
-        let mut stream = Stream { last: Id::MIN, max_deleted: Id::MIN, added: 0, ..self.clone() };
-        stream.groups.values_mut().for_each(|group| group.last = Id::MIN);
+        let mut stream =
+            Stream { last: StreamId::MIN, max_deleted: StreamId::MIN, added: 0, ..self.clone() };
+        stream.groups.values_mut().for_each(|group| group.last = StreamId::MIN);
         stream
     }
 
     /// Returns the ids of the entries above `id`.
-    pub(crate) fn after(&self, id: Id) -> impl Iterator<Item = Id> {
+    pub(crate) fn after(&self, id: StreamId) -> impl Iterator<Item = StreamId> {
         self.entries.keys().copied().filter(move |other| *other > id)
     }
 
     /// Returns an entry as replies have it.
-    pub(super) fn entry(&self, id: Id) -> Reply {
+    pub(super) fn entry(&self, id: StreamId) -> Reply {
         let fields = |value: &String| Reply::Array(vec![Reply::text("v"), Reply::text(value)]);
         Reply::Array(vec![id.reply(), self.entries.get(&id).map_or(Reply::Nil, fields)])
     }
 }
 
 /// Returns the ids in the reply of `XREAD` or `XREADGROUP` for one stream.
-pub(crate) fn ids_read(reply: &Reply) -> Vec<Id> {
+pub(crate) fn ids_read(reply: &Reply) -> Vec<StreamId> {
     let Reply::Array(streams) = reply else { return Vec::new() };
     let entries = streams.iter().flat_map(|stream| all(&all(stream)[1]));
-    entries.map(|entry| Id::of(&all(entry)[0])).collect()
+    entries.map(|entry| StreamId::of(&all(entry)[0])).collect()
 }
 
 fn all(reply: &Reply) -> &[Reply] {

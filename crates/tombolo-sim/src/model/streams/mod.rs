@@ -6,5 +6,5 @@ mod content;
 mod history;
 
 pub(crate) use commands::Leeway;
-pub(crate) use content::{Event, Id, Stream, Streams, ids_read};
+pub(crate) use content::{Stream, StreamEvent, StreamId, Streams, ids_read};
 pub(crate) use history::{StreamCommit, StreamHistory, StreamObserver};
