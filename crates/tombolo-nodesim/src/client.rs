@@ -7,9 +7,9 @@
 //! The client sorts errors into two kinds. After `-TRYAGAIN`, for example, the command must have no
 //! effect. After a lost connection, it may or may not have one.
 
-use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
+use crate::cluster::{Cluster, HTTP_PORT, Holder, Node, RESP_PORT, SENTINEL_PORT};
 use crate::report::{Promise, Situation};
-use crate::story::{self, at, cover, fail, mention};
+use crate::story::{self, at, cover, fail, log_detail};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -33,7 +33,7 @@ const ORDERED_DATABASE: &str = "2";
 /// Commands that may need every node, whichever database is selected.
 const CLUSTER_COMMANDS: [&str; 5] = ["TOMBOLO", "CONFIG", "ACL", "FUNCTION", "SELECT"];
 
-const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prefixes of the errors which promise that the command has no effect.
 const REFUSALS: [&str; 4] = ["TRYAGAIN", "LOADING", "OOM", "EXECABORT"];
@@ -71,7 +71,7 @@ pub struct Client {
 
 impl Client {
     async fn open(cluster: &'static Cluster, node: &'static Node, port: u16) -> Outcome<Client> {
-        let connecting = timeout(CONNECTS_WITHIN, cluster.outside.connect(node.machine.port(port)));
+        let connecting = timeout(CONNECT_TIMEOUT, cluster.outside.connect(node.machine.port(port)));
         let stream = connecting.await.ok().and_then(Result::ok);
         let opened = stream.zip(node.machine.process());
         let (stream, process) =
@@ -90,7 +90,7 @@ impl Client {
     }
 
     pub async fn connect(cluster: &'static Cluster, node: &'static Node) -> Outcome<Client> {
-        Client::open(cluster, node, RESP).await
+        Client::open(cluster, node, RESP_PORT).await
     }
 
     /// Opens another connection, to a random node.
@@ -104,7 +104,7 @@ impl Client {
     }
 
     pub async fn select(&mut self, database: impl std::fmt::Display) -> Outcome<()> {
-        self.ask(&format!("SELECT {database}")).await?;
+        self.call(&format!("SELECT {database}")).await?;
         self.database = database.to_string();
         Ok(())
     }
@@ -137,42 +137,42 @@ impl Client {
     }
 
     /// Sends one command, whose arguments are separated by spaces, and returns its reply.
-    pub async fn ask(&mut self, line: &str) -> Outcome {
-        self.last_of(Batch::of(line.split(' '))).await
+    pub async fn call(&mut self, line: &str) -> Outcome {
+        self.call_last(Batch::of(line.split(' '))).await
     }
 
     /// Sends a pipeline, and returns the result of its last command, such as `EXEC`.
-    pub async fn last_of(&mut self, batch: Batch) -> Outcome {
-        self.each_of(batch).await.pop().expect("a batch has a command")
+    pub async fn call_last(&mut self, batch: Batch) -> Outcome {
+        self.call_each(batch).await.pop().expect("a batch has a command")
     }
 
     /// Sends a pipeline, and returns the result of each command.
-    pub async fn each_of(&mut self, batch: Batch) -> Vec<Outcome> {
+    pub async fn call_each(&mut self, batch: Batch) -> Vec<Outcome> {
         story::count_request();
         let began = now();
-        let stretch = self.stretch();
+        let run_token = self.run_token();
         let mut replies = Vec::new();
         let ended = timeout(self.reply_timeout, self.exchange(&batch, &mut replies)).await;
         let shown = || {
-            let words = show(batch.bytes());
-            format!("{words} to {}/{} at {}", self.node.name(), self.database, at(began))
+            let args = show(batch.bytes());
+            format!("{args} to {}/{} at {}", self.node.name(), self.database, at(began))
         };
         if ended.is_err() && self.reply_timeout >= REPLY_TIMEOUT {
-            self.note_silence(stretch, &shown());
+            self.fail_without_reply(run_token, &shown());
         }
         if now() - began > MAX_WAIT && self.must_be_fast(&batch, began) {
             fail(Promise::NoNeedlessWait, format!("{:.1?} for {}", now() - began, shown()));
         }
         let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
         outcomes.resize(batch.count(), Err(RequestError::Uncertain("no reply".to_owned())));
-        mention(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
+        log_detail(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
         outcomes
     }
 
     /// Returns true if nothing that `batch` needs has had a fault since `began`.
     fn must_be_fast(&self, batch: &Batch, began: Duration) -> bool {
-        let words = show(batch.bytes());
-        let has = |command: &str| words.split(' ').any(|word| word == command);
+        let args = show(batch.bytes());
+        let has = |command: &str| args.split(' ').any(|word| word == command);
         let needs_followers =
             self.database != ORDERED_DATABASE || CLUSTER_COMMANDS.into_iter().any(has);
         let since = self.cluster.unaffected_since(self.node, needs_followers);
@@ -181,19 +181,20 @@ impl Client {
         since.is_some_and(|since| since <= began) && !has("BLPOP") && !self.cluster.plan.has_ballast
     }
 
-    /// Returns [`Process::stretch`], which stays equal while the process runs without a pause.
+    /// Returns [`Process::run_token`], which stays equal while the process runs without a pause.
     /// Returns `None` while a hanging disk may delay the node's start.
-    fn stretch(&self) -> Option<usize> {
+    fn run_token(&self) -> Option<usize> {
         // A node opens its ports first, and serves only after it has flushed its log.
-        let has_served = self.node.answered.get().is_some_and(|it| std::ptr::eq(it, self.process));
+        let has_served =
+            self.node.last_replied.get().is_some_and(|it| std::ptr::eq(it, self.process));
         let hangs = self.node.machine.disk.health() == Health::Hanging;
-        self.process.stretch().filter(|_| has_served || !hangs)
+        self.process.run_token().filter(|_| has_served || !hangs)
     }
 
     /// Fails the run because a request got no reply, unless the process was frozen or has ended
     /// meanwhile.
-    fn note_silence(&self, stretch: Option<usize>, request: &str) {
-        if stretch.is_some() && stretch == self.stretch() {
+    fn fail_without_reply(&self, run_token: Option<usize>, request: &str) {
+        if run_token.is_some() && run_token == self.run_token() {
             fail(Promise::BoundedTime, format!("no reply to {request}"));
         }
     }
@@ -214,7 +215,7 @@ impl Client {
             match Reply::read(&mut rest) {
                 Ok(reply) => {
                     self.input.drain(..self.input.len() - rest.len());
-                    self.node.answered.set(Some(self.process));
+                    self.node.last_replied.set(Some(self.process));
                     return Ok(reply);
                 }
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -241,9 +242,8 @@ impl<F: Fn() -> String> std::fmt::Display for Lazy<F> {
 /// Returns encoded commands as readable text, with long arguments shortened.
 fn show(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
-    let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
-    words
-        .map(|word| format!("{:.24}", word.replace(char::is_control, "?")))
+    let args = text.lines().filter(|line| !line.starts_with(['*', '$']));
+    args.map(|word| format!("{:.24}", word.replace(char::is_control, "?")))
         .collect::<Vec<_>>()
         .join(" ")
 }
@@ -251,8 +251,8 @@ fn show(bytes: &[u8]) -> String {
 fn outcome(reply: Reply) -> Outcome {
     let Some(error) = reply.error() else { return Ok(reply) };
     // An error inside the reply to EXEC leaves the other commands executed.
-    let is_whole = matches!(reply, Reply::Error(_));
-    if is_whole && REFUSALS.iter().any(|refusal| error.starts_with(refusal)) {
+    let is_complete = matches!(reply, Reply::Error(_));
+    if is_complete && REFUSALS.iter().any(|refusal| error.starts_with(refusal)) {
         cover(if error.starts_with("OOM") { Situation::OutOfMemory } else { Situation::Refused });
         return Err(RequestError::Refused(error.to_owned()));
     }
@@ -261,17 +261,17 @@ fn outcome(reply: Reply) -> Outcome {
 }
 
 /// Sends one command on a new connection.
-pub async fn ask(cluster: &'static Cluster, node: &'static Node, line: &str) -> Outcome {
-    Client::connect(cluster, node).await?.ask(line).await
+pub async fn call(cluster: &'static Cluster, node: &'static Node, line: &str) -> Outcome {
+    Client::connect(cluster, node).await?.call(line).await
 }
 
 /// Returns the address of the master that the Sentinel of a node names, if it names one.
 pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'static Node> {
-    let mut sentinel = Client::open(cluster, node, SENTINEL).await.ok()?;
-    sentinel.reply_timeout = CONNECTS_WITHIN;
-    let reply = sentinel.ask("SENTINEL GET-MASTER-ADDR-BY-NAME tombolo").await.ok()?;
+    let mut sentinel = Client::open(cluster, node, SENTINEL_PORT).await.ok()?;
+    sentinel.reply_timeout = CONNECT_TIMEOUT;
+    let reply = sentinel.call("SENTINEL GET-MASTER-ADDR-BY-NAME tombolo").await.ok()?;
     let host = text(reply.elements().first()?);
-    cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
+    cluster.nodes().into_iter().find(|node| node.machine.ip.to_string() == host)
 }
 
 /// Sends an HTTP request. Returns the body of the response if its status is 200, and an error
@@ -282,29 +282,29 @@ pub async fn http(
     request: &str,
     body: &[u8],
 ) -> Outcome<Vec<u8>> {
-    let mut client = Client::open(cluster, node, HTTP).await?;
+    let mut client = Client::open(cluster, node, HTTP_PORT).await?;
     let mut stream = client.stream.take().expect("it is new");
-    let stretch = client.stretch();
+    let run_token = client.run_token();
     let head = format!(
         "{request} HTTP/1.0\r\nHost: {}\r\nContent-Type: application/octet-stream\r\n\
          Content-Length: {}\r\n\r\n",
         node.machine.ip,
         body.len()
     );
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let exchange = async {
         stream.write_all(&[head.as_bytes(), body].concat()).await?;
-        stream.read_to_end(&mut answer).await
+        stream.read_to_end(&mut response).await
     };
     // A restore waits up to 30 s for the other nodes.
     let ended = timeout(2 * REPLY_TIMEOUT, exchange).await;
     if ended.is_err() {
-        client.note_silence(stretch, &format!("{request} to {}", node.name()));
+        client.fail_without_reply(run_token, &format!("{request} to {}", node.name()));
     }
-    let is_whole = matches!(ended, Ok(Ok(_)));
-    match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
-        Some(end) if is_whole && &answer[9..12] == b"200" => Ok(answer.split_off(end + 4)),
-        _ => Err(RequestError::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
+    let is_complete = matches!(ended, Ok(Ok(_)));
+    match response.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+        Some(end) if is_complete && &response[9..12] == b"200" => Ok(response.split_off(end + 4)),
+        _ => Err(RequestError::Uncertain(String::from_utf8_lossy(&response).into_owned())),
     }
 }
 

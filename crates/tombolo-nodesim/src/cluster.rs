@@ -6,7 +6,7 @@
 //! `end_healthy` before each fault, and `begin_healthy` once the cluster has recovered.
 
 use crate::plan::Plan;
-use crate::story::{at, tell};
+use crate::story::{at, log_step};
 use crate::work::Database;
 use clap::Parser as _;
 use parking_lot::Mutex;
@@ -23,15 +23,15 @@ use tombolo_world::machine::Machine;
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
-pub const RESP: u16 = 7379;
-pub const HTTP: u16 = 7380;
-pub const SENTINEL: u16 = 26379;
-const LINKS: u16 = 7381;
+pub const RESP_PORT: u16 = 7379;
+pub const HTTP_PORT: u16 = 7380;
+pub const SENTINEL_PORT: u16 = 26379;
+const LINK_PORT: u16 = 7381;
 
 pub const DATA_DIR: &str = "/data";
 
 /// Interval at which the supervisor starts the nodes that have ended.
-const RESTART: Duration = Duration::from_secs(1);
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Cluster {
     pub plan: Plan,
@@ -67,13 +67,13 @@ pub struct Node {
     pub has_disk: bool,
     pub zone: Option<&'static str>,
     /// False once the node was removed permanently.
-    pub is_member: Cell<bool>,
+    pub is_in_cluster: Cell<bool>,
     /// Number of faults that keep the supervisor from starting the node.
-    pub held_down: Cell<usize>,
+    pub kept_down: Cell<usize>,
     /// The time of the latest start.
     pub started: Cell<Duration>,
     /// The process that sent the latest reply to a Redis client.
-    pub answered: Cell<Option<&'static Process>>,
+    pub last_replied: Cell<Option<&'static Process>>,
     /// The latest time at which a disk that failed at random was repaired.
     pub repaired: Cell<Option<Duration>>,
     /// The writes that are certainly on the node's disk: all that each of these processes had by
@@ -107,7 +107,7 @@ impl Node {
 
     /// Returns true if a process runs, and is not frozen.
     pub fn runs(&self) -> bool {
-        self.machine.process().and_then(Process::stretch).is_some()
+        self.machine.process().and_then(Process::run_token).is_some()
     }
 }
 
@@ -130,12 +130,12 @@ impl Cluster {
         }))
     }
 
-    pub fn members(&self) -> Vec<&'static Node> {
-        self.nodes.borrow().iter().filter(|node| node.is_member.get()).copied().collect()
+    pub fn nodes(&self) -> Vec<&'static Node> {
+        self.nodes.borrow().iter().filter(|node| node.is_in_cluster.get()).copied().collect()
     }
 
     pub fn any_node(&self) -> &'static Node {
-        chance::pick(self.members()).expect("a cluster has a member")
+        chance::pick(self.nodes()).expect("a cluster has a member")
     }
 
     /// Returns the time from which on writers wait for all nodes, if the cluster is healthy.
@@ -147,7 +147,7 @@ impl Cluster {
     /// on. See [`Cluster::healthy_since`].
     pub fn begin_healthy(&self, since: Duration) {
         if self.healthy.get().is_none() {
-            tell("the cluster is whole");
+            log_step("the cluster is whole");
             self.lost_follower.set(None);
             let ordered = self.databases.borrow()[1].as_one_redis(since);
             self.databases.borrow_mut().push(ordered);
@@ -164,7 +164,7 @@ impl Cluster {
 
     /// Ends the promises of a healthy cluster, before a fault that takes only `node` away.
     pub fn lose_node(&self, node: &'static Node) {
-        let is_follower = self.members().iter().any(|other| other.name() < node.name());
+        let is_follower = self.nodes().iter().any(|other| other.name() < node.name());
         let healthy_since = self.healthy_since().filter(|since| is_follower && *since <= now());
         self.end_healthy();
         self.lost_follower.set(healthy_since.map(|since| (since, node)));
@@ -191,10 +191,10 @@ impl Cluster {
             machine: Machine::add(number, self.plan.flush).await,
             has_disk,
             zone: self.plan.zones.map(|zones| zones[usize::from(number % 3)]),
-            is_member: Cell::new(true),
-            held_down: Cell::new(0),
+            is_in_cluster: Cell::new(true),
+            kept_down: Cell::new(0),
             started: Cell::default(),
-            answered: Cell::default(),
+            last_replied: Cell::default(),
             repaired: Cell::default(),
             saved: Box::leak(Box::default()),
         }));
@@ -207,7 +207,7 @@ impl Cluster {
     /// with two nodes, which cannot tell whose clock has jumped.
     pub fn keeps_strict_time(&self) -> bool {
         let nodes = self.nodes.borrow();
-        nodes.len() != 2 && nodes.iter().all(|it| it.started.get() < 2 * RESTART)
+        nodes.len() != 2 && nodes.iter().all(|it| it.started.get() < 2 * RESTART_INTERVAL)
     }
 
     /// Makes all clients busy for a while, so that the next fault meets requests on their way.
@@ -227,20 +227,20 @@ impl Cluster {
     /// on the disk of a node that is still in the cluster.
     pub fn keeps(&self, Holder { process, time }: &Holder) -> bool {
         let covers = |it: &Holder| std::ptr::eq(it.process, *process) && it.time >= *time;
-        !process.has_ended() || self.members().iter().any(|it| it.saved.lock().iter().any(covers))
+        !process.has_ended() || self.nodes().iter().any(|it| it.saved.lock().iter().any(covers))
     }
 
     /// Starts the nodes that do not run, as systemd would. Never returns.
     pub async fn supervise(&'static self) {
         loop {
-            sleep(RESTART).await;
-            self.members().into_iter().for_each(|node| self.start(node));
+            sleep(RESTART_INTERVAL).await;
+            self.nodes().into_iter().for_each(|node| self.start(node));
         }
     }
 
     /// Starts a node, unless it is running or a fault keeps it down.
     pub fn start(&self, node: &'static Node) {
-        if node.machine.process().is_some() || node.held_down.get() > 0 {
+        if node.machine.process().is_some() || node.kept_down.get() > 0 {
             return;
         }
         node.started.set(now());
@@ -266,16 +266,17 @@ impl Cluster {
 
     /// Returns the configuration that the docs tell an operator to give the node now.
     fn config(&self, node: &Node) -> Config {
-        let members = self.members();
+        let nodes = self.nodes();
         let [links, resp, http, sentinel] =
-            [LINKS, RESP, HTTP, SENTINEL].map(|port| node.machine.port(port));
+            [LINK_PORT, RESP_PORT, HTTP_PORT, SENTINEL_PORT].map(|port| node.machine.port(port));
         let mut line = format!(
             "tombolo serve --name {} --insecure --listen {links} --resp {resp} --http {http}",
             node.name()
         );
         line += &format!(" --forget-after {:?}", self.plan.forget_after);
-        if members.len() > 1 {
-            let all: Vec<_> = members.iter().map(|it| it.machine.port(LINKS).to_string()).collect();
+        if nodes.len() > 1 {
+            let all: Vec<_> =
+                nodes.iter().map(|it| it.machine.port(LINK_PORT).to_string()).collect();
             line += &format!(" --join {}", all.join(","));
         }
         if self.plan.has_sentinels {
@@ -285,7 +286,7 @@ impl Cluster {
             line += " --failover-scope site";
         }
         if self.plan.expects {
-            line += &format!(" --expect {}", members.len());
+            line += &format!(" --expect {}", nodes.len());
         }
         if let Some(zone) = node.zone {
             line += &format!(" --zone {zone}");
@@ -306,8 +307,8 @@ impl Cluster {
 }
 
 /// Adds a line about some nodes to the story.
-pub fn tell_of(nodes: &[&Node], what: &str) {
-    tell(format_args!("{}: {what}", names(nodes)));
+pub fn log_step_of(nodes: &[&Node], what: &str) {
+    log_step(format_args!("{}: {what}", names(nodes)));
 }
 
 pub fn names(nodes: &[&Node]) -> String {

@@ -21,10 +21,10 @@ use tracing_subscriber::filter::Targets;
 const MIN_SEEDS_FOR_COVERAGE: u64 = 500;
 
 /// Real time for which the simulated time may stand still.
-const STUCK: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stack of the one thread, on which all nodes run.
-const STACK: usize = 64 << 20;
+const STACK_BYTES: usize = 64 << 20;
 
 /// Runs entire nodes in a deterministic simulation.
 #[derive(Parser)]
@@ -82,7 +82,7 @@ pub fn run() -> ExitCode {
         }
     };
     let is_good = match (arguments.play, arguments.seed) {
-        (Some(seed), loud) => play(&arguments, seed, loud.map(|_| log)),
+        (Some(seed), replayed) => play(&arguments, seed, replayed.map(|_| log)),
         (None, Some(seed)) => replay(&arguments, seed),
         (None, None) => sweep(&arguments),
     };
@@ -101,10 +101,10 @@ fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
         director::play(kind, is_control)
     };
-    thread::Builder::new().stack_size(STACK).spawn(run).expect("there is room for a thread");
+    thread::Builder::new().stack_size(STACK_BYTES).spawn(run).expect("there is room for a thread");
     loop {
         let before = tombolo_world::now();
-        thread::sleep(STUCK);
+        thread::sleep(STALL_TIMEOUT);
         if tombolo_world::now() == before {
             story::fail(Promise::RunEnds, "a task spins, or waits for a lock for ever");
         }

@@ -11,7 +11,7 @@ use tombolo_world::chance::{self, one_of, percent};
 
 /// The faults of the runs that concentrate on changes of tables. Such changes go wrong only if
 /// several of them meet a fault on one table, which a uniform choice would seldom cause.
-const BESIDE_TABLES: [Action; 9] = [
+const TABLE_CHANGE_FAULTS: [Action; 9] = [
     Action::Isolate,
     Action::Isolate,
     Action::Isolate,
@@ -168,7 +168,7 @@ impl Plan {
     pub fn draw() -> Plan {
         let is_about_tables = percent(30);
         let nodes = if is_about_tables { 3 } else { one_of([1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 7]) };
-        let choices = if is_about_tables { &BESIDE_TABLES } else { Action::ALL };
+        let choices = if is_about_tables { &TABLE_CHANGE_FAULTS } else { Action::ALL };
         let kinds = if is_about_tables { one_of([1, 2]) } else { one_of([1, 2, 3, 3, 4, 6, 10]) };
         let mut actions: Vec<_> = (0..kinds).filter_map(|_| chance::pick(choices)).collect();
         actions.extend([&Action::ChangeTables; 2].iter().filter(|_| is_about_tables));

@@ -18,10 +18,10 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Number of the nodes' last warnings that the story of a failure has.
-const WARNINGS: usize = 12;
+const MAX_WARNINGS: usize = 12;
 
 /// Fragments of the warnings that every node logs at its start. The story omits them.
-const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
+const ROUTINE_WARNINGS: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
 /// Fragments of the nodes' log lines, each with the situation that it proves for coverage.
 const LOG_PATTERNS: [(&str, Situation); 11] = [
@@ -41,7 +41,7 @@ const LOG_PATTERNS: [(&str, Situation); 11] = [
 #[derive(Default)]
 struct Story {
     /// True if each line is printed at once, with the logs and the requests.
-    is_loud: bool,
+    is_verbose: bool,
     /// The lines, each with true if it is the director's.
     lines: Vec<(bool, String)>,
     report: Report,
@@ -51,12 +51,12 @@ static STORY: LazyLock<Mutex<Story>> = LazyLock::new(Mutex::default);
 
 /// Begins to collect the logs of the nodes. `log` chooses those of a loud run, as `--log` does.
 pub fn begin(log: Option<Targets>) {
-    STORY.lock().is_loud = log.is_some();
+    STORY.lock().is_verbose = log.is_some();
     let usual = Targets::new().with_target("tombolo", LevelFilter::INFO);
-    tracing_subscriber::registry().with(log.unwrap_or(usual)).with(Logs).init();
+    tracing_subscriber::registry().with(log.unwrap_or(usual)).with(LogCollector).init();
     std::panic::set_hook(Box::new(|panic| {
-        let place = Process::running().map_or("the simulator", |process| &process.machine.name);
-        fail(Promise::NoPanic, format!("{place} {panic}"));
+        let source = Process::running().map_or("the simulator", |process| &process.machine.name);
+        fail(Promise::NoPanic, format!("{source} {panic}"));
     }));
 }
 
@@ -68,20 +68,20 @@ pub fn at(time: Duration) -> String {
 fn line(is_director: bool, text: impl Display) {
     let line = format!("{:>10}  {text}", at(now()));
     let mut story = STORY.lock();
-    if story.is_loud {
+    if story.is_verbose {
         println!("{line}");
     }
     story.lines.push((is_director, line));
 }
 
 /// Adds a step of the director to the story.
-pub fn tell(text: impl Display) {
+pub fn log_step(text: impl Display) {
     line(true, text);
 }
 
 /// Prints a detail if the run is loud. It does not become part of the story.
-pub fn mention(text: fmt::Arguments<'_>) {
-    if STORY.lock().is_loud {
+pub fn log_detail(text: fmt::Arguments<'_>) {
+    if STORY.lock().is_verbose {
         println!("{:>10}      {text}", at(now()));
     }
 }
@@ -105,7 +105,7 @@ pub fn fail(promise: Promise, text: impl Display) -> ! {
     let mut earlier = story.lines.iter().filter(|(is_director, _)| !is_director).count();
     story.lines.retain(|(is_director, _)| {
         earlier -= usize::from(!is_director);
-        *is_director || earlier < WARNINGS
+        *is_director || earlier < MAX_WARNINGS
     });
     let lines = story.lines.drain(..).map(|(_, line)| line).collect();
     story.report.failure = Some(Failure { promise, text, story: lines });
@@ -122,9 +122,9 @@ pub fn end() -> ! {
     std::process::exit(0)
 }
 
-struct Logs;
+struct LogCollector;
 
-impl<S: Subscriber> Layer<S> for Logs {
+impl<S: Subscriber> Layer<S> for LogCollector {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let Some(process) = Process::running().filter(|it| !it.has_ended()) else { return };
         let mut text = format!("{}:", process.machine.name);
@@ -138,10 +138,10 @@ impl<S: Subscriber> Layer<S> for Logs {
             .iter()
             .filter(|(sign, _)| text.contains(sign))
             .for_each(|(_, situation)| cover(*situation));
-        let is_routine = ROUTINE.iter().any(|warning| text.contains(warning));
+        let is_routine = ROUTINE_WARNINGS.iter().any(|warning| text.contains(warning));
         match *event.metadata().level() {
             Level::ERROR | Level::WARN if !is_routine => line(false, format_args!("  {text}")),
-            _ => mention(format_args!("{text}")),
+            _ => log_detail(format_args!("{text}")),
         }
     }
 }

@@ -12,9 +12,9 @@ fn digest(seed: u64) -> String {
         .args(["--first", &seed.to_string(), "--seeds", "1"])
         .output()
         .unwrap();
-    let said = String::from_utf8(run.stdout).unwrap();
-    assert!(run.status.success(), "{said}");
-    let digest = said.lines().find_map(|line| line.strip_prefix("digest of all bytes: "));
+    let output = String::from_utf8(run.stdout).unwrap();
+    assert!(run.status.success(), "{output}");
+    let digest = output.lines().find_map(|line| line.strip_prefix("digest of all bytes: "));
     digest.unwrap().to_owned()
 }
 

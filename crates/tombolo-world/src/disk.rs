@@ -5,7 +5,7 @@
 
 use crate::chance;
 use crate::process::Process;
-use crate::{thread, trace};
+use crate::{add_to_digest, thread};
 use parking_lot::Mutex;
 use std::io;
 use std::path::Path;
@@ -19,7 +19,7 @@ use tombolo_platform::task::sleep;
 pub enum Health {
     /// A flush takes some milliseconds.
     #[default]
-    Sound,
+    Healthy,
     /// A flush takes up to half a second.
     Slow,
     /// About every third change fails.
@@ -57,8 +57,8 @@ impl Disk {
         }
         match operation {
             Operation::Read => return Ok(()),
-            Operation::Write(bytes) => trace(path, bytes),
-            Operation::Name | Operation::Remove => trace(path, &[]),
+            Operation::Write(bytes) => add_to_digest(path, bytes),
+            Operation::Name | Operation::Remove => add_to_digest(path, &[]),
             // Only a simulated thread can block. A flush in an async task completes at once.
             Operation::Sync if thread::may_block() => self.take_time(),
             Operation::Sync => {}
@@ -73,8 +73,8 @@ impl Disk {
     }
 
     fn take_time(&self) {
-        let most = if self.health() == Health::Slow { 500 } else { chance::one_of([2, 2, 5, 30]) };
-        sleep(self.flush + chance::millis(1..most));
+        let limit = if self.health() == Health::Slow { 500 } else { chance::one_of([2, 2, 5, 30]) };
+        sleep(self.flush + chance::millis(1..limit));
         while self.health() == Health::Hanging {
             sleep(Duration::from_millis(100));
         }

@@ -23,7 +23,7 @@ mod thread;
 
 pub use macro_rules_attribute::apply;
 
-use machine::{Machine, Order};
+use machine::{Machine, SimChange};
 use parking_lot::Mutex;
 use process::Process;
 use std::fmt::Debug;
@@ -37,18 +37,18 @@ use xxhash_rust::xxh3::Xxh3Default;
 /// Milliseconds since the beginning of the run, as of the last step.
 static NOW: AtomicU64 = AtomicU64::new(0);
 
-static ORDERS: Mutex<Vec<(Order, oneshot::Sender<()>)>> = Mutex::new(Vec::new());
+static PENDING_CHANGES: Mutex<Vec<(SimChange, oneshot::Sender<()>)>> = Mutex::new(Vec::new());
 
-static TRACE: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
+static DIGEST: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
 
 /// A task that stays on its thread.
-pub type Local = Pin<Box<dyn Future<Output = ()>>>;
+pub type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Queues a change that turmoil allows only between two steps. The change is made after this step,
 /// even if the returned future is dropped.
-fn order(order: Order) -> impl Future<Output = ()> {
+fn queue_change(change: SimChange) -> impl Future<Output = ()> {
     let (sender, done) = oneshot::channel();
-    ORDERS.lock().push((order, sender));
+    PENDING_CHANGES.lock().push((change, sender));
     async { _ = done.await }
 }
 
@@ -58,20 +58,20 @@ pub fn now() -> Duration {
 }
 
 /// Adds bytes that go to a socket or a disk to the digest of the run.
-fn trace(place: impl Hash + Debug, bytes: &[u8]) {
-    tracing::trace!(target: "bytes", "{place:?} {}", bytes.escape_ascii());
-    (NOW.load(Relaxed), place, bytes).hash(&mut *TRACE.lock());
+fn add_to_digest(destination: impl Hash + Debug, bytes: &[u8]) {
+    tracing::trace!(target: "bytes", "{destination:?} {}", bytes.escape_ascii());
+    (NOW.load(Relaxed), destination, bytes).hash(&mut *DIGEST.lock());
 }
 
 /// Returns a hash of all bytes that were sent or written, with their times and places.
 pub fn digest() -> u64 {
-    TRACE.lock().digest()
+    DIGEST.lock().digest()
 }
 
 /// Runs `director` on a machine that never fails, until it returns. `tick` is the length of a step,
 /// and `delay` the longest time that a packet takes. [`chance`] must have its seed. A process can
 /// have one run at a time.
-pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Process) -> Local) {
+pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Process) -> LocalTask) {
     NOW.store(0, Relaxed);
     bandwidth::clear();
     network::clear();
@@ -81,7 +81,7 @@ pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Proce
     tombolo_platform::enter(outside, || step_through(tick, delay, outside, director(outside)));
 }
 
-fn step_through(tick: Duration, delay: Duration, outside: &'static Process, director: Local) {
+fn step_through(tick: Duration, delay: Duration, outside: &'static Process, director: LocalTask) {
     let mut sim = turmoil::Builder::new()
         .rng_seed(chance::any())
         .simulation_duration(Duration::MAX)
@@ -95,25 +95,27 @@ fn step_through(tick: Duration, delay: Duration, outside: &'static Process, dire
     sim.client(outside.machine.ip, async move {
         outside.boot();
         network::set_power(outside.machine.ip, true);
-        tokio::task::spawn_local(machine::tend(outside));
+        tokio::task::spawn_local(machine::maintain_sockets(outside));
         director.await;
         Ok(())
     });
     while !sim.step().expect("no host fails") {
         NOW.store(sim.elapsed().as_millis() as u64, Relaxed);
         bandwidth::advance(now());
-        let orders = std::mem::take(&mut *ORDERS.lock());
-        for (order, _done) in orders {
-            match order {
-                Order::Add(machine) => sim.host(machine.ip, move || machine.kernel()),
-                Order::Boot(machine, next) => {
+        let changes = std::mem::take(&mut *PENDING_CHANGES.lock());
+        for (change, _done) in changes {
+            match change {
+                SimChange::Add(machine) => sim.host(machine.ip, move || machine.kernel()),
+                SimChange::Boot(machine, next) => {
                     *machine.next.lock() = next;
                     sim.bounce(machine.ip);
                 }
-                Order::Halt(machine) => sim.crash(machine.ip),
-                Order::Distance(one, other, delay) => sim.set_link_latency(one.ip, other.ip, delay),
-                Order::Delay(one, other, most) => {
-                    sim.set_link_max_message_latency(one.ip, other.ip, most);
+                SimChange::Halt(machine) => sim.crash(machine.ip),
+                SimChange::Distance(one, other, delay) => {
+                    sim.set_link_latency(one.ip, other.ip, delay)
+                }
+                SimChange::Delay(one, other, limit) => {
+                    sim.set_link_max_message_latency(one.ip, other.ip, limit);
                 }
             }
         }

@@ -6,7 +6,7 @@
 use crate::chance;
 use crate::disk::Disk;
 use crate::process::Process;
-use crate::{network, now, order};
+use crate::{network, now, queue_change};
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tombolo_platform::{Boxed, Output, Platform};
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 
 /// Interval at which the simulated kernel checks the timeouts of its sockets.
-const SWEEP: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A function that creates the main task of a process.
 pub type Program = Box<dyn FnOnce(&'static Process) -> Boxed<()> + Send>;
@@ -48,7 +48,7 @@ pub struct Clock {
 }
 
 /// A change that turmoil allows only between two steps.
-pub(crate) enum Order {
+pub(crate) enum SimChange {
     Add(&'static Machine),
     /// Drops all tasks of the machine, and starts its kernel again.
     Boot(&'static Machine, Option<(&'static Process, Program)>),
@@ -74,7 +74,7 @@ impl Machine {
     /// Adds the machine `nNUMBER` to the network. A flush of its disk takes at least `flush`.
     pub async fn add(number: u8, flush: Duration) -> &'static Machine {
         let machine = Machine::new(&format!("n{number}"), number, flush);
-        order(Order::Add(machine)).await;
+        queue_change(SimChange::Add(machine)).await;
         network::set_power(machine.ip, true);
         machine
     }
@@ -97,13 +97,13 @@ impl Machine {
     }
 
     /// Sets the longest time that a packet between this machine and another takes.
-    pub fn set_delay(&'static self, other: &'static Machine, most: Duration) {
-        drop(order(Order::Delay(self, other, most)));
+    pub fn set_delay(&'static self, other: &'static Machine, limit: Duration) {
+        drop(queue_change(SimChange::Delay(self, other, limit)));
     }
 
     /// Makes every packet between this machine and another take `delay`, and up to `jitter` more.
     pub fn set_distance(&'static self, other: &'static Machine, delay: Duration, jitter: Duration) {
-        drop(order(Order::Distance(self, other, delay)));
+        drop(queue_change(SimChange::Distance(self, other, delay)));
         self.set_delay(other, delay + jitter);
     }
 
@@ -117,14 +117,14 @@ impl Machine {
         assert!(self.process().is_none(), "{} runs one process at a time", self.name);
         let process = *self.process.lock().insert(Process::new(self));
         network::set_power(self.ip, true);
-        drop(order(Order::Boot(self, Some((process, program)))));
+        drop(queue_change(SimChange::Boot(self, Some((process, program)))));
     }
 
     /// Ends the process, as `kill -9` does. Its connections are closed, and its writes to files are
     /// kept.
     pub fn kill(&'static self) {
         self.process().inspect(|process| process.end());
-        drop(order(Order::Boot(self, None)));
+        drop(queue_change(SimChange::Boot(self, None)));
     }
 
     /// Ends the process without closing its connections, and loses the writes that were not
@@ -132,7 +132,7 @@ impl Machine {
     pub fn cut_power(&'static self) -> impl Future<Output = ()> {
         network::set_power(self.ip, false);
         self.kill();
-        let halted = order(Order::Halt(self));
+        let halted = queue_change(SimChange::Halt(self));
         async move {
             halted.await;
             self.disk.drive.lock().cut_power(&mut chance::fork());
@@ -152,12 +152,12 @@ impl Machine {
             self.kill();
             Box::new(()) as Output
         })));
-        tend(process).await
+        maintain_sockets(process).await
     }
 }
 
 /// Does the kernel's work on the sockets of a process, and closes them at the end.
-pub(crate) async fn tend(process: &'static Process) -> turmoil::Result {
+pub(crate) async fn maintain_sockets(process: &'static Process) -> turmoil::Result {
     struct Closing(&'static Process);
 
     impl Drop for Closing {
@@ -168,7 +168,7 @@ pub(crate) async fn tend(process: &'static Process) -> turmoil::Result {
 
     let _closing = Closing(process);
     loop {
-        sleep(SWEEP).await;
+        sleep(SWEEP_INTERVAL).await;
         process.sockets.sweep();
     }
 }

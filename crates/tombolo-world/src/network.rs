@@ -1,6 +1,6 @@
 //! Faults of the network paths between machines.
 //!
-//! [`cut`] breaks some paths, and returns a number with which [`mend`] repairs them. Cuts may
+//! [`cut`] breaks some paths, and returns a number with which [`repair`] repairs them. Cuts may
 //! overlap, and the newest cut of a path applies. A machine without power is unreachable too.
 
 use parking_lot::Mutex;
@@ -63,7 +63,7 @@ pub(crate) fn losses(one: IpAddr, other: IpAddr) -> usize {
     NETWORK.lock().losses.get(&pair(one, other)).copied().unwrap_or(0)
 }
 
-/// Cuts paths. Returns the number for [`mend`].
+/// Cuts paths. Returns the number for [`repair`].
 pub fn cut(paths: impl IntoIterator<Item = (IpAddr, IpAddr)>, cut: Cut) -> usize {
     let mut network = NETWORK.lock();
     let number = network.cuts.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -74,7 +74,7 @@ pub fn cut(paths: impl IntoIterator<Item = (IpAddr, IpAddr)>, cut: Cut) -> usize
 }
 
 /// Ends a cut.
-pub fn mend(number: usize) {
+pub fn repair(number: usize) {
     let mut network = NETWORK.lock();
     network.cuts.remove(&number);
     network.apply();

@@ -120,7 +120,7 @@ impl Process {
     /// Returns a token for the present period of uninterrupted running, or `None` if the process is
     /// frozen or has ended. If two calls return the same `Some`, the process has run all the time
     /// between them.
-    pub fn stretch(&self) -> Option<usize> {
+    pub fn run_token(&self) -> Option<usize> {
         (!self.has_ended() && self.frozen.lock().is_none()).then(|| self.freezes.load(Relaxed))
     }
 
@@ -171,9 +171,9 @@ impl Platform for Process {
 
     fn blocking(&'static self, runtime: &Handle, work: Work) -> JoinHandle<Output> {
         runtime.spawn(self.adopt(Box::pin(async {
-            dawdle().await;
+            scheduling_delay().await;
             let output = Thread::new(work).await;
-            dawdle().await;
+            scheduling_delay().await;
             output
         })))
     }
@@ -221,7 +221,7 @@ impl Platform for Process {
 }
 
 /// Waits for a random short time, as a real thread does until it is scheduled.
-async fn dawdle() {
+async fn scheduling_delay() {
     match chance::within(0..10) {
         0..5 => {}
         5..9 => tokio::task::yield_now().await,

@@ -4,11 +4,11 @@
 //! module adds what a kernel does: buffers with a size in bytes, timeouts, a backlog that fills
 //! while the process is frozen, and a connect that hangs if the path is cut.
 
+use crate::add_to_digest;
 use crate::bandwidth::{self, Flow};
 use crate::chance;
 use crate::network::{self, Cut};
 use crate::process::Process;
-use crate::trace;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
@@ -25,7 +25,7 @@ use tombolo_platform::net::{Keepalive, Listener, Port, Socket, Stream};
 use turmoil::net::{TcpListener, TcpStream};
 
 /// Time after which the kernel closes an unresponsive connection that has no timeout of its own.
-const GIVES_UP: Duration = Duration::from_secs(900);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Flow control for one direction of a connection. It limits the bytes that are written and not
 /// read yet.
@@ -70,16 +70,16 @@ fn window(from: SocketAddr, to: SocketAddr) -> Arc<Mutex<Window>> {
 
 /// The open sockets of a process.
 #[derive(Default)]
-pub struct Sockets(Mutex<Vec<Weak<Mutex<End>>>>);
+pub struct Sockets(Mutex<Vec<Weak<Mutex<SocketEnd>>>>);
 
 impl Sockets {
-    fn each(&self, mut visit: impl FnMut(&mut End)) {
+    fn each(&self, mut visit: impl FnMut(&mut SocketEnd)) {
         self.0.lock().retain(|end| end.upgrade().inspect(|end| visit(&mut end.lock())).is_some());
     }
 
     /// Ends the connections that have timed out, or were reset. The kernel does so regularly.
     pub(crate) fn sweep(&self) {
-        self.each(End::sweep);
+        self.each(SocketEnd::sweep);
     }
 
     pub(crate) fn close_all(&self) {
@@ -93,12 +93,12 @@ impl Sockets {
 }
 
 /// One end of a connection.
-struct End {
+struct SocketEnd {
     /// The connection, or the error that has ended it.
     stream: Result<TcpStream, io::ErrorKind>,
     local: SocketAddr,
     peer: SocketAddr,
-    /// The bytes that turmoil has delivered. Only [`End::readable`] of them have arrived.
+    /// The bytes that turmoil has delivered. Only [`SocketEnd::readable`] of them have arrived.
     received: VecDeque<u8>,
     /// Set once the input has ended, by a close or an error. The reader gets it after `received`.
     input_end: Option<Result<(), io::ErrorKind>>,
@@ -107,14 +107,14 @@ struct End {
     outgoing: Arc<Mutex<Window>>,
     timeout: Option<Duration>,
     /// The time since which the peer has acknowledged nothing.
-    silent_since: Option<Instant>,
+    unacked_since: Option<Instant>,
     /// The path's count of losses when this connection was opened. Turmoil never retransmits, so a
     /// higher count means that the connection is dead.
     losses: usize,
     is_reset: bool,
 }
 
-impl End {
+impl SocketEnd {
     fn cut(&self) -> Option<Cut> {
         network::between(self.local.ip(), self.peer.ip())
     }
@@ -122,14 +122,15 @@ impl End {
     fn sweep(&mut self) {
         let cut = self.cut();
         let has_lost = network::losses(self.local.ip(), self.peer.ip()) != self.losses;
-        let since = self.silent_since.unwrap_or_else(Instant::now);
-        self.silent_since = (cut.is_some() || has_lost).then_some(since);
+        let since = self.unacked_since.unwrap_or_else(Instant::now);
+        self.unacked_since = (cut.is_some() || has_lost).then_some(since);
         let outgoing = self.outgoing.lock();
         let is_refused = outgoing.free == 0 && !outgoing.has_reader && cut.is_none();
         drop(outgoing);
         if self.is_reset || is_refused {
             self.close(io::ErrorKind::ConnectionReset);
-        } else if self.silent_since.is_some() && since.elapsed() >= self.timeout.unwrap_or(GIVES_UP)
+        } else if self.unacked_since.is_some()
+            && since.elapsed() >= self.timeout.unwrap_or(DEFAULT_TIMEOUT)
         {
             self.close(io::ErrorKind::TimedOut);
         }
@@ -201,18 +202,18 @@ impl End {
     }
 }
 
-impl Drop for End {
+impl Drop for SocketEnd {
     fn drop(&mut self) {
         self.incoming.lock().has_reader = false;
     }
 }
 
-struct Simulated {
+struct SimulatedSocket {
     process: &'static Process,
-    end: Arc<Mutex<End>>,
+    end: Arc<Mutex<SocketEnd>>,
 }
 
-impl fmt::Debug for Simulated {
+impl fmt::Debug for SimulatedSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulated").finish_non_exhaustive()
     }
@@ -221,7 +222,7 @@ impl fmt::Debug for Simulated {
 fn open(process: &'static Process, stream: TcpStream) -> io::Result<Stream> {
     let local = stream.local_addr()?;
     let peer = stream.peer_addr()?;
-    let end = Arc::new(Mutex::new(End {
+    let end = Arc::new(Mutex::new(SocketEnd {
         stream: Ok(stream),
         local,
         peer,
@@ -231,15 +232,15 @@ fn open(process: &'static Process, stream: TcpStream) -> io::Result<Stream> {
         incoming: window(peer, local),
         outgoing: window(local, peer),
         timeout: None,
-        silent_since: None,
+        unacked_since: None,
         losses: network::losses(local.ip(), peer.ip()),
         is_reset: false,
     }));
     process.sockets.0.lock().push(Arc::downgrade(&end));
-    Ok(Stream::new(Simulated { process, end }))
+    Ok(Stream::new(SimulatedSocket { process, end }))
 }
 
-impl Socket for Simulated {
+impl Socket for SimulatedSocket {
     fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.end.lock().poll_input(context).map(Ok)
     }
@@ -294,7 +295,7 @@ impl Socket for Simulated {
         stream.try_write(second)?;
         window.free -= bytes.len();
         window.flow.iter().for_each(|flow| flow.note_written(bytes.len()));
-        trace((end.local, end.peer), bytes);
+        add_to_digest((end.local, end.peer), bytes);
         Ok(bytes.len())
     }
 

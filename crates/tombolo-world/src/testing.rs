@@ -12,7 +12,7 @@ use tombolo_platform::task::spawn_blocking;
 const TICK: Duration = Duration::from_millis(1);
 
 /// Simulated time after which a test counts as hanging.
-const LONGEST: Duration = Duration::from_secs(600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Makes a function a test on a simulated machine: `#[apply(simulated)]`.
 ///
@@ -38,7 +38,7 @@ macro_rules! simulated {
 }
 
 /// Runs a test as a task, and passes on its panic.
-pub fn run(test: crate::Local) {
+pub fn run(test: crate::LocalTask) {
     // Run one test at a time: the world is global state, and `cargo test` runs several tests in one
     // process.
     static TURN: Mutex<()> = Mutex::new(());
@@ -46,7 +46,9 @@ pub fn run(test: crate::Local) {
     chance::seed(0);
     let (sender, mut ended) = oneshot::channel();
     crate::run(TICK, TICK, |_| {
-        Box::pin(async { _ = sender.send(timeout(LONGEST, tokio::task::spawn_local(test)).await) })
+        Box::pin(async {
+            _ = sender.send(timeout(TEST_TIMEOUT, tokio::task::spawn_local(test)).await)
+        })
     });
     let ended = ended.try_recv().expect("the run ends with its director");
     if let Err(error) = ended.expect("the test hangs") {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tombolo_platform::{Output, Work};
 
 /// Twice the stack of a real thread, because the build may not be optimised.
-const STACK: usize = 4 << 20;
+const STACK_BYTES: usize = 4 << 20;
 
 thread_local! {
     /// The handle by which the running coroutine suspends itself. `None` outside of a coroutine.
@@ -32,7 +32,7 @@ unsafe impl Send for Thread {}
 
 impl Thread {
     pub fn new(work: Work) -> Thread {
-        let stack = DefaultStack::new(STACK).expect("there is room for a stack");
+        let stack = DefaultStack::new(STACK_BYTES).expect("there is room for a stack");
         Thread(Coroutine::with_stack(stack, |yielder, ()| {
             RUNNING.set(Some(yielder.into()));
             work()

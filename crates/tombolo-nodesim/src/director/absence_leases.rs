@@ -9,7 +9,7 @@
 
 use super::{Director, seconds};
 use crate::client::{Client, Outcome, field, number, text};
-use crate::cluster::{Cluster, Node, tell_of};
+use crate::cluster::{Cluster, Node, log_step_of};
 use crate::report::{Promise, Situation};
 use crate::story::{cover, fail};
 use std::time::Duration;
@@ -59,9 +59,9 @@ impl Director {
     ) -> Outcome<LeaseTable> {
         let name = format!("leased{}", chance::any() >> 32);
         let (settings, write, find) = one_of(TABLES);
-        tell_of(&[writer], &format!("takes leases in the table {name} of {settings}"));
+        log_step_of(&[writer], &format!("takes leases in the table {name} of {settings}"));
         let mut client = Client::connect(self.cluster, writer).await?;
-        client.ask(&format!("TOMBOLO CREATE {name} OWNER_DOWN hide {settings}")).await?;
+        client.call(&format!("TOMBOLO CREATE {name} OWNER_DOWN hide {settings}")).await?;
         client.select(&name).await?;
         // Wait, because the other nodes learn of a new table a moment later. Only then do writers
         // wait for their acknowledgements.
@@ -89,10 +89,10 @@ impl LeaseTable {
     pub(super) async fn change(&mut self, director: &Director, busy: &'static Node) {
         let Ok(mut client) = director.client_of(busy, &self.name).await else { return };
         let write = format!("TOMBOLO WITH {} {}", self.renewed, self.write.replace('?', "added"));
-        if client.ask(&write).await.is_ok() {
+        if client.call(&write).await.is_ok() {
             self.shown.push("added");
         }
-        let revoked = client.ask(&format!("TOMBOLO LEASE REVOKE {}", self.revoked)).await;
+        let revoked = client.call(&format!("TOMBOLO LEASE REVOKE {}", self.revoked)).await;
         if matches!(revoked, Ok(Reply::Integer(1))) {
             self.hidden.push("revoked");
         }
@@ -111,7 +111,7 @@ impl LeaseTable {
         let deadline = now() + FREED_WITHIN;
         loop {
             sleep(seconds(2)).await;
-            let tables = client.ask("TOMBOLO TABLES").await?;
+            let tables = client.call("TOMBOLO TABLES").await?;
             let table = tables.elements().iter().find(|it| text(field(it, "name")) == self.name);
             let hidden = number(field(table.expect("the table is selected"), "hidden"));
             // The idle node may be renewing the leases that it knows, so their records may stay.
@@ -136,10 +136,10 @@ impl LeaseTable {
     pub(super) async fn check_records(mut self, director: &Director) -> Outcome<()> {
         let shown = self.shown.iter().map(|record| (record, true));
         let expected: Vec<_> = shown.chain(self.hidden.iter().map(|it| (it, false))).collect();
-        for node in director.cluster.members() {
+        for node in director.cluster.nodes() {
             let mut client = director.client_of(node, &self.name).await?;
             for (record, must_show) in expected.iter().copied() {
-                let is_shown = number(&client.ask(&self.find.replace('?', record)).await?) == 1;
+                let is_shown = number(&client.call(&self.find.replace('?', record)).await?) == 1;
                 if is_shown != must_show && (is_shown || !self.renewer.is_finished()) {
                     let state = if is_shown { "shown" } else { "missing" };
                     let text = format!("{record} of {} is {state} on {}", self.name, node.name());
@@ -152,7 +152,7 @@ impl LeaseTable {
         }
         self.abandon();
         let mut client = Client::connect(director.cluster, director.cluster.any_node()).await?;
-        client.ask(&format!("TOMBOLO DROP {}", self.name)).await.map(drop)
+        client.call(&format!("TOMBOLO DROP {}", self.name)).await.map(drop)
     }
 }
 
@@ -169,9 +169,9 @@ async fn grant_and_write(
     write: &str,
     record: &str,
 ) -> Outcome<String> {
-    let reply = client.ask(&format!("TOMBOLO LEASE GRANT {}", term.as_millis())).await?;
+    let reply = client.call(&format!("TOMBOLO LEASE GRANT {}", term.as_millis())).await?;
     let id = text(&reply).to_owned();
-    client.ask(&format!("TOMBOLO WITH {id} {}", write.replace('?', record))).await?;
+    client.call(&format!("TOMBOLO WITH {id} {}", write.replace('?', record))).await?;
     Ok(id)
 }
 
@@ -190,13 +190,13 @@ async fn renew(
         let renewal = async {
             let mut client = Client::connect(cluster, busy).await?;
             client.select(&table).await?;
-            client.ask(&format!("TOMBOLO LEASE RENEW {id}")).await
+            client.call(&format!("TOMBOLO LEASE RENEW {id}")).await
         };
         let left = (renewed + TERM - CLOCK_MARGIN).saturating_sub(sent);
         let Ok(outcome) = timeout(left, renewal).await else { return };
         match outcome {
             Ok(_) => renewed = sent,
-            Err(miss) if miss.text().starts_with("NOLEASE") => {
+            Err(error) if error.text().starts_with("NOLEASE") => {
                 let text = format!("the lease {id} of {table} has ended during its term");
                 fail(Promise::IdleNode, text);
             }

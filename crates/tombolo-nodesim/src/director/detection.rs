@@ -4,7 +4,7 @@
 //! every node which states and events follow, and how soon. For example, all nodes must report a
 //! killed node as down within 1.5 s.
 //!
-//! [`Director::check_reported_members`] covers any mix of faults: once they have lasted for a
+//! [`Director::check_reported_states`] covers any mix of faults: once they have lasted for a
 //! while, a node reports as up exactly those nodes that a path of links leads to.
 
 use super::faults::{Fault, split};
@@ -23,13 +23,13 @@ use tombolo_world::{network, now};
 const ENDED_WITHIN: Duration = Duration::from_millis(1_500);
 
 /// Time within which all nodes notice that a node is suspended or cut off.
-const SILENT_WITHIN: Duration = Duration::from_secs(5);
+const UNRESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Time within which the states follow a repair, a restart, or a link that came up late.
 const SETTLED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Interval at which a node's status is polled.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A wrong state that one node reports for another.
 struct WrongState {
@@ -42,8 +42,8 @@ impl Director {
     /// Injects one fault into a healthy cluster, and then repairs it. Returns false if the cluster
     /// has only one node, or if a request failed before the check.
     pub(super) async fn detect_one_fault(&mut self) -> bool {
-        self.calm_down().await;
-        let mut others = self.cluster.members();
+        self.repair_and_settle().await;
+        let mut others = self.cluster.nodes();
         let victim = others.remove(chance::within(0..others.len() as u64) as usize);
         let is_checked = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
         self.repair_and_wait().await;
@@ -60,7 +60,7 @@ impl Director {
         let mut listeners = Vec::new();
         for node in others {
             let mut listener = Client::connect(self.cluster, node).await?;
-            listener.ask("SUBSCRIBE __tombolo__:node").await?;
+            listener.call("SUBSCRIBE __tombolo__:node").await?;
             listeners.push(listener);
         }
         let outage = self.inject_detectable(victim, others).await;
@@ -71,9 +71,9 @@ impl Director {
                 // A victim that is cut off has the same time to notice that it is alone.
                 sleep((struck + limit).saturating_sub(now())).await;
             }
-            None => sleep(2 * SILENT_WITHIN).await,
+            None => sleep(2 * UNRESPONSIVE_WITHIN).await,
         }
-        self.check_reported_members().await;
+        self.check_reported_states().await;
         self.repair_all().await;
         self.expect_state(others, victim, "up", now() + SETTLED_WITHIN).await?;
         sleep(seconds(1)).await;
@@ -106,49 +106,49 @@ impl Director {
             self.breaks += 2;
             self.faults.extend(split(&[victim], &others[1..]));
         } else {
-            self.strike(action, victim).await;
+            self.inject_at(action, victim).await;
         }
         match action {
             Kill => Some(("down", ENDED_WITHIN)),
             Stop => Some(("left", ENDED_WITHIN)),
-            Freeze | Isolate | PowerCut => Some(("down", SILENT_WITHIN)),
+            Freeze | Isolate | PowerCut => Some(("down", UNRESPONSIVE_WITHIN)),
             _ => None,
         }
     }
 
-    /// Waits until all `observers` report `member` in `state`, and fails at the `deadline`.
+    /// Waits until all `observers` report `peer` in `state`, and fails at the `deadline`.
     async fn expect_state(
         &self,
         observers: &[&'static Node],
-        member: &Node,
+        peer: &Node,
         state: &str,
         deadline: Duration,
     ) -> Outcome<()> {
         for observer in observers {
             loop {
-                let asked = now();
-                let found = self.reported_states(observer).await?.remove(member.name());
+                let sent_at = now();
+                let found = self.reported_states(observer).await?.remove(peer.name());
                 if found.as_deref() == Some(state) {
                     break;
                 }
-                if asked > deadline {
-                    let [observer, member] = [observer.name(), member.name()];
-                    let text = format!("{observer} has {member} as {found:?}, not as {state}");
+                if sent_at > deadline {
+                    let [observer, peer] = [observer.name(), peer.name()];
+                    let text = format!("{observer} has {peer} as {found:?}, not as {state}");
                     fail(Promise::FailureDetection, text);
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     /// Checks that each running node reports as up exactly those nodes that it can reach.
-    pub(super) async fn check_reported_members(&self) {
-        let members = self.cluster.members();
+    pub(super) async fn check_reported_states(&self) {
+        let nodes = self.cluster.nodes();
         // The supervisor may have restarted a node a moment ago.
-        let latest_start = members.iter().map(|node| node.started.get()).max();
+        let latest_start = nodes.iter().map(|node| node.started.get()).max();
         let deadline = latest_start.unwrap_or_default() + SETTLED_WITHIN;
-        for node in members {
+        for node in nodes {
             while let Some(WrongState { text, may_settle }) = self.find_wrong_state(node).await {
                 if !may_settle || now() > deadline {
                     fail(Promise::FailureDetection, text);
@@ -170,18 +170,18 @@ impl Director {
                 || self
                     .faults
                     .iter()
-                    .any(|fault| !matches!(fault, Fault::Memory(_)) && fault.harms(it))
+                    .any(|fault| !matches!(fault, Fault::Memory(_)) && fault.affects(it))
         };
         let certain = self.reachable_from(node, |it| !may_not_link(it));
-        self.cluster.members().into_iter().find_map(|member| {
-            let state = states.get(member.name()).map(String::as_str);
+        self.cluster.nodes().into_iter().find_map(|peer| {
+            let state = states.get(peer.name()).map(String::as_str);
             let is_wrong = match state {
-                Some("up") => !possible.contains(&member.name()),
-                _ => certain.contains(&member.name()),
+                Some("up") => !possible.contains(&peer.name()),
+                _ => certain.contains(&peer.name()),
             };
-            let [node, member] = [node.name(), member.name()];
+            let [node, peer] = [node.name(), peer.name()];
             is_wrong.then(|| WrongState {
-                text: format!("{node} reaches {possible:?}, and has {member} as {state:?}"),
+                text: format!("{node} reaches {possible:?}, and has {peer} as {state:?}"),
                 may_settle: possible.len() > 1,
             })
         })
@@ -190,7 +190,7 @@ impl Director {
     /// Returns the names of the running nodes that `start` reaches over uncut paths, using only the
     /// nodes that are `usable`.
     fn reachable_from(&self, start: &'static Node, usable: impl Fn(&Node) -> bool) -> Vec<&str> {
-        let mut rest = self.cluster.members();
+        let mut rest = self.cluster.nodes();
         rest.retain(|node| node.runs() && usable(node) && node.name() != start.name());
         let mut reached: Vec<&Node> = [start].into_iter().filter(|node| usable(node)).collect();
         let mut next = 0;
@@ -204,8 +204,8 @@ impl Director {
 
     /// Returns the state of each node in the status of `node`.
     async fn reported_states(&self, node: &'static Node) -> Outcome<BTreeMap<String, String>> {
-        let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await?;
-        let entry = |member| ["name", "state"].map(|it| text(field(member, it)).to_owned()).into();
+        let status = client::call(self.cluster, node, "TOMBOLO STATUS").await?;
+        let entry = |peer| ["name", "state"].map(|it| text(field(peer, it)).to_owned()).into();
         Ok(field(&status, "nodes").elements().iter().map(entry).collect())
     }
 }
@@ -213,7 +213,7 @@ impl Director {
 /// Returns the node events that wait for a listener.
 async fn events(listener: &mut Client) -> Outcome<Vec<String>> {
     let mut events = Vec::new();
-    while let Some(message) = listener.pushed(POLL).await? {
+    while let Some(message) = listener.pushed(POLL_INTERVAL).await? {
         events.push(text(&message.elements()[2]).to_owned());
     }
     Ok(events)

@@ -1,14 +1,14 @@
 //! Injects and repairs the random faults of the network, of processes, disks, clocks and memory.
 //!
-//! `strike` carries out an [`Action`], and keeps a [`Fault`] that says how to undo it. The fault
+//! `inject_at` carries out an [`Action`], and keeps a [`Fault`] that says how to undo it. The fault
 //! stays active until the director passes it to `repair`. Several faults can be active at once.
 
 use super::{Director, seconds};
 use crate::client::{self, field, text};
-use crate::cluster::{Cluster, Node, names, tell_of};
+use crate::cluster::{Cluster, Node, log_step_of, names};
 use crate::plan::Plan;
 use crate::report::Action;
-use crate::story::tell;
+use crate::story::log_step;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
@@ -31,7 +31,7 @@ pub enum Fault {
 
 impl Fault {
     /// Returns true if the fault may keep a node from serving. Cuts are checked by their paths.
-    pub fn harms(&self, node: &Node) -> bool {
+    pub fn affects(&self, node: &Node) -> bool {
         let is_it = |other: &&Node| other.name() == node.name();
         match self {
             Fault::Cut(..) => false,
@@ -51,13 +51,13 @@ impl Director {
             self.cluster.rush(Duration::from_millis(300));
             sleep(chance::millis(20..200)).await;
         }
-        self.strike(action, node).await
+        self.inject_at(action, node).await
     }
 
     /// Injects a fault at once. A fault of a single node hits `node`. Returns false if the fault is
     /// not possible now.
-    pub(super) async fn strike(&mut self, action: Action, node: &'static Node) -> bool {
-        let all = self.cluster.members();
+    pub(super) async fn inject_at(&mut self, action: Action, node: &'static Node) -> bool {
+        let all = self.cluster.nodes();
         match action {
             Action::Isolate | Action::Kill | Action::PowerCut | Action::Stop | Action::Freeze => {
                 self.cluster.lose_node(node);
@@ -84,10 +84,10 @@ impl Director {
             Action::PowerCutAll => Some(end(Action::PowerCut, all).await),
             Action::StopAll => Some(end(Action::Stop, all).await),
             Action::Freeze => freeze(node),
-            Action::SlowDisk => harm_disk(node, Health::Slow),
-            Action::FailingDisk => harm_disk(node, Health::Failing),
-            Action::FullDisk => harm_disk(node, Health::Full),
-            Action::HangingDisk => harm_disk(node, Health::Hanging),
+            Action::SlowDisk => set_disk_health(node, Health::Slow),
+            Action::FailingDisk => set_disk_health(node, Health::Failing),
+            Action::FullDisk => set_disk_health(node, Health::Full),
+            Action::HangingDisk => set_disk_health(node, Health::Hanging),
             Action::ClockJump => Some(set_clocks(vec![node], jump(self.cluster), 0)),
             Action::ClockJumpAll => Some(set_clocks(all, jump(self.cluster), 0)),
             Action::ClockDrift => Some(set_clocks(vec![node], 0, one_of([-2_000, 2_000]))),
@@ -109,7 +109,7 @@ impl Director {
             let leader = self.leader().await;
             self.cluster.rush(Duration::from_millis(300));
             sleep(chance::millis(20..200)).await;
-            self.strike(one_of([Action::Freeze, Action::Freeze, Action::Isolate]), leader).await;
+            self.inject_at(one_of([Action::Freeze, Action::Freeze, Action::Isolate]), leader).await;
             sleep(chance::millis(1_000..6_000)).await;
             self.repair_all().await;
             sleep(chance::millis(500..3_000)).await;
@@ -121,21 +121,23 @@ impl Director {
     /// Asks a random node for the leader of the strict tables. Returns that leader, or the random
     /// node if it names none.
     async fn leader(&self) -> &'static Node {
-        let members = self.cluster.members();
-        let any = *chance::pick(&members).expect("a cluster has a member");
+        let nodes = self.cluster.nodes();
+        let any = *chance::pick(&nodes).expect("a cluster has a member");
         if !any.runs() {
             return any;
         }
-        let Ok(status) = client::ask(self.cluster, any, "TOMBOLO STATUS").await else { return any };
+        let Ok(status) = client::call(self.cluster, any, "TOMBOLO STATUS").await else {
+            return any;
+        };
         let leader = text(field(field(&status, "strict"), "leader"));
-        members.into_iter().find(|node| node.name() == leader).unwrap_or(any)
+        nodes.into_iter().find(|node| node.name() == leader).unwrap_or(any)
     }
 
     async fn limit_memory(&self, node: &'static Node) -> Option<Fault> {
         let limit = format!("CONFIG SET maxmemory {}", one_of([1_000, 20_000, 60_000]));
         node.runs().then_some(())?;
-        tell_of(&[node], &limit);
-        let _ = client::ask(self.cluster, node, &limit).await;
+        log_step_of(&[node], &limit);
+        let _ = client::call(self.cluster, node, &limit).await;
         Some(Fault::Memory(node))
     }
 
@@ -144,42 +146,42 @@ impl Director {
         sleep(chance::millis(0..50)).await;
         match fault {
             Fault::Cut(number, text) => {
-                tell(format_args!("mended: {text}"));
-                network::mend(number);
+                log_step(format_args!("mended: {text}"));
+                network::repair(number);
             }
             Fault::Slow(one, other) => {
-                tell_of(&[one, other], "the link is fast again");
+                log_step_of(&[one, other], "the link is fast again");
                 one.machine.set_delay(other.machine, self.cluster.plan.delay);
             }
             Fault::Down(nodes) => {
-                tell_of(&nodes, "started again");
-                nodes.iter().for_each(|node| node.held_down.update(|count| count - 1));
+                log_step_of(&nodes, "started again");
+                nodes.iter().for_each(|node| node.kept_down.update(|count| count - 1));
                 nodes.into_iter().for_each(|node| self.cluster.start(node));
             }
             Fault::Frozen(node, process) => {
-                tell_of(&[node], "thawed");
+                log_step_of(&[node], "thawed");
                 process.thaw();
             }
             Fault::Disk(node) => {
                 if node.machine.disk.health() == Health::Failing {
                     node.repaired.set(Some(now()));
                 }
-                *node.machine.disk.health.lock() = Health::Sound;
-                tell_of(&[node], "the disk is repaired");
+                *node.machine.disk.health.lock() = Health::Healthy;
+                log_step_of(&[node], "the disk is repaired");
             }
             Fault::Clocks(nodes) => {
-                tell_of(&nodes, "the clock is set right");
+                log_step_of(&nodes, "the clock is set right");
                 nodes.iter().for_each(|node| node.machine.set_clock(Clock::default()));
                 // Clocks are compared once a second, and keys may expire with the step that
                 // follows.
                 self.clocks_settle = now() + seconds(2);
             }
             Fault::Memory(node) => {
-                tell_of(&[node], "the memory limit is lifted");
-                let lift = client::ask(self.cluster, node, "CONFIG SET maxmemory 0");
+                log_step_of(&[node], "the memory limit is lifted");
+                let lift = client::call(self.cluster, node, "CONFIG SET maxmemory 0");
                 // A new process has no limit either.
                 if !node.runs() || lift.await.is_err() {
-                    tell_of(&[node], "restarted");
+                    log_step_of(&[node], "restarted");
                     node.machine.kill();
                 }
             }
@@ -199,7 +201,7 @@ fn breaks(action: Action) -> u32 {
 
 fn cut(paths: Vec<(&Node, &Node)>, how: Cut, text: String) -> Option<Fault> {
     paths.first()?;
-    tell(format_args!("cut: {text}"));
+    log_step(format_args!("cut: {text}"));
     let paths = paths.iter().map(|(one, other)| (one.machine.ip, other.machine.ip));
     Some(Fault::Cut(network::cut(paths, how), text))
 }
@@ -233,10 +235,10 @@ fn cut_one_way(node: &Node, others: &[&Node]) -> Option<Fault> {
 
 fn slow_down(plan: &Plan, one: &'static Node, other: &'static Node) -> Fault {
     // A simulated window does not grow, so a large value would take minutes.
-    let most =
+    let limit =
         Duration::from_millis(if plan.has_ballast { 100 } else { one_of([200, 1_000, 4_000]) });
-    tell_of(&[one, other], &format!("packets take up to {most:?}"));
-    one.machine.set_delay(other.machine, most);
+    log_step_of(&[one, other], &format!("packets take up to {limit:?}"));
+    one.machine.set_delay(other.machine, limit);
     Fault::Slow(one, other)
 }
 
@@ -244,7 +246,7 @@ async fn reset(node: &Node, others: &[&Node]) -> bool {
     let Some((process, other)) = node.machine.process().zip(chance::pick(others)) else {
         return false;
     };
-    tell_of(&[node, other], "connections are reset");
+    log_step_of(&[node, other], "connections are reset");
     process.sockets.reset(other.machine.ip);
     // Wait, because the cluster still looks healthy until the simulated kernel has reset the
     // connections.
@@ -255,14 +257,14 @@ async fn reset(node: &Node, others: &[&Node]) -> bool {
 /// Ends the processes of `nodes` by a kill, a power cut or SIGTERM. The nodes stay down until the
 /// returned fault is repaired.
 pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
-    nodes.iter().for_each(|node| node.held_down.update(|count| count + 1));
+    nodes.iter().for_each(|node| node.kept_down.update(|count| count + 1));
     match how {
         Action::Kill => {
-            tell_of(&nodes, "killed");
+            log_step_of(&nodes, "killed");
             nodes.iter().for_each(|node| node.machine.kill());
         }
         Action::PowerCut => {
-            tell_of(&nodes, "power cut");
+            log_step_of(&nodes, "power cut");
             // Cut the power of all nodes before waiting for the first, so that they fail together.
             let cuts: Vec<_> = nodes.iter().map(|node| node.machine.cut_power()).collect();
             for cut in cuts {
@@ -270,11 +272,11 @@ pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
             }
         }
         _ => {
-            tell_of(&nodes, "SIGTERM");
-            let apart = one_of([1, 3_000]);
+            log_step_of(&nodes, "SIGTERM");
+            let max_gap_ms = one_of([1, 3_000]);
             for process in nodes.iter().filter_map(|node| node.machine.process()) {
                 process.terminate.notify_one();
-                sleep(chance::millis(0..apart)).await;
+                sleep(chance::millis(0..max_gap_ms)).await;
             }
             // Like a real supervisor, kill the processes that have not stopped after 30 s.
             let deadline = now() + seconds(30);
@@ -289,14 +291,14 @@ pub(super) async fn end(how: Action, nodes: Vec<&'static Node>) -> Fault {
 
 fn freeze(node: &'static Node) -> Option<Fault> {
     let process = node.machine.process().filter(|_| node.runs())?;
-    tell_of(&[node], "frozen");
+    log_step_of(&[node], "frozen");
     process.freeze();
     Some(Fault::Frozen(node, process))
 }
 
-fn harm_disk(node: &'static Node, health: Health) -> Option<Fault> {
-    (node.has_disk && node.machine.disk.health() == Health::Sound).then(|| {
-        tell_of(&[node], &format!("the disk is {health:?}"));
+fn set_disk_health(node: &'static Node, health: Health) -> Option<Fault> {
+    (node.has_disk && node.machine.disk.health() == Health::Healthy).then(|| {
+        log_step_of(&[node], &format!("the disk is {health:?}"));
         *node.machine.disk.health.lock() = health;
         Fault::Disk(node)
     })
@@ -310,7 +312,7 @@ fn jump(cluster: &Cluster) -> i64 {
 }
 
 fn set_clocks(nodes: Vec<&'static Node>, ahead: i64, drift: i64) -> Fault {
-    tell_of(&nodes, &format!("the clock is {ahead} ms ahead, and gains {drift} ms in 1,000 s"));
+    log_step_of(&nodes, &format!("the clock is {ahead} ms ahead, and gains {drift} ms in 1,000 s"));
     nodes.iter().for_each(|node| node.machine.set_clock(Clock { ahead, drift, since: now() }));
     Fault::Clocks(nodes)
 }

@@ -8,7 +8,7 @@ use super::faults::{Fault, end};
 use super::health::serves;
 use super::{Director, seconds};
 use crate::client;
-use crate::cluster::{DATA_DIR, Node, tell_of};
+use crate::cluster::{DATA_DIR, Node, log_step_of};
 use crate::report::{Action, Promise, Situation};
 use crate::story::{cover, fail};
 use std::path::Path;
@@ -23,7 +23,7 @@ const MAX_NODES: usize = 7;
 /// Ends a node, and gives it an empty disk. It stays down until the result is repaired.
 pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
     let down = end(how, vec![node]).await;
-    tell_of(&[node], "gets an empty disk");
+    log_step_of(&[node], "gets an empty disk");
     *node.machine.disk.drive.lock() = Drive::default();
     node.saved.lock().clear();
     sleep(chance::millis(100..5_000)).await;
@@ -32,27 +32,27 @@ pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
 
 impl Director {
     /// Repairs all faults, and returns a node whose disk may be lost without losing strict writes.
-    async fn spare_disk(&mut self) -> Option<&'static Node> {
+    async fn pick_expendable_disk(&mut self) -> Option<&'static Node> {
         self.repair_and_wait().await;
         self.cluster.end_healthy();
-        let with_disk = self.cluster.members().into_iter().filter(|node| node.has_disk);
+        let with_disk = self.cluster.nodes().into_iter().filter(|node| node.has_disk);
         chance::pick(with_disk).filter(|_| self.voters.len() >= 3)
     }
 
     pub(super) async fn lose_disk(&mut self) -> bool {
-        let Some(node) = self.spare_disk().await else { return false };
+        let Some(node) = self.pick_expendable_disk().await else { return false };
         // Sometimes add cuts. The lost disk then has writes that a second node lacks, and a third
         // node may be unreachable next.
         let is_amid_cuts = percent(60);
         if is_amid_cuts {
-            self.strike(Action::Isolate, self.cluster.any_node()).await;
+            self.inject_at(Action::Isolate, self.cluster.any_node()).await;
             sleep(seconds(4)).await;
         }
         self.cluster.end_healthy();
         let down = swap_disk(node, one_of([Action::Kill, Action::PowerCut])).await;
         if is_amid_cuts {
             self.repair_all().await;
-            self.strike(Action::Isolate, self.cluster.any_node()).await;
+            self.inject_at(Action::Isolate, self.cluster.any_node()).await;
         }
         self.repair(down).await;
         sleep(seconds(if is_amid_cuts { 12 } else { 0 })).await;
@@ -61,7 +61,7 @@ impl Director {
     }
 
     pub(super) async fn flip_bit(&mut self) -> bool {
-        let Some(node) = self.spare_disk().await else { return false };
+        let Some(node) = self.pick_expendable_disk().await else { return false };
         let down = end(one_of([Action::Kill, Action::Stop]), vec![node]).await;
         sleep(seconds(1)).await;
         let drive = node.machine.disk.drive.lock().clone();
@@ -74,7 +74,7 @@ impl Director {
             let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
             bytes[chance::within(0..used + 1) as usize] ^= 1 << chance::within(0..8);
         });
-        tell_of(&[node], &format!("a bit of {} flips", path.display()));
+        log_step_of(&[node], &format!("a bit of {} flips", path.display()));
         node.saved.lock().clear();
         self.repair(down).await;
         sleep(seconds(10)).await;
@@ -82,7 +82,7 @@ impl Director {
         sleep(seconds(1)).await;
         let strict = Path::new(DATA_DIR).join("strict");
         let disk = drive.mount(|_, _| Ok(()));
-        tell_of(&[node], "what is damaged is removed");
+        log_step_of(&[node], "what is damaged is removed");
         // The node may have replaced or removed the file meanwhile.
         if path.starts_with(&strict) {
             let _ = disk.remove_dir_all(&strict);
@@ -100,7 +100,7 @@ impl Director {
 
     /// Repairs all faults, and adds a new node.
     pub(super) async fn add_node(&mut self) -> bool {
-        if self.cluster.members().len() >= MAX_NODES {
+        if self.cluster.nodes().len() >= MAX_NODES {
             return false;
         }
         self.repair_and_wait().await;
@@ -111,7 +111,7 @@ impl Director {
     async fn start_new_node(&mut self) {
         self.cluster.end_healthy();
         let node = self.cluster.add(true).await;
-        tell_of(&[node], "added");
+        log_step_of(&[node], "added");
         self.wait_until_ready(node).await;
     }
 
@@ -124,9 +124,9 @@ impl Director {
 
     pub(super) async fn remove_node(&mut self) -> bool {
         self.repair_and_wait().await;
-        let members = self.cluster.members();
-        let node = *chance::pick(&members).expect("a cluster has a member");
-        let disks = members.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
+        let nodes = self.cluster.nodes();
+        let node = *chance::pick(&nodes).expect("a cluster has a member");
+        let disks = nodes.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
         if disks == 0 {
             return false;
         }
@@ -141,12 +141,12 @@ impl Director {
 
     async fn remove(&mut self, node: &'static Node) {
         self.cluster.end_healthy();
-        node.is_member.set(false);
+        node.is_in_cluster.set(false);
         let command = format!("TOMBOLO REMOVE {}", node.name());
-        let asked = self.cluster.any_node();
-        tell_of(&[asked], &command);
-        if let Err(miss) = client::ask(self.cluster, asked, &command).await {
-            fail(Promise::Voters, format!("{command}: {}", miss.text()));
+        let via = self.cluster.any_node();
+        log_step_of(&[via], &command);
+        if let Err(error) = client::call(self.cluster, via, &command).await {
+            fail(Promise::Voters, format!("{command}: {}", error.text()));
         }
         // The nodes save their membership in the background.
         sleep(seconds(3)).await;
@@ -162,7 +162,7 @@ impl Director {
     /// Adds as many nodes as there are, and stops the old ones together.
     pub(super) async fn move_cluster(&mut self) -> bool {
         self.repair_and_wait().await;
-        let old = self.cluster.members();
+        let old = self.cluster.nodes();
         if old.len() != 3 {
             return false;
         }
@@ -171,7 +171,7 @@ impl Director {
         }
         sleep(seconds(3)).await;
         end(Action::Stop, old.clone()).await;
-        old.iter().for_each(|node| node.is_member.set(false));
+        old.iter().for_each(|node| node.is_in_cluster.set(false));
         self.gone.extend(old);
         self.wait_until_healthy().await;
         true
@@ -180,7 +180,7 @@ impl Director {
     /// Replaces machines as a scaling group does, which knows only whether a node is ready.
     pub(super) async fn replace_machines(&mut self) -> bool {
         self.repair_and_wait().await;
-        let mut old = self.cluster.members();
+        let mut old = self.cluster.nodes();
         if old.len() >= MAX_NODES || self.voters.len() < 3 {
             return false;
         }
@@ -209,20 +209,20 @@ impl Director {
     async fn retire(&mut self, node: &'static Node, how: Action) {
         self.cluster.end_healthy();
         end(how, vec![node]).await;
-        tell_of(&[node], "gone for good");
-        node.is_member.set(false);
+        log_step_of(&[node], "gone for good");
+        node.is_in_cluster.set(false);
         self.gone.push(node);
     }
 
     /// Sends `TOMBOLO FORGET` for each node that is gone permanently. A node stays in the list if
     /// the command fails, for example because it does not count as down yet.
-    pub(super) async fn forget_the_gone(&mut self) {
+    pub(super) async fn forget_gone_nodes(&mut self) {
         for gone in std::mem::take(&mut self.gone) {
             let node = self.cluster.any_node();
             let command = format!("TOMBOLO FORGET {}", gone.name());
-            match client::ask(self.cluster, node, &command).await {
+            match client::call(self.cluster, node, &command).await {
                 Ok(_) => {
-                    tell_of(&[node], &command);
+                    log_step_of(&[node], &command);
                     // The nodes save it in the background.
                     sleep(seconds(3)).await;
                 }

@@ -25,11 +25,11 @@ mod tables;
 use crate::cluster::{Cluster, Holder, Node};
 use crate::plan::{Plan, RunKind};
 use crate::report::Action;
-use crate::story::{self, tell};
-use crate::work::{self, extensions::Program};
+use crate::story::{self, log_step};
+use crate::work::{self, extensions::Application};
 use faults::Fault;
 use std::time::Duration;
-use tables::Tables;
+use tables::TrackedTables;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
@@ -56,8 +56,8 @@ struct Director {
     was_healthy: Duration,
     /// The time by which all nodes have noticed that the clocks were set right.
     clocks_settle: Duration,
-    tables: Tables,
-    merging: Vec<merging::Merging>,
+    tables: TrackedTables,
+    merging: Vec<merging::MergingTable>,
 }
 
 /// Plays the seed of this process, and ends it. `is_control` applies only to a scene.
@@ -67,10 +67,10 @@ pub fn play(kind: RunKind, is_control: bool) -> ! {
         RunKind::Sites => Plan::in_sites(),
         RunKind::Scene(scene) => Plan::for_scene(scene, is_control),
     };
-    tell(format_args!("{plan:?}"));
+    log_step(format_args!("{plan:?}"));
     tombolo_world::run(plan.tick, plan.delay, |outside| {
         Box::pin(async move {
-            let director = found(plan, outside).await;
+            let director = new_director(plan, outside).await;
             match director.cluster.plan.kind {
                 RunKind::Faults => direct(director).await,
                 RunKind::Sites => sites::direct(director).await,
@@ -81,7 +81,7 @@ pub fn play(kind: RunKind, is_control: bool) -> ! {
     story::end()
 }
 
-async fn found(plan: Plan, outside: &'static Process) -> Director {
+async fn new_director(plan: Plan, outside: &'static Process) -> Director {
     let cluster = Cluster::new(plan, outside);
     for number in 0..cluster.plan.nodes {
         cluster.add(number < cluster.plan.disks).await;
@@ -95,7 +95,7 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
         breaks: 0,
         was_healthy: Duration::ZERO,
         clocks_settle: Duration::ZERO,
-        tables: Tables::default(),
+        tables: TrackedTables::default(),
         merging: Vec::new(),
     }
 }
@@ -114,13 +114,13 @@ async fn direct(mut director: Director) {
     clients.push(spawn_local(work::listening::caches(cluster)));
     clients.push(spawn_local(work::programs::programs(cluster)));
     clients.push(spawn_local(work::listening::observers(cluster)));
-    clients.extend(Program::ALL.map(|it| spawn_local(work::extensions::programs(cluster, it))));
-    for node in cluster.members() {
+    clients.extend(Application::ALL.map(|it| spawn_local(work::extensions::programs(cluster, it))));
+    for node in cluster.nodes() {
         spawn_local(work::late_reader(cluster, node));
     }
     if cluster.plan.prefers_merging {
         sleep(seconds(1)).await;
-        director.rest().await;
+        director.wait_for_snapshots().await;
     }
     let ends = now() + cluster.plan.lasts;
     while now() < ends {
@@ -146,10 +146,10 @@ impl Director {
             self.repeat_refused_create().await;
         }
         if lasting == 0 && self.cluster.plan.prefers_merging && percent(25) {
-            return self.rest().await;
+            return self.wait_for_snapshots().await;
         }
         if lasting > 0 && percent(8) {
-            return self.hold_still().await;
+            return self.check_during_faults().await;
         }
         if lasting >= MAX_ACTIVE_FAULTS || lasting > 0 && percent(45) {
             let fault = self.faults.remove(chance::within(0..lasting as u64) as usize);
@@ -163,14 +163,16 @@ impl Director {
             Action::FreezeFollower => self.freeze_follower().await,
             Action::DetectFault => self.detect_one_fault().await,
             Action::IdleAbsence => self.idle_absence().await,
-            Action::ClocksReturn => self.turn_clocks_and_back().await,
+            Action::ClocksReturn => self.jump_clocks_and_back().await,
             Action::LoseDisk => self.lose_disk().await,
             Action::FlipBit => self.flip_bit().await,
             Action::AddNode => self.add_node().await,
             Action::RemoveNode => self.remove_node().await,
             Action::ReplaceMachines => self.replace_machines().await,
             Action::ChangeTables => self.change_tables().await,
-            Action::ChangeMergingTable if percent(10) => self.drop_unheard().await.is_ok(),
+            Action::ChangeMergingTable if percent(10) => {
+                self.drop_while_node_is_stopped().await.is_ok()
+            }
             Action::ChangeMergingTable => self.change_merging_table().await,
             Action::Restore => self.restore().await,
             fault => self.inject(fault).await,
@@ -182,7 +184,7 @@ impl Director {
 
     /// Leaves a healthy cluster without faults for a while. If snapshots are frequent, waits until
     /// all nodes have written one, and records that the earlier writes are on disk.
-    async fn rest(&mut self) {
+    async fn wait_for_snapshots(&mut self) {
         self.wait_until_healthy().await;
         let time = now();
         self.cluster.rush(200 * self.cluster.plan.tick);
@@ -191,7 +193,7 @@ impl Director {
             return sleep(seconds(3)).await;
         }
         sleep(saved_within).await;
-        for node in self.cluster.members().into_iter().filter(|node| node.has_disk) {
+        for node in self.cluster.nodes().into_iter().filter(|node| node.has_disk) {
             node.saved
                 .lock()
                 .extend(node.machine.process().map(|process| Holder { process, time }));

@@ -24,7 +24,7 @@ const MAX_HOPS: u32 = 8;
 
 impl Director {
     /// Ends all faults, and waits until writers wait for all nodes.
-    pub(super) async fn calm_down(&mut self) {
+    pub(super) async fn repair_and_settle(&mut self) {
         self.repair_and_wait().await;
         sleep(self.cluster.healthy_since().unwrap_or_default().saturating_sub(now())).await;
     }
@@ -42,8 +42,8 @@ impl Director {
     /// When the node wakes, it must show their writes, and must not execute the commands of clients
     /// that have disconnected meanwhile.
     pub(super) async fn freeze_follower(&mut self) -> bool {
-        self.calm_down().await;
-        let mut others = self.cluster.members();
+        self.repair_and_settle().await;
+        let mut others = self.cluster.nodes();
         others.sort_by_key(|node| node.name());
         if others.len() < 2 {
             return false;
@@ -60,20 +60,20 @@ impl Director {
         let mut writer = self.client_of(other, 2).await?;
         let mut reader = self.client_of(follower, 2).await?;
         let leavers = [self.client_of(follower, 2).await?, self.client_of(follower, 2).await?];
-        writer.ask(&format!("SET {state} first")).await?;
-        self.strike(Action::Freeze, follower).await;
-        let given_up = [format!("SET {state} old"), format!("LPOP {jobs}")];
-        for (mut leaver, command) in leavers.into_iter().zip(given_up) {
+        writer.call(&format!("SET {state} first")).await?;
+        self.inject_at(Action::Freeze, follower).await;
+        let abandoned = [format!("SET {state} old"), format!("LPOP {jobs}")];
+        for (mut leaver, command) in leavers.into_iter().zip(abandoned) {
             leaver.reply_timeout = chance::millis(1..100);
-            let _ = leaver.ask(&command).await;
+            let _ = leaver.call(&command).await;
         }
         let began = now();
         // Creating a table needs more round trips, because it waits for the configs of the peers.
         let creates = percent(30);
         if creates {
-            writer.ask(&format!("TOMBOLO CREATE beside{}", chance::any())).await?;
+            writer.call(&format!("TOMBOLO CREATE beside{}", chance::any())).await?;
         }
-        let set = writer.ask(&format!("SET {state} second")).await;
+        let set = writer.call(&format!("SET {state} second")).await;
         let plan = &self.cluster.plan;
         let ways = MAX_HOPS * (1 + u32::from(creates));
         if set.is_err() || now() - began > seconds(1) + ways * plan.delay.max(plan.tick) {
@@ -81,25 +81,25 @@ impl Director {
             fail(Promise::FrozenFollowerHarmless, text);
         }
         drop(no_ballast);
-        writer.ask(&format!("RPUSH {jobs} job")).await?;
+        writer.call(&format!("RPUSH {jobs} job")).await?;
         sleep(chance::millis(0..one_of([500, 10_000]))).await;
         // Its link may have ended by now, so that this write does not wait in its socket.
-        writer.ask(&format!("SET {state} new")).await?;
+        writer.call(&format!("SET {state} new")).await?;
         let get = format!("GET {state}");
-        let read = spawn_local(async move { reader.ask(&get).await });
+        let read = spawn_local(async move { reader.call(&get).await });
         self.repair_and_wait().await;
         match read.await.expect("a panic ends the run") {
             Ok(shown) if text(&shown) == "new" => {}
             // The node may have disconnected its clients, so that they ask a Sentinel again.
-            Err(miss) if self.cluster.plan.has_sentinels && miss.text() == "no reply" => {}
+            Err(error) if self.cluster.plan.has_sentinels && error.text() == "no reply" => {}
             shown => fail(
                 Promise::FrozenFollowerHarmless,
                 format!("{} wakes with {shown:?}", follower.name()),
             ),
         }
         let mut client = self.client_of(other, 2).await?;
-        let value = client.ask(&format!("GET {state}")).await?;
-        let waiting = number(&client.ask(&format!("LLEN {jobs}")).await?);
+        let value = client.call(&format!("GET {state}")).await?;
+        let waiting = number(&client.call(&format!("LLEN {jobs}")).await?);
         if text(&value) != "new" || waiting != 1 {
             let text = format!("{} has left {value:?}, and {waiting} jobs", follower.name());
             fail(Promise::FrozenFollowerHarmless, text);
@@ -110,17 +110,17 @@ impl Director {
     /// Freezes the leader of the ordered database while a `SET NX` is on its way. When the leader
     /// wakes, it must not grant that key, which another client has got meanwhile.
     pub(super) async fn freeze_leader(&mut self) -> Outcome<()> {
-        self.calm_down().await;
-        let mut nodes = self.cluster.members();
+        self.repair_and_settle().await;
+        let mut nodes = self.cluster.nodes();
         nodes.sort_by_key(|node| node.name());
         let [leader, other, _, ..] = nodes[..] else { return Ok(()) };
         let key = format!("seat:{}", chance::any());
         let mut client = self.client_of(other, 2).await?;
-        self.strike(Action::Freeze, leader).await;
-        let _ = client.ask(&format!("SET {key} early NX")).await;
-        let late = client.ask(&format!("SET {key} late NX")).await?;
+        self.inject_at(Action::Freeze, leader).await;
+        let _ = client.call(&format!("SET {key} early NX")).await;
+        let late = client.call(&format!("SET {key} late NX")).await?;
         self.repair_and_wait().await;
-        let holder = self.client_of(leader, 2).await?.ask(&format!("GET {key}")).await?;
+        let holder = self.client_of(leader, 2).await?.call(&format!("GET {key}")).await?;
         if text(&late) == "OK" && text(&holder) == "early" {
             fail(Promise::OneLockHolder, format!("{} has given {key} away again", leader.name()));
         }
@@ -131,9 +131,10 @@ impl Director {
     pub(super) async fn create_strict_alone(&mut self) {
         let node = self.cluster.any_node();
         sleep(seconds(5)).await;
-        self.strike(Action::Isolate, node).await;
+        self.inject_at(Action::Isolate, node).await;
         sleep(seconds(6)).await;
-        if client::ask(self.cluster, node, "TOMBOLO CREATE lone CONSISTENCY strict").await.is_ok() {
+        if client::call(self.cluster, node, "TOMBOLO CREATE lone CONSISTENCY strict").await.is_ok()
+        {
             fail(Promise::OneOrder, format!("{} has created a strict table alone", node.name()));
         }
         self.repair_all().await;
@@ -143,65 +144,65 @@ impl Director {
     /// voter must know of its strict table from its first reply on, and the other nodes must not
     /// claim that the table does not exist.
     pub(super) async fn restart_one_voter(&mut self) {
-        self.calm_down().await;
+        self.repair_and_settle().await;
         let (mut others, mut first): (Vec<_>, Vec<_>) =
-            self.cluster.members().into_iter().partition(|node| node.has_disk);
+            self.cluster.nodes().into_iter().partition(|node| node.has_disk);
         let voter = others.remove(0);
         // Without `expect`, a node without a disk may bootstrap a cluster of its own, so it is not
         // checked.
         let learner = first.first().copied().filter(|_| self.cluster.plan.expects);
         first.push(voter);
-        self.strike(Action::StopAll, voter).await;
+        self.inject_at(Action::StopAll, voter).await;
         self.faults = vec![Fault::Down(others)];
         if first.len() > 2 && percent(50) {
             // This node can then hear of the table only from peers that knew of none when they
             // linked with it.
             self.faults.extend(split(&[first[1]], &[voter]));
         }
-        self.strike(Action::SlowDisk, voter).await;
+        self.inject_at(Action::SlowDisk, voter).await;
         self.repair(Fault::Down(first)).await;
         let name = &self.cluster.live_databases()[0].name;
         let deadline = now() + seconds(30);
-        while let Err(miss) = self.client_of(voter, name).await
+        while let Err(error) = self.client_of(voter, name).await
             && now() < deadline
         {
-            if miss.text().contains("there is no table") {
-                fail(Promise::TablesStay, format!("{} starts with {miss:?}", voter.name()));
+            if error.text().contains("there is no table") {
+                fail(Promise::TablesStay, format!("{} starts with {error:?}", voter.name()));
             }
             sleep(Duration::from_millis(20)).await;
         }
         let slow = self.faults.pop().expect("the disk was sound");
         self.repair(slow).await;
-        self.hold_still().await;
+        self.check_during_faults().await;
         if let Some(learner) = learner
-            && let Err(miss) = self.client_of(learner, name).await
-            && miss.text().contains("there is no table")
+            && let Err(error) = self.client_of(learner, name).await
+            && error.text().contains("there is no table")
         {
-            fail(Promise::TablesStay, format!("{} answers {miss:?}", learner.name()));
+            fail(Promise::TablesStay, format!("{} answers {error:?}", learner.name()));
         }
     }
 
     /// Lets all clocks jump and come back, perhaps while no node runs. A key that got a TTL
     /// meanwhile must not expire early, and an absolute expiry must be right from the first moment
     /// on.
-    pub(super) async fn turn_clocks_and_back(&mut self) -> bool {
-        self.calm_down().await;
+    pub(super) async fn jump_clocks_and_back(&mut self) -> bool {
+        self.repair_and_settle().await;
         let node = self.cluster.any_node();
         let is_checked = self.cluster.keeps_strict_time();
-        self.strike(Action::ClockJumpAll, node).await;
+        self.inject_at(Action::ClockJumpAll, node).await;
         sleep(chance::millis(0..one_of([2_000, 15_000]))).await;
-        let lease = async { self.client_of(node, 1).await?.ask("SET held 1 EX 50").await };
-        let is_held = lease.await.is_ok();
-        let held = now();
+        let lease = async { self.client_of(node, 1).await?.call("SET held 1 EX 50").await };
+        let was_set = lease.await.is_ok();
+        let set_at = now();
         if percent(40) {
-            self.strike(one_of([Action::KillAll, Action::StopAll]), node).await;
+            self.inject_at(one_of([Action::KillAll, Action::StopAll]), node).await;
             // The clocks are repaired first.
             self.faults.reverse();
         }
         self.repair_all().await;
         sleep(Duration::from_millis(one_of([0, 0, 300, 1_000]))).await;
-        while now() < held + seconds(40) {
-            match self.complaint_about_time(node, is_held).await {
+        while now() < set_at + seconds(40) {
+            match self.find_time_error(node, was_set).await {
                 Ok(Some(text)) if is_checked => fail(Promise::OneLockHolder, text),
                 Ok(_) => return true,
                 Err(_) => sleep(Duration::from_millis(20)).await,
@@ -210,14 +211,10 @@ impl Director {
         false
     }
 
-    async fn complaint_about_time(
-        &self,
-        node: &'static Node,
-        is_held: bool,
-    ) -> Outcome<Option<String>> {
+    async fn find_time_error(&self, node: &'static Node, was_set: bool) -> Outcome<Option<String>> {
         let mut client = self.client_of(node, 1).await?;
         let absolute = check_absolute_expiry(&mut client).await?;
-        let is_lost = is_held && number(&client.ask("EXISTS held").await?) == 0;
+        let is_lost = was_set && number(&client.call("EXISTS held").await?) == 0;
         Ok(absolute.or(is_lost.then(|| format!("{} has ended a lease early", node.name()))))
     }
 }

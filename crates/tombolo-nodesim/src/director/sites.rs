@@ -10,9 +10,9 @@ use super::health::serves;
 use super::lifecycle::swap_disk;
 use super::{Director, seconds};
 use crate::client::{self, Client, number};
-use crate::cluster::{Node, tell_of};
+use crate::cluster::{Node, log_step_of};
 use crate::report::{Action, Promise, Situation};
-use crate::story::{cover, fail, tell};
+use crate::story::{cover, fail, log_step};
 use crate::work::sites::{DATABASE, Site, SiteCondition};
 use crate::work::{self, Database};
 use serde_json::Value;
@@ -33,7 +33,7 @@ const JITTER: Duration = Duration::from_millis(5);
 /// Number and size of the values by which the crossing bytes are counted.
 const LOAD: (usize, usize) = (200, 10_000);
 
-struct Run {
+struct SitesRun {
     director: Director,
     sites: [&'static Site; 3],
     round_trips: [Duration; 3],
@@ -45,8 +45,8 @@ pub(super) async fn direct(director: Director) {
     let cluster = director.cluster;
     let sites = ["eu", "us", "asia"].map(|name| Site::new(cluster, name));
     let round_trips = one_of(ROUND_TRIPS).map(Duration::from_millis);
-    tell(format_args!("the round trips are {round_trips:?}"));
-    let mut run = Run { director, sites, round_trips, may_be_lost: 0 };
+    log_step(format_args!("the round trips are {round_trips:?}"));
+    let mut run = SitesRun { director, sites, round_trips, may_be_lost: 0 };
     run.set_distances();
     run.create_databases().await;
     run.load_scripts().await;
@@ -57,19 +57,19 @@ pub(super) async fn direct(director: Director) {
     clients.extend(sites.map(|site| spawn_local(site.work(cluster, round_trips[0]))));
     let ends = now() + cluster.plan.lasts;
     while now() < ends {
-        run.calm().await;
+        run.check_without_faults().await;
         let at = chance::within(0..3) as usize;
         let [site, next, third] = [0, 1, 2].map(|step| sites[(at + step) % 3]);
         match chance::within(0..8) {
             0..2 => run.cut_off(site, [next, third]).await,
-            2 => run.part(site, next).await,
+            2 => run.cut_two_sites(site, next).await,
             3 => run.slow_down(site).await,
-            4 => run.refill(site).await,
+            4 => run.replace_disk(site).await,
             5 => run.kill(site).await,
-            _ => run.rescope(site).await,
+            _ => run.toggle_zonal(site).await,
         }
     }
-    run.calm().await;
+    run.check_without_faults().await;
     cluster.is_over.set(true);
     for client in clients {
         client.await.expect("a panic ends the run");
@@ -79,7 +79,7 @@ pub(super) async fn direct(director: Director) {
     run.director.check_final_state().await;
 }
 
-impl Run {
+impl SitesRun {
     fn set_distances(&self) {
         for (at, round_trip) in self.round_trips.into_iter().enumerate() {
             for one in &self.sites[at].nodes {
@@ -94,12 +94,12 @@ impl Run {
     }
 
     /// Sends a command to the database of the sites, which must not fail.
-    async fn ask(&self, node: &'static Node, line: &str) -> Reply {
-        let asking = async { self.director.client_of(node, DATABASE).await?.ask(line).await };
-        let text = |miss: client::RequestError| {
-            format!("{} answers {line:.40} with {miss:?}", node.name())
+    async fn call(&self, node: &'static Node, line: &str) -> Reply {
+        let calling = async { self.director.client_of(node, DATABASE).await?.call(line).await };
+        let text = |error: client::RequestError| {
+            format!("{} answers {line:.40} with {error:?}", node.name())
         };
-        asking.await.unwrap_or_else(|miss| fail(Promise::MajorityServes, text(miss)))
+        calling.await.unwrap_or_else(|error| fail(Promise::MajorityServes, text(error)))
     }
 
     async fn status(&self, node: &'static Node) -> Value {
@@ -111,10 +111,10 @@ impl Run {
     }
 
     /// Returns a counter of the links of a node, summed over those to other sites.
-    async fn got_from_afar(&self, node: &'static Node, counter: &str) -> u64 {
-        let members = self.director.cluster.members();
+    async fn remote_link_counter(&self, node: &'static Node, counter: &str) -> u64 {
+        let nodes = self.director.cluster.nodes();
         let is_far = |link: &&Value| {
-            members.iter().any(|it| link["peer"] == it.name() && it.site() != node.site())
+            nodes.iter().any(|it| link["peer"] == it.name() && it.site() != node.site())
         };
         let status = self.status(node).await;
         let links = status["links"].as_array().into_iter().flatten();
@@ -133,17 +133,17 @@ impl Run {
 
     async fn create_databases(&mut self) {
         let cluster = self.director.cluster;
-        for (number, name, level) in
+        for (number, name, consistency) in
             [(1, "locks", "strict"), (2, "carts", "zonal"), (DATABASE, "sessions", "zonal")]
         {
-            let create = format!("TOMBOLO CREATE {name} CONSISTENCY {level} INDEX {number}");
-            while let Err(miss) = client::ask(cluster, self.sites[0].nodes[0], &create).await {
+            let create = format!("TOMBOLO CREATE {name} CONSISTENCY {consistency} INDEX {number}");
+            while let Err(error) = client::call(cluster, self.sites[0].nodes[0], &create).await {
                 if now() > seconds(60) {
-                    fail(Promise::MajorityServes, format!("{create}: {}", miss.text()));
+                    fail(Promise::MajorityServes, format!("{create}: {}", error.text()));
                 }
                 sleep(Duration::from_millis(300)).await;
             }
-            let database = Database::new(Some(number), name, level == "strict");
+            let database = Database::new(Some(number), name, consistency == "strict");
             cluster.databases.borrow_mut().extend((number != DATABASE).then_some(database));
         }
         self.director.wait_until_serving().await;
@@ -156,9 +156,9 @@ impl Run {
         for script in work::sites::scripts() {
             let load = Batch::of(["SCRIPT", "LOAD", script]);
             let loading =
-                async { self.director.client_of(node, DATABASE).await?.last_of(load).await };
-            if let Err(miss) = loading.await {
-                fail(Promise::MajorityServes, format!("SCRIPT LOAD: {}", miss.text()));
+                async { self.director.client_of(node, DATABASE).await?.call_last(load).await };
+            if let Err(error) = loading.await {
+                fail(Promise::MajorityServes, format!("SCRIPT LOAD: {}", error.text()));
             }
         }
     }
@@ -168,11 +168,11 @@ impl Run {
         sleep(seconds(3)).await;
         let longest = self.round_trips[2] + 2 * JITTER + 4 * self.director.cluster.plan.tick;
         let mut leaders = BTreeSet::new();
-        for node in self.director.cluster.members() {
+        for node in self.director.cluster.nodes() {
             let Ok(mut client) = self.director.client_of(node, 1).await else { continue };
             sleep(seconds(1)).await;
             let began = now();
-            let taken = client.ask(&format!("SET lock:{} me NX", node.name())).await;
+            let taken = client.call(&format!("SET lock:{} me NX", node.name())).await;
             if taken.is_err() || now() - began > 2 * longest {
                 let text = format!("{} answers {taken:?} after {:?}", node.name(), now() - began);
                 fail(Promise::StrictAcrossSites, text);
@@ -193,14 +193,14 @@ impl Run {
         let [_, majority, longest] = self.round_trips;
         let limit = longest + 2 * majority + 3 * (2 * JITTER + 4 * self.director.cluster.plan.tick);
         let mut clients = Vec::new();
-        for node in self.director.cluster.members() {
+        for node in self.director.cluster.nodes() {
             clients.extend(self.director.client_of(node, 1).await);
         }
         let lock = |mut client: Client| async move {
             for number in 0..5 {
                 let name = client.node.name();
                 let began = now();
-                let taken = client.ask(&format!("SET lock:{name}:{number} me NX")).await;
+                let taken = client.call(&format!("SET lock:{name}:{number} me NX")).await;
                 if taken.is_err() || now() - began > limit {
                     let text = format!("{name} answers {taken:?} after {:?}", now() - began);
                     fail(Promise::StrictAcrossSites, text);
@@ -213,20 +213,22 @@ impl Run {
     }
 
     /// Repairs all faults, and checks the promises that hold only without faults.
-    async fn calm(&mut self) {
+    async fn check_without_faults(&mut self) {
         self.director.repair_all().await;
         self.director.wait_until_serving().await;
         sleep(seconds(6)).await;
-        tell("the sites are calm");
+        log_step("the sites are calm");
         self.set_condition(SiteCondition::NoFault);
         let mut before = Vec::new();
-        for node in self.director.cluster.members() {
-            before.push((node, self.got_from_afar(node, "ops_in").await));
+        for node in self.director.cluster.nodes() {
+            before.push((node, self.remote_link_counter(node, "ops_in").await));
         }
         sleep(seconds(3)).await;
         let mut gateways = Vec::new();
         for (node, ops) in before {
-            gateways.extend((self.got_from_afar(node, "ops_in").await > ops).then(|| node.site()));
+            gateways.extend(
+                (self.remote_link_counter(node, "ops_in").await > ops).then(|| node.site()),
+            );
             self.check_sentinel(node).await;
         }
         if gateways.len() > self.sites.len() {
@@ -251,19 +253,19 @@ impl Run {
         let (count, size) = LOAD;
         for number in 0..count {
             let letters = (0..size).map(|_| char::from(b'!' + chance::within(0..94) as u8));
-            self.ask(node, &format!("SET load:{number} {}", letters.collect::<String>())).await;
+            self.call(node, &format!("SET load:{number} {}", letters.collect::<String>())).await;
         }
         (count * size) as u64
     }
 
-    /// Checks that `nodes`, whose links are all new, have received fewer than `most` bytes from
+    /// Checks that `nodes`, whose links are all new, have received fewer than `limit` bytes from
     /// other sites.
-    async fn check_crossed(&self, nodes: &[&'static Node], most: u64) {
+    async fn check_crossed(&self, nodes: &[&'static Node], limit: u64) {
         let mut crossed = 0;
         for node in nodes {
-            crossed += self.got_from_afar(node, "bytes_in").await;
+            crossed += self.remote_link_counter(node, "bytes_in").await;
         }
-        if crossed >= most {
+        if crossed >= limit {
             fail(Promise::CrossesOnce, format!("{} has got {crossed} bytes", nodes[0].site()));
         }
     }
@@ -274,7 +276,7 @@ impl Run {
         let began = now();
         sleep(seconds(one_of([10, 10, 40]))).await;
         let missed = self.load(rest[0]).await;
-        for node in self.director.cluster.members() {
+        for node in self.director.cluster.nodes() {
             self.check_sentinel(node).await;
         }
         let lag = self.lag(rest[0], site).await;
@@ -282,8 +284,8 @@ impl Run {
         if lag + seconds(2) < cut || lag > cut * 4 / 3 + seconds(1) {
             fail(Promise::SiteLag, format!("{cut:?} into a cut, {} lags by {lag:?}", site.name));
         }
-        if let Err(miss) = serves(self.director.cluster, rest[0], "1").await {
-            fail(Promise::StrictAcrossSites, format!("without {}: {}", site.name, miss.text()));
+        if let Err(error) = serves(self.director.cluster, rest[0], "1").await {
+            fail(Promise::StrictAcrossSites, format!("without {}: {}", site.name, error.text()));
         }
         self.director.repair_all().await;
         self.director.wait_until_serving().await;
@@ -292,14 +294,14 @@ impl Run {
     }
 
     /// Cuts two sites from each other. Their writes must go through the third.
-    async fn part(&mut self, one: &Site, other: &Site) {
+    async fn cut_two_sites(&mut self, one: &Site, other: &Site) {
         self.director.faults.extend(split(&one.nodes, &other.nodes));
         sleep(chance::millis(0..8_000)).await;
         let key = format!("detour:{}", chance::any());
-        self.ask(one.nodes[0], &format!("SET {key} 1")).await;
+        self.call(one.nodes[0], &format!("SET {key} 1")).await;
         sleep(seconds(10)).await;
         for node in other.nodes.iter().copied() {
-            if number(&self.ask(node, &format!("EXISTS {key}")).await) == 0 {
+            if number(&self.call(node, &format!("EXISTS {key}")).await) == 0 {
                 fail(
                     Promise::Convergence,
                     format!("{} lacks a write of {}", node.name(), one.name),
@@ -310,10 +312,10 @@ impl Run {
     }
 
     async fn slow_down(&self, site: &Site) {
-        let most = Duration::from_millis(one_of([600, 2_000, 6_000]));
-        tell_of(&site.nodes, &format!("packets to other sites take up to {most:?}"));
-        for far in self.director.cluster.members().into_iter().filter(|it| it.site() != site.name) {
-            site.nodes.iter().for_each(|node| node.machine.set_delay(far.machine, most));
+        let limit = Duration::from_millis(one_of([600, 2_000, 6_000]));
+        log_step_of(&site.nodes, &format!("packets to other sites take up to {limit:?}"));
+        for far in self.director.cluster.nodes().into_iter().filter(|it| it.site() != site.name) {
+            site.nodes.iter().for_each(|node| node.machine.set_delay(far.machine, limit));
         }
         sleep(seconds(one_of([3, 20]))).await;
         self.set_distances();
@@ -321,7 +323,7 @@ impl Run {
     }
 
     /// Gives a node an empty disk. Its initial sync must come from its own site.
-    async fn refill(&mut self, site: &Site) {
+    async fn replace_disk(&mut self, site: &Site) {
         let node = *chance::pick(&site.nodes).expect("a site has nodes");
         let size = self.load(node).await;
         site.set_condition(SiteCondition::LocalFault);
@@ -343,10 +345,10 @@ impl Run {
 
     /// Makes the database ordered, and then zonal again. While it is ordered, no two increments may
     /// return the same number.
-    async fn rescope(&self, site: &Site) {
+    async fn toggle_zonal(&self, site: &Site) {
         self.set_condition(SiteCondition::Altered);
-        tell_of(&site.nodes[..1], "makes the sessions ordered");
-        self.ask(site.nodes[0], "TOMBOLO ALTER sessions CONSISTENCY ordered").await;
+        log_step_of(&site.nodes[..1], "makes the sessions ordered");
+        self.call(site.nodes[0], "TOMBOLO ALTER sessions CONSISTENCY ordered").await;
         let known = now() + self.round_trips[2];
         sleep(chance::millis(0..one_of([500, 10_000]))).await;
         let counted = self.sites.iter().flat_map(|site| site.counted.borrow().clone());
@@ -357,10 +359,10 @@ impl Run {
             }
         }
         let node = self.director.cluster.any_node();
-        tell_of(&[node], "makes the sessions zonal");
+        log_step_of(&[node], "makes the sessions zonal");
         // A node that has not heard of the first alteration would find nothing to change.
         sleep(known.saturating_sub(now())).await;
-        self.ask(node, "TOMBOLO ALTER sessions CONSISTENCY zonal").await;
+        self.call(node, "TOMBOLO ALTER sessions CONSISTENCY zonal").await;
         cover(Situation::ZonalToggled);
     }
 
@@ -368,13 +370,13 @@ impl Run {
     async fn check_end(&self) {
         let counted: u64 = self.sites.iter().map(|it| it.counted.borrow().len() as u64).sum();
         let uncertain: u64 = self.sites.iter().map(|it| it.uncertain.get()).sum();
-        for node in self.director.cluster.members() {
-            let sum = number(&self.ask(node, "GET common").await);
+        for node in self.director.cluster.nodes() {
+            let sum = number(&self.call(node, "GET common").await);
             if !(counted - self.may_be_lost..=counted + uncertain).contains(&sum) {
                 let text = format!("{} shows {sum} after {counted} increments", node.name());
                 fail(if sum < counted { Promise::NothingLost } else { Promise::AtMostOnce }, text);
             }
-            let windows = self.ask(node, "KEYS window:*").await;
+            let windows = self.call(node, "KEYS window:*").await;
             if !windows.elements().is_empty() {
                 fail(Promise::Expiry, format!("{} still has {windows:?}", node.name()));
             }

@@ -9,7 +9,7 @@
 use super::health::{listing, voters};
 use super::{Director, seconds};
 use crate::client::{self, Client, Outcome, RequestError, text};
-use crate::cluster::{Node, tell_of};
+use crate::cluster::{Node, log_step_of};
 use crate::report::{Action, Promise, Situation};
 use crate::story::{cover, fail};
 use crate::work::Database;
@@ -20,18 +20,18 @@ use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::{network, now};
 
 /// The databases of every run.
-const FIRST: [(u8, &str, &str); 3] =
+const INITIAL_DATABASES: [(u8, &str, &str); 3] =
     [(1, "locks", "strict"), (2, "carts", "ordered"), (3, "cache", "eventual")];
 
 /// The number of the table that is restored, and of the first that a change creates.
-const RESTORED: u8 = 4;
-const CHANGED: u8 = 5;
+const RESTORED_DATABASE: u8 = 4;
+const FIRST_CHANGED_DATABASE: u8 = 5;
 const DATABASES: u8 = 16;
 
 /// The operator's knowledge of the tables that change.
 #[derive(Default)]
-pub struct Tables {
-    by_name: BTreeMap<String, Table>,
+pub struct TrackedTables {
+    by_name: BTreeMap<String, TrackedTable>,
     /// The names of the tables that may change, oldest first.
     names: Vec<String>,
     /// Number of database numbers that are used up.
@@ -41,13 +41,13 @@ pub struct Tables {
 }
 
 #[derive(Default)]
-struct Table {
+struct TrackedTable {
     /// The number that a strict table of this name gets, unless clients select it by its name.
     number: Option<u8>,
     /// The strict table of this name, from an acknowledged create until a drop is sent.
     strict: Option<&'static Database>,
-    due: ExpectedState,
-    /// The time of the change that has set `due`.
+    expected: ExpectedState,
+    /// The time of the change that has set `expected`.
     changed: Duration,
     /// True if a create may have made an ordered table of this name.
     has_namesake: bool,
@@ -64,7 +64,7 @@ enum ExpectedState {
     Limit(u64),
 }
 
-impl Tables {
+impl TrackedTables {
     /// Picks a table, mostly the newest.
     fn some_name(&mut self) -> String {
         let known = if percent(70) { self.names.last() } else { chance::pick(&self.names) };
@@ -77,14 +77,15 @@ impl Tables {
     /// Adds the name of a new table. The table may get a database number, and then perhaps the
     /// default name of that number, such as `db7`.
     fn new_name(&mut self) -> String {
-        let number = Some(CHANGED + self.numbers).filter(|it| *it < DATABASES && percent(50));
+        let number =
+            Some(FIRST_CHANGED_DATABASE + self.numbers).filter(|it| *it < DATABASES && percent(50));
         self.numbers += u8::from(number.is_some());
         let name = match number.filter(|_| percent(30)) {
             Some(number) => format!("db{number}"),
             None => format!("jobs{}", self.by_name.len()),
         };
         self.names.push(name.clone());
-        self.by_name.insert(name.clone(), Table { number, ..Table::default() });
+        self.by_name.insert(name.clone(), TrackedTable { number, ..TrackedTable::default() });
         name
     }
 }
@@ -97,21 +98,22 @@ fn is_refused(outcome: &Outcome<()>) -> bool {
 
 impl Director {
     pub(super) async fn create_databases(&mut self) {
-        for (number, name, level) in FIRST {
-            let is_altered = level == "ordered" && percent(30);
-            let first = if is_altered { "eventual" } else { level };
+        for (number, name, consistency) in INITIAL_DATABASES {
+            let is_altered = consistency == "ordered" && percent(30);
+            let first = if is_altered { "eventual" } else { consistency };
             let create = format!("TOMBOLO CREATE {name} CONSISTENCY {first} INDEX {number}");
-            let alter = is_altered.then(|| format!("TOMBOLO ALTER {name} CONSISTENCY {level}"));
+            let alter =
+                is_altered.then(|| format!("TOMBOLO ALTER {name} CONSISTENCY {consistency}"));
             let node = self.cluster.any_node();
             for command in [create].into_iter().chain(alter) {
-                while let Err(miss) = client::ask(self.cluster, node, &command).await {
+                while let Err(error) = client::call(self.cluster, node, &command).await {
                     if now() > seconds(60) {
-                        fail(Promise::MajorityServes, format!("{command}: {}", miss.text()));
+                        fail(Promise::MajorityServes, format!("{command}: {}", error.text()));
                     }
                     sleep(Duration::from_millis(300)).await;
                 }
             }
-            let database = Database::new(Some(number), name, level == "strict");
+            let database = Database::new(Some(number), name, consistency == "strict");
             self.cluster.databases.borrow_mut().push(database);
         }
     }
@@ -126,7 +128,7 @@ impl Director {
         let crash = chance::pick(crashes.filter(|it| self.cluster.plan.actions.contains(it)))
             .filter(|_| percent(50));
         for _ in 0..one_of([1, 2, 4, 6]) {
-            let running = self.cluster.members().into_iter().filter(|node| node.runs());
+            let running = self.cluster.nodes().into_iter().filter(|node| node.runs());
             let Some(node) = chance::pick(running) else { return false };
             let mut table = self.tables.by_name.remove(name).unwrap_or_default();
             match (table.strict, chance::within(0..10)) {
@@ -135,7 +137,7 @@ impl Director {
                 (None, 4..7) | (Some(_), 4..8) => self.drop(node, name, &mut table).await,
                 _ => self.create_ordered(node, name, &mut table).await,
             }
-            let is_promised = table.due != ExpectedState::Unknown && table.changed == now();
+            let is_promised = table.expected != ExpectedState::Unknown && table.changed == now();
             self.tables.by_name.insert(name.to_owned(), table);
             if crash.is_some() && is_promised {
                 // Make no more changes to this table, because they could hide what the crash does
@@ -145,7 +147,7 @@ impl Director {
             }
         }
         if let Some(crash) = crash {
-            self.strike(crash, self.cluster.any_node()).await;
+            self.inject_at(crash, self.cluster.any_node()).await;
         }
         true
     }
@@ -154,9 +156,9 @@ impl Director {
     /// After the heal the leader changes, so that either side may get to decide.
     async fn create_on_both_sides(&mut self) -> bool {
         let one = self.cluster.any_node();
-        let others = self.cluster.members().into_iter().filter(|it| it.name() != one.name());
+        let others = self.cluster.nodes().into_iter().filter(|it| it.name() != one.name());
         let Some(other) = chance::pick(others) else { return false };
-        self.strike(Action::Isolate, one).await;
+        self.inject_at(Action::Isolate, one).await;
         sleep(chance::millis(0..6_000)).await;
         let name = self.tables.new_name();
         // Later changes are about other tables, so that the outcome lasts.
@@ -190,18 +192,18 @@ impl Director {
     }
 
     async fn command(&self, node: &'static Node, command: &str) -> Outcome<()> {
-        let outcome = client::ask(self.cluster, node, command).await.map(drop);
-        let answer = outcome.as_ref().map_or_else(|miss| miss.text(), |()| "OK");
-        tell_of(&[node], &format!("{command}: {answer:.100}"));
+        let outcome = client::call(self.cluster, node, command).await.map(drop);
+        let reply = outcome.as_ref().map_or_else(|error| error.text(), |()| "OK");
+        log_step_of(&[node], &format!("{command}: {reply:.100}"));
         outcome
     }
 
-    async fn create_strict(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+    async fn create_strict(&mut self, node: &'static Node, name: &str, table: &mut TrackedTable) {
         let number = table.number;
         let index = number.map(|number| format!(" INDEX {number}")).unwrap_or_default();
         let command = format!("TOMBOLO CREATE {name} CONSISTENCY strict{index}");
         let created = self.command(node, &command).await;
-        if created.as_ref().is_err_and(|miss| !miss.text().starts_with("ERR")) {
+        if created.as_ref().is_err_and(|error| !error.text().starts_with("ERR")) {
             self.tables.refused = Some((node, name.to_owned()));
         }
         if created.is_ok() {
@@ -210,14 +212,14 @@ impl Director {
             database.has_namesake.set(table.has_namesake);
             self.cluster.databases.borrow_mut().push(database);
             table.strict = Some(database);
-            table.due = ExpectedState::There;
+            table.expected = ExpectedState::There;
             table.changed = now();
         } else if !is_refused(&created) {
-            table.due = ExpectedState::Unknown;
+            table.expected = ExpectedState::Unknown;
         }
     }
 
-    async fn create_ordered(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+    async fn create_ordered(&mut self, node: &'static Node, name: &str, table: &mut TrackedTable) {
         table.strict.inspect(|database| database.has_namesake.set(true));
         let command = format!("TOMBOLO CREATE {name} CONSISTENCY ordered");
         let created = self.command(node, &command).await;
@@ -227,25 +229,25 @@ impl Director {
             && let Ok(mut client) = Client::connect(self.cluster, node).await
             && client.select(name).await.is_ok()
         {
-            let _ = client.ask("SET used 1").await;
+            let _ = client.call("SET used 1").await;
         }
     }
 
-    async fn alter(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+    async fn alter(&mut self, node: &'static Node, name: &str, table: &mut TrackedTable) {
         let limit = chance::within(1 << 30..1 << 31) | 1;
         let is_strict = self.is_strict_on(node, name).await;
         let altered = self.command(node, &format!("TOMBOLO ALTER {name} MAX_MEMORY {limit}")).await;
         if altered.is_ok() && is_strict {
             cover(Situation::StrictAltered);
-            table.due = ExpectedState::Limit(limit);
+            table.expected = ExpectedState::Limit(limit);
             table.changed = now();
         } else if !is_refused(&altered) {
-            table.due = ExpectedState::There;
+            table.expected = ExpectedState::There;
         }
     }
 
     /// Drops what the node shows under the name. That may be another table than the strict one.
-    async fn drop(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+    async fn drop(&mut self, node: &'static Node, name: &str, table: &mut TrackedTable) {
         let is_shown = self.is_strict_on(node, name).await;
         // A node on a side without a majority cannot learn of the strict table meanwhile. Learners
         // on its side may have taken the place of voters.
@@ -265,7 +267,7 @@ impl Director {
             let is_gone = dropped.is_ok()
                 && (is_shown && table.strict.is_some()
                     || !table.has_namesake && (is_shown || !name.starts_with("db")));
-            table.due = if is_gone { ExpectedState::Gone } else { ExpectedState::Unknown };
+            table.expected = if is_gone { ExpectedState::Gone } else { ExpectedState::Unknown };
             table.changed = now();
             table.strict = None;
             is_gone.then(|| cover(Situation::StrictDropped));
@@ -281,40 +283,40 @@ impl Director {
 
     /// Returns the nodes to which links lead from a node, also by way of others.
     fn side_of(&self, node: &'static Node) -> Vec<&'static Node> {
-        let members = self.cluster.members();
+        let nodes = self.cluster.nodes();
         let mut side = vec![node];
-        for _ in &members {
+        for _ in &nodes {
             let is_near = |one: &&Node| {
                 side.iter().any(|it| network::between(it.machine.ip, one.machine.ip).is_none())
             };
-            side = members.iter().copied().filter(is_near).collect();
+            side = nodes.iter().copied().filter(is_near).collect();
         }
         side
     }
 
     async fn is_strict_on(&self, node: &'static Node, name: &str) -> bool {
         let tables = listing(self.cluster, node).await.unwrap_or_default();
-        tables.get(name).is_some_and(|(declaration, _)| declaration.contains("strict"))
+        tables.get(name).is_some_and(|(config, _)| config.contains("strict"))
     }
 
     /// Checks the tables of a cluster that has converged.
     pub(super) async fn check_tables(&self) {
-        let Ok(tables) = listing(self.cluster, self.cluster.members()[0]).await else { return };
+        let Ok(tables) = listing(self.cluster, self.cluster.nodes()[0]).await else { return };
         for (name, table) in &self.tables.by_name {
-            let declaration = tables.get(name).map(|(declaration, _)| declaration);
-            let strict = declaration.filter(|it| it.contains("strict"));
+            let config = tables.get(name).map(|(config, _)| config);
+            let strict = config.filter(|it| it.contains("strict"));
             // A late `SELECT 7` creates an ordered `db7`.
             let may_merge = table.has_namesake || name.starts_with("db");
-            let holds = match table.due {
+            let holds = match table.expected {
                 ExpectedState::Unknown => true,
-                ExpectedState::Gone => strict.is_none() && (may_merge || declaration.is_none()),
+                ExpectedState::Gone => strict.is_none() && (may_merge || config.is_none()),
                 ExpectedState::There => strict.is_some(),
                 ExpectedState::Limit(limit) => {
                     strict.is_some_and(|it| it.contains(&limit.to_string()))
                 }
             };
             if !holds {
-                let text = format!("{name} is {declaration:?}, and should be {:?}", table.due);
+                let text = format!("{name} is {config:?}, and should be {:?}", table.expected);
                 fail(Promise::TablesStay, text);
             }
         }
@@ -323,11 +325,11 @@ impl Director {
     /// Backs a table up on one node, changes it, and restores it on another. Faults may last. If
     /// every step says OK, a third node must show the table as it was.
     pub(super) async fn restore(&mut self) -> bool {
-        let is_calm = self.faults.is_empty();
+        let is_fault_free = self.faults.is_empty();
         let restored = self.try_restore().await;
-        tell_of(&[], &format!("a backup is restored: {:.200}", format!("{restored:?}")));
+        log_step_of(&[], &format!("a backup is restored: {:.200}", format!("{restored:?}")));
         match restored {
-            Ok([saved, found]) if saved != found && is_calm => {
+            Ok([saved, found]) if saved != found && is_fault_free => {
                 fail(Promise::NothingLost, format!("the backup had {saved}, and {found} is back"))
             }
             restored => restored.is_ok(),
@@ -338,18 +340,20 @@ impl Director {
     async fn try_restore(&self) -> Outcome<[String; 2]> {
         let any = || self.cluster.any_node();
         let mut client = Client::connect(self.cluster, any()).await?;
-        client.ask(&format!("TOMBOLO CREATE archive CONSISTENCY strict INDEX {RESTORED}")).await?;
-        client.select(RESTORED).await?;
+        client
+            .call(&format!("TOMBOLO CREATE archive CONSISTENCY strict INDEX {RESTORED_DATABASE}"))
+            .await?;
+        client.select(RESTORED_DATABASE).await?;
         let read = async |client: &mut Client| {
-            let values = client.ask("MGET kept new").await?;
+            let values = client.call("MGET kept new").await?;
             Ok(format!("{:?}", values.elements().iter().map(text).collect::<Vec<_>>()))
         };
-        client.ask(&format!("SET kept {}", chance::any())).await?;
-        client.ask("DEL new").await?;
+        client.call(&format!("SET kept {}", chance::any())).await?;
+        client.call("DEL new").await?;
         let saved = read(&mut client).await?;
         let backup = "GET /api/v1/backup?table=archive";
         let backup = client::http(self.cluster, any(), backup, &[]).await?;
-        client.ask("MSET kept changed new added").await?;
+        client.call("MSET kept changed new added").await?;
         let restore = "POST /api/v1/restore?table=archive&exact=true";
         client::http(self.cluster, any(), restore, &backup).await?;
         Ok([saved, read(&mut client).await?])

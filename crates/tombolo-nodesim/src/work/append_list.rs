@@ -29,11 +29,11 @@ pub const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do redis.call('LLEN', KEY
 
 /// Number of commands after which a node treats a script as long, and runs it without the table's
 /// lock.
-pub const LONG: &str = "6000";
+pub const LONG_SCRIPT_COMMANDS: &str = "6000";
 
 /// The promise of a database for its reads.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Reads {
+pub enum ReadGuarantee {
     Linearizable,
     /// From this time on, a read sees every acknowledged write. It may see other writes too, which
     /// a later read on another node lacks.
@@ -41,7 +41,7 @@ pub enum Reads {
 }
 
 pub struct AppendList {
-    pub reads: Reads,
+    pub reads: ReadGuarantee,
     /// One list, or two that every request changes or reads together.
     keys: Vec<String>,
     known: RefCell<ListObservations>,
@@ -53,7 +53,7 @@ struct ListObservations {
     /// filled.
     filled: Vec<Rc<Evidence>>,
     /// The greatest length in the reply to a write.
-    answered: usize,
+    acked_length: usize,
     /// The value at each position, as far as a reply has shown it.
     values: BTreeMap<u64, (u64, Rc<Evidence>)>,
     /// The values that were sent and not refused. Values come from `next`, so each is also the
@@ -75,7 +75,7 @@ struct PendingRequest {
 }
 
 impl AppendList {
-    pub fn new(database: u64, lists: u8, reads: Reads) -> AppendList {
+    pub fn new(database: u64, lists: u8, reads: ReadGuarantee) -> AppendList {
         let keys = (0..lists).map(|list| format!("ledger:{database}:{lists}:{list}")).collect();
         AppendList { reads, keys, known: RefCell::default() }
     }
@@ -92,17 +92,19 @@ impl AppendList {
         }
     }
 
-    fn ask(&self, client: &Client, what: &str) -> PendingRequest {
+    fn start_request(&self, client: &Client, what: &str) -> PendingRequest {
         let text = format!("{what} on {} at {}", client.node.name(), at(now()));
         PendingRequest { floor: self.known.borrow().filled.len(), text }
     }
 
-    fn ask_to_read(&self, client: &Client, what: &str) -> PendingRequest {
-        let asked = self.ask(client, what);
+    fn start_read(&self, client: &Client, what: &str) -> PendingRequest {
+        let request = self.start_request(client, what);
         match self.reads {
-            Reads::Linearizable => asked,
-            Reads::Local(since) if now() < since => PendingRequest { floor: 0, ..asked },
-            Reads::Local(_) => PendingRequest { floor: self.known.borrow().answered, ..asked },
+            ReadGuarantee::Linearizable => request,
+            ReadGuarantee::Local(since) if now() < since => PendingRequest { floor: 0, ..request },
+            ReadGuarantee::Local(_) => {
+                PendingRequest { floor: self.known.borrow().acked_length, ..request }
+            }
         }
     }
 
@@ -122,9 +124,9 @@ impl AppendList {
     /// Reads all lists at one moment, and returns the first.
     async fn read(&self, database: &Database, client: &mut Client, batch: Batch) -> Outcome {
         if self.keys.len() == 1 {
-            return client.last_of(batch).await;
+            return client.call_last(batch).await;
         }
-        let replies = client.last_of(batch.into_transaction()).await?;
+        let replies = client.call_last(batch.into_transaction()).await?;
         self.same(database, &replies)
     }
 
@@ -141,23 +143,23 @@ impl AppendList {
     }
 
     pub async fn read_length(&self, database: &Database, client: &mut Client) -> Outcome<u64> {
-        let asked = self.ask_to_read(client, "LLEN");
+        let request = self.start_read(client, "LLEN");
         let length = number(&self.read(database, client, self.for_each_list("LLEN", &[])).await?);
-        self.shown(database, &asked, length, 0);
+        self.shown(database, &request, length, 0);
         Ok(length)
     }
 
     pub async fn read_all(&self, database: &Database, client: &mut Client) -> Outcome<()> {
-        let asked = self.ask_to_read(client, "LRANGE");
+        let request = self.start_read(client, "LRANGE");
         let list = self.read(database, client, self.for_each_list("LRANGE", &["0", "-1"])).await?;
         let values: Vec<u64> = list.elements().iter().map(number).collect();
-        let witness = self.shown(database, &asked, values.len() as u64, 0);
+        let evidence = self.shown(database, &request, values.len() as u64, 0);
         let mut seen = BTreeSet::new();
-        for (place, value) in (1..).zip(values) {
+        for (position, value) in (1..).zip(values) {
             if !seen.insert(value) {
-                database.broken(Promise::OneOrder, format!("{}: {value} twice", witness.text));
+                database.broken(Promise::OneOrder, format!("{}: {value} twice", evidence.text));
             }
-            self.placed(database, place, value, &witness);
+            self.placed(database, position, value, &evidence);
         }
         Ok(())
     }
@@ -167,66 +169,66 @@ impl AppendList {
             (0..chance::one_of([1, 1, 3, 12])).map(|_| self.new_value()).collect();
         let mut batch = Batch::default();
         values.iter().for_each(|value| batch.push(["RPUSH", &self.keys[0], &value.to_string()]));
-        let mut asked = self.ask(client, "RPUSH");
-        for (value, outcome) in values.into_iter().zip(client.each_of(batch).await) {
+        let mut request = self.start_request(client, "RPUSH");
+        for (value, outcome) in values.into_iter().zip(client.call_each(batch).await) {
             // The commands of one connection take effect in their order.
-            if let Some(length) = self.appended(database, &asked, value, outcome) {
-                asked.floor = length as usize;
+            if let Some(length) = self.appended(database, &request, value, outcome) {
+                request.floor = length as usize;
             }
         }
     }
 
     async fn append_in_transaction(&self, database: &Database, client: &mut Client) -> Option<u64> {
         let value = self.new_value();
-        let asked = self.ask(client, "RPUSH in MULTI");
+        let request = self.start_request(client, "RPUSH in MULTI");
         let batch = self.for_each_list("RPUSH", &[&value.to_string()]).into_transaction();
-        let outcome = client.last_of(batch).await.and_then(|it| self.same(database, &it));
-        self.appended(database, &asked, value, outcome)
+        let outcome = client.call_last(batch).await.and_then(|it| self.same(database, &it));
+        self.appended(database, &request, value, outcome)
     }
 
     async fn append_by_script(&self, database: &Database, client: &mut Client) {
         let value = self.new_value();
-        let asked = self.ask(client, "RPUSH in a script");
+        let request = self.start_request(client, "RPUSH in a script");
         let is_long = chance::percent(5);
         let [count, word] = [self.keys.len() as u64, value].map(|number| number.to_string());
-        let mut words = vec!["EVAL", SCRIPT, &count];
-        words.extend(self.keys.iter().map(String::as_str));
-        words.extend([word.as_str(), if is_long { LONG } else { "0" }]);
-        let outcome = client.last_of(Batch::of(words)).await;
+        let mut args = vec!["EVAL", SCRIPT, &count];
+        args.extend(self.keys.iter().map(String::as_str));
+        args.extend([word.as_str(), if is_long { LONG_SCRIPT_COMMANDS } else { "0" }]);
+        let outcome = client.call_last(Batch::of(args)).await;
         let outcome = outcome.and_then(|replies| self.same(database, &replies));
-        if self.appended(database, &asked, value, outcome).is_some() && is_long {
+        if self.appended(database, &request, value, outcome).is_some() && is_long {
             cover(Situation::LongScript);
         }
     }
 
     async fn append_if_unchanged(&self, database: &Database, client: &mut Client) {
         let key = &self.keys[0];
-        let asked = self.ask_to_read(client, "LLEN under WATCH");
-        if client.ask(&format!("WATCH {key}")).await.is_ok()
-            && let Ok(length) = client.ask(&format!("LLEN {key}")).await.map(|it| number(&it))
+        let request = self.start_read(client, "LLEN under WATCH");
+        if client.call(&format!("WATCH {key}")).await.is_ok()
+            && let Ok(length) = client.call(&format!("LLEN {key}")).await.map(|it| number(&it))
         {
-            let read = self.shown(database, &asked, length, 0);
+            let read = self.shown(database, &request, length, 0);
             let appended = self.append_in_transaction(database, client).await;
             if let Some(after) = appended.filter(|after| *after != length + 1) {
                 let text = format!("{}, but the RPUSH in its EXEC gave {after}", read.text);
                 database.broken(Promise::OneOrder, text);
             }
         }
-        let _ = client.ask("UNWATCH").await;
+        let _ = client.call("UNWATCH").await;
     }
 
     /// Checks the outcome of an append, and returns the new length if it has one.
     fn appended(
         &self,
         database: &Database,
-        asked: &PendingRequest,
+        request: &PendingRequest,
         value: u64,
         got: Outcome,
     ) -> Option<u64> {
         match got {
             Ok(length) => {
-                let witness = self.shown(database, asked, number(&length), 1);
-                self.placed(database, number(&length), value, &witness);
+                let evidence = self.shown(database, request, number(&length), 1);
+                self.placed(database, number(&length), value, &evidence);
                 return Some(number(&length));
             }
             Err(RequestError::Refused(why)) => {
@@ -234,7 +236,7 @@ impl AppendList {
                 known.sent.remove(&value);
                 if let Some((_, by)) = known.values.values().find(|(it, _)| *it == value) {
                     let text =
-                        format!("{} got {why:?}, but {} with its value", asked.text, by.text);
+                        format!("{} got {why:?}, but {} with its value", request.text, by.text);
                     database.broken(Promise::OneOrder, text);
                 }
             }
@@ -248,31 +250,32 @@ impl AppendList {
     fn shown(
         &self,
         database: &Database,
-        asked: &PendingRequest,
+        request: &PendingRequest,
         length: u64,
         added: u64,
     ) -> Rc<Evidence> {
-        let text = format!("{} gave length {length} at {}", asked.text, at(now()));
-        let witness = Rc::new(Evidence { moment: next(), text });
+        let text = format!("{} gave length {length} at {}", request.text, at(now()));
+        let evidence = Rc::new(Evidence { moment: next(), text });
         let mut known = self.known.borrow_mut();
-        if length < asked.floor as u64 + added {
-            let earlier = asked.floor.checked_sub(1).and_then(|place| known.filled.get(place));
+        if length < request.floor as u64 + added {
+            let earlier =
+                request.floor.checked_sub(1).and_then(|position| known.filled.get(position));
             let earlier = earlier.map_or("the list was empty", |earlier| &earlier.text);
-            database.broken(Promise::OneOrder, format!("{earlier}, and then {}", witness.text));
+            database.broken(Promise::OneOrder, format!("{earlier}, and then {}", evidence.text));
         }
         if added > 0 {
-            known.answered = known.answered.max(length as usize);
+            known.acked_length = known.acked_length.max(length as usize);
         }
         let longest = known.filled.len().max(length as usize);
-        known.filled.resize(longest, Rc::clone(&witness));
-        witness
+        known.filled.resize(longest, Rc::clone(&evidence));
+        evidence
     }
 
-    /// Checks a reply that shows `value` at the position `place`.
-    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Evidence>) {
+    /// Checks a reply that shows `value` at the position `position`.
+    fn placed(&self, database: &Database, position: u64, value: u64, evidence: &Rc<Evidence>) {
         let known = &mut *self.known.borrow_mut();
-        let (before, by) = known.values.entry(place).or_insert((value, Rc::clone(witness)));
-        let filled = &known.filled[place as usize - 1];
+        let (before, by) = known.values.entry(position).or_insert((value, Rc::clone(evidence)));
+        let filled = &known.filled[position as usize - 1];
         let wrong = if *before != value {
             format!("but {} with {before} there", by.text)
         } else if !known.sent.contains(&value) {
@@ -282,7 +285,7 @@ impl AppendList {
         } else {
             return;
         };
-        let text = format!("{} with {value} in place {place}, {wrong}", witness.text);
+        let text = format!("{} with {value} in place {position}, {wrong}", evidence.text);
         database.broken(Promise::OneOrder, text);
     }
 }

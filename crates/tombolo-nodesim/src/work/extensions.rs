@@ -40,7 +40,7 @@ redis.register_function('union', function(_, carts)
 end)";
 
 /// One run of an application.
-struct Run {
+struct ExtensionRun {
     cluster: &'static Cluster,
     /// The arguments of `TOMBOLO CREATE`, starting with the table's name.
     table: &'static str,
@@ -49,90 +49,91 @@ struct Run {
 
 /// The kinds of application.
 #[derive(Clone, Copy)]
-pub enum Program {
+pub enum Application {
     Presence,
     Cart,
     Draft,
 }
 
-impl Program {
-    pub const ALL: [Program; 3] = [Program::Presence, Program::Cart, Program::Draft];
+impl Application {
+    pub const ALL: [Application; 3] =
+        [Application::Presence, Application::Cart, Application::Draft];
 }
 
 /// Runs one instance of `program` after the other, until the run is over.
-pub async fn programs(cluster: &'static Cluster, program: Program) {
+pub async fn programs(cluster: &'static Cluster, program: Application) {
     // A jump of the clocks ends leases early.
     let takes_part = !cluster.plan.has_clock_jumps() && percent(40);
     let (rooms, write, find) = one_of(PRESENCE);
     let table = match program {
-        Program::Presence => rooms,
-        Program::Cart => {
+        Application::Presence => rooms,
+        Application::Cart => {
             one_of(["baskets POLICY lua(union)", "baskets POLICY lua(union) CONSISTENCY ordered"])
         }
-        Program::Draft => {
+        Application::Draft => {
             one_of(["drafts POLICY merge_only", "drafts POLICY merge_only CONSISTENCY ordered"])
         }
     };
     while takes_part && !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
         if cluster.healthy_since().is_some_and(|since| since <= now()) {
-            let run = Run { cluster, table, key: format!("user:{}", next()) };
+            let run = ExtensionRun { cluster, table, key: format!("user:{}", next()) };
             let _ = match program {
-                Program::Presence => run.be_present(write, find).await,
-                Program::Cart => run.shop().await,
-                Program::Draft => run.draft().await,
+                Application::Presence => run.run_presence(write, find).await,
+                Application::Cart => run.run_cart().await,
+                Application::Draft => run.draft().await,
             };
         }
     }
 }
 
-impl Run {
+impl ExtensionRun {
     /// Connects to a random node. With `begins`, creates the table first, because all nodes may
     /// have lost it.
     async fn client(&self, begins: bool) -> Outcome<Client> {
         let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         if begins {
-            client.last_of(Batch::of(["FUNCTION", "LOAD", "REPLACE", UNION])).await?;
-            client.ask(&format!("TOMBOLO CREATE {}", self.table)).await?;
+            client.call_last(Batch::of(["FUNCTION", "LOAD", "REPLACE", UNION])).await?;
+            client.call(&format!("TOMBOLO CREATE {}", self.table)).await?;
         }
         client.select(self.table.split(' ').next().unwrap_or_default()).await.map(|()| client)
     }
 
     /// Sends a command to a random node. Returns the reply, and the process that gave it.
-    async fn ask(&self, line: &str) -> Outcome<(Reply, Holder)> {
+    async fn call(&self, line: &str) -> Outcome<(Reply, Holder)> {
         let mut client = self.client(false).await?;
-        Ok((client.ask(&line.replace('?', &self.key)).await?, client.holder()))
+        Ok((client.call(&line.replace('?', &self.key)).await?, client.holder()))
     }
 
     /// Waits until earlier writes have reached all nodes, and sends a command to a random node.
     /// Returns `None` unless the cluster was healthy all that time.
-    async fn ask_if_healthy(&self, line: &str) -> Option<Reply> {
+    async fn call_if_healthy(&self, line: &str) -> Option<Reply> {
         let since = self.cluster.healthy_since().filter(|since| *since <= now())?;
         sleep(SLACK).await;
-        let (reply, _) = self.ask(line).await.ok()?;
+        let (reply, _) = self.call(line).await.ok()?;
         (self.cluster.healthy_since() == Some(since)).then_some(reply)
     }
 
-    async fn be_present(&self, write: &str, find: &str) -> Outcome<()> {
+    async fn run_presence(&self, write: &str, find: &str) -> Outcome<()> {
         let term = one_of([2, 3, 8]) * SLACK;
         let mut client = self.client(true).await?;
-        let id = client.ask(&format!("TOMBOLO LEASE GRANT {}", term.as_millis())).await?;
+        let id = client.call(&format!("TOMBOLO LEASE GRANT {}", term.as_millis())).await?;
         let id = text(&id);
-        client.ask(&format!("TOMBOLO WITH {id} {}", write.replace('?', &self.key))).await?;
+        client.call(&format!("TOMBOLO WITH {id} {}", write.replace('?', &self.key))).await?;
         let writer = client.holder();
         // A renewal without a reply may be executed up to the end of the term, and begin another.
         let mut terms = 1;
         for _ in 0..chance::within(0..20) {
             if percent(15) {
-                let _ = self.intrude(id, write).await;
+                let _ = self.try_as_other_user(id, write).await;
             }
             let sent = now();
-            let Ok((_, by)) = self.ask(&format!("TOMBOLO LEASE RENEW {id}")).await else {
+            let Ok((_, by)) = self.call(&format!("TOMBOLO LEASE RENEW {id}")).await else {
                 terms += 1;
                 sleep(chance::millis(0..500)).await;
                 continue;
             };
-            let Some(found) = self.ask_if_healthy(find).await else {
+            let Some(found) = self.call_if_healthy(find).await else {
                 sleep(chance::millis(0..1_500)).await;
                 continue;
             };
@@ -142,8 +143,8 @@ impl Run {
             }
         }
         if percent(40) {
-            let (revoked, by) = self.ask(&format!("TOMBOLO LEASE REVOKE {id}")).await?;
-            if let Some(found) = self.ask_if_healthy(find).await {
+            let (revoked, by) = self.call(&format!("TOMBOLO LEASE REVOKE {id}")).await?;
+            if let Some(found) = self.call_if_healthy(find).await {
                 let is_over = number(&revoked) == 1 && self.cluster.keeps(&by);
                 self.expect(!is_over || number(&found) == 0, "has outlasted a revocation");
             }
@@ -151,28 +152,28 @@ impl Run {
             sleep(terms * term + SLACK).await;
             // Try once more: a node that was frozen notices the end of the term only at its next
             // tick.
-            if number(&self.ask(find).await?.0) == 1 {
+            if number(&self.call(find).await?.0) == 1 {
                 sleep(SLACK).await;
-                self.expect(number(&self.ask(find).await?.0) == 0, "has outlasted its lease");
+                self.expect(number(&self.call(find).await?.0) == 0, "has outlasted its lease");
             }
         }
         Ok(())
     }
 
     /// Tries to use the lease as another user, who has all ACL permissions. That must fail.
-    async fn intrude(&self, id: &str, write: &str) -> Outcome<()> {
-        let mut stranger = self.client(false).await?;
+    async fn try_as_other_user(&self, id: &str, write: &str) -> Outcome<()> {
+        let mut other_user = self.client(false).await?;
         self.cluster.has_users.set(true);
-        stranger.ask("ACL SETUSER stranger on >secret ~* +@all").await?;
-        stranger.ask("AUTH stranger secret").await?;
+        other_user.call("ACL SETUSER stranger on >secret ~* +@all").await?;
+        other_user.call("AUTH stranger secret").await?;
         let with = format!("WITH {id} {}", write.replace('?', "stranger"));
         let tries = [format!("LEASE RENEW {id}"), format!("LEASE REVOKE {id}"), with];
         let line = chance::pick(tries).expect("there are three");
-        match stranger.ask(&format!("TOMBOLO {line}")).await {
+        match other_user.call(&format!("TOMBOLO {line}")).await {
             Ok(reply) if !line.contains("REVOKE") || number(&reply) == 1 => {
                 fail(Promise::LeaseOwnerOnly, format!("a stranger gets {reply:?} for {line}"))
             }
-            Err(miss) if !miss.text().starts_with("NOLEASE") => {}
+            Err(error) if !error.text().starts_with("NOLEASE") => {}
             _ => cover(Situation::OtherUserRefused),
         }
         Ok(())
@@ -187,12 +188,12 @@ impl Run {
 
     /// Adds items to a cart through random nodes. During a partition, each side appends to its own
     /// copy.
-    async fn shop(&self) -> Outcome<()> {
+    async fn run_cart(&self) -> Outcome<()> {
         self.client(true).await?;
         let mut items = Vec::new();
         for _ in 0..chance::within(5..40) {
             let item = next().to_string();
-            items.extend(self.ask(&format!("APPEND ? {item},")).await.map(|(_, by)| (item, by)));
+            items.extend(self.call(&format!("APPEND ? {item},")).await.map(|(_, by)| (item, by)));
             sleep(chance::millis(0..one_of([1, 1_000]))).await;
         }
         self.find_all(&items, "GET ?", |cart| items_in([text(cart)])).await;
@@ -202,7 +203,7 @@ impl Run {
     /// Lets two concurrent writers add items to a draft. Each replaces only the siblings that it
     /// has merged.
     async fn draft(&self) -> Outcome<()> {
-        self.client(true).await?.ask(&format!("SET {} ,", self.key)).await?;
+        self.client(true).await?.call(&format!("SET {} ,", self.key)).await?;
         let mut items = Vec::new();
         for _ in 0..chance::within(5..40) {
             let (one, other) = tokio::join!(self.revise(), self.revise());
@@ -215,12 +216,12 @@ impl Run {
 
     /// Returns the new item and its holder, unless the draft has changed meanwhile.
     async fn revise(&self) -> Outcome<Option<(String, Holder)>> {
-        let (siblings, _) = self.ask("TOMBOLO SIBLINGS ?").await?;
+        let (siblings, _) = self.call("TOMBOLO SIBLINGS ?").await?;
         let item = next().to_string();
         let merged = Vec::from_iter(items_in(fields(&siblings, "value").chain([&*item]))).join(",");
         let dots = Vec::from_iter(fields(&siblings, "dot")).join(" ");
         let line = format!("TOMBOLO RESOLVE drafts ? VALUE {merged} IF {dots}");
-        let (reply, by) = self.ask(&line).await?;
+        let (reply, by) = self.call(&line).await?;
         if text(&reply) != "OK" {
             cover(Situation::DraftOutdated);
             return Ok(None);
@@ -238,13 +239,13 @@ impl Run {
     ) {
         while !self.cluster.is_over.get() {
             sleep(SLACK).await;
-            let Some(found) = self.ask_if_healthy(line).await.map(|reply| read(&reply)) else {
+            let Some(found) = self.call_if_healthy(line).await.map(|reply| read(&reply)) else {
                 continue;
             };
             let is_lost =
                 |(item, by): &&(String, Holder)| !found.contains(item) && self.cluster.keeps(by);
             if let Some((item, by)) = items.iter().find(is_lost) {
-                let Run { key, table, .. } = self;
+                let ExtensionRun { key, table, .. } = self;
                 fail(Promise::NothingLost, format!("{key} in {table} lacks {item}, from {by}"));
             }
             return cover(Situation::CartChecked);

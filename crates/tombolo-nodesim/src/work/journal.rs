@@ -4,7 +4,7 @@
 //! twice, for example by a retry after a change of the leader. A number whose request was refused
 //! must not occur at all.
 
-use super::append_list::{LONG, SCRIPT};
+use super::append_list::{LONG_SCRIPT_COMMANDS, SCRIPT};
 use super::{Database, next};
 use crate::client::{Client, Outcome, RequestError, number};
 use crate::cluster::{Cluster, Holder};
@@ -22,12 +22,12 @@ impl Journal {
     /// Sends a pipeline of appends: as commands, as scripts, or in transactions.
     pub async fn append(&self, client: &mut Client) {
         let mut batch = Batch::default();
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         for _ in 0..one_of([1, 1, 2, 5]) {
             let value = next();
             let word = &value.to_string();
             match chance::within(0..30) {
-                0 => batch.push(["EVAL", SCRIPT, "1", "journal", word, LONG]),
+                0 => batch.push(["EVAL", SCRIPT, "1", "journal", word, LONG_SCRIPT_COMMANDS]),
                 1..8 => batch.push(["EVAL", SCRIPT, "1", "journal", word, "0"]),
                 8..16 => {
                     batch.push(["MULTI"]);
@@ -36,11 +36,11 @@ impl Journal {
                 }
                 _ => batch.push(["RPUSH", "journal", word]),
             }
-            places.push((value, batch.count() - 1));
+            positions.push((value, batch.count() - 1));
         }
-        let outcomes = client.each_of(batch).await;
-        for (value, place) in places {
-            self.0.borrow_mut().insert(value, outcomes[place].clone().map(|_| client.holder()));
+        let outcomes = client.call_each(batch).await;
+        for (value, position) in positions {
+            self.0.borrow_mut().insert(value, outcomes[position].clone().map(|_| client.holder()));
         }
     }
 
@@ -51,7 +51,7 @@ impl Journal {
         client: &mut Client,
     ) -> Outcome<()> {
         let mut there = BTreeSet::new();
-        for value in client.ask("LRANGE journal 0 -1").await?.elements().iter().map(number) {
+        for value in client.call("LRANGE journal 0 -1").await?.elements().iter().map(number) {
             if !there.insert(value) {
                 database.broken(Promise::AtMostOnce, format!("the journal has {value} twice"));
             }

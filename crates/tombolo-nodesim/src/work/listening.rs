@@ -46,33 +46,37 @@ pub async fn observers(cluster: &'static Cluster) {
 /// must agree with the events.
 async fn observe(cluster: &'static Cluster) -> Outcome<()> {
     let mut listener = Client::connect(cluster, cluster.any_node()).await?;
-    let mut asker = listener.to(listener.node).await?;
-    listener.ask("SUBSCRIBE __tombolo__:node").await?;
-    let mut before = members(&mut asker).await?;
-    let mut told: BTreeMap<_, _> = before.iter().map(|(name, it)| (name.clone(), it.0)).collect();
+    let mut status_client = listener.to(listener.node).await?;
+    listener.call("SUBSCRIBE __tombolo__:node").await?;
+    let mut before = node_states(&mut status_client).await?;
+    let mut is_up_by_events: BTreeMap<_, _> =
+        before.iter().map(|(name, it)| (name.clone(), it.0)).collect();
     while !cluster.is_over.get() {
-        let stretch = listener.process.stretch();
+        let run_token = listener.process.run_token();
         while let Some(message) = listener.pushed(ARRIVES_WITHIN / 2).await? {
             let (state, name) = text(&message.elements()[2]).split_once(' ').expect("two words");
-            told.insert(name.to_owned(), state == "up");
+            is_up_by_events.insert(name.to_owned(), state == "up");
             cover(Situation::NodeEventReceived);
         }
-        let after = members(&mut asker).await?;
-        let has_run = stretch.is_some() && stretch == listener.process.stretch();
+        let after = node_states(&mut status_client).await?;
+        let has_run = run_token.is_some() && run_token == listener.process.run_token();
         for (name, state) in after.iter().filter(|(name, it)| before.get(*name) == Some(it)) {
-            if has_run && state.0 != (told.get(name) == Some(&true)) {
+            if has_run && state.0 != (is_up_by_events.get(name) == Some(&true)) {
                 let node = listener.node.name();
                 fail(
                     Promise::NoMessageLost,
-                    format!("{node} has {name} as {state:?}, and told {told:?}"),
+                    format!("{node} has {name} as {state:?}, and told {is_up_by_events:?}"),
                 );
             }
         }
         let is_gone = |name: &String| !before.contains_key(name) && !after.contains_key(name);
-        if has_run && told.iter().any(|(name, is_up)| *is_up && is_gone(name)) {
+        if has_run && is_up_by_events.iter().any(|(name, is_up)| *is_up && is_gone(name)) {
             fail(
                 Promise::NoMessageLost,
-                format!("{} has {after:?}, and told {told:?}", asker.node.name()),
+                format!(
+                    "{} has {after:?}, and told {is_up_by_events:?}",
+                    status_client.node.name()
+                ),
             );
         }
         before = after;
@@ -81,11 +85,11 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
 }
 
 /// Returns for each node whether it is up, and since when it is so.
-async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> {
-    let status = client.ask("TOMBOLO STATUS").await?;
-    let members = field(&status, "nodes").elements().iter();
+async fn node_states(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> {
+    let status = client.call("TOMBOLO STATUS").await?;
+    let nodes = field(&status, "nodes").elements().iter();
     let state = |it| (text(field(it, "state")) == "up", number(field(it, "since")));
-    Ok(members.map(|it| (text(field(it, "name")).to_owned(), state(it))).collect())
+    Ok(nodes.map(|it| (text(field(it, "name")).to_owned(), state(it))).collect())
 }
 
 /// Subscribes while the cluster is healthy, and then publishes 1, 2, 3 and so on, through any
@@ -98,13 +102,13 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let channel = format!("news:{}", next());
     let mut subscriber = Client::connect(cluster, cluster.any_node()).await?;
     let mut publisher = subscriber.to_any_node().await?;
-    subscriber.ask(&format!("SUBSCRIBE {channel}")).await?;
+    subscriber.call(&format!("SUBSCRIBE {channel}")).await?;
     // The confirmation does not wait for other sites, so a publisher in another site first waits
     // until its node knows the subscription.
     let deadline = now() + ARRIVES_WITHIN;
     while publisher.node.site() != subscriber.node.site()
         && cluster.healthy_since() == since
-        && number(&publisher.ask(&format!("PUBSUB NUMSUB {channel}")).await?.elements()[1]) == 0
+        && number(&publisher.call(&format!("PUBSUB NUMSUB {channel}")).await?.elements()[1]) == 0
     {
         if now() > deadline && cluster.healthy_since() == since {
             let [near, far] = [subscriber.node.name(), publisher.node.name()];
@@ -116,10 +120,10 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
         return Ok(());
     }
     let mut published = 0;
-    let most = one_of([5, 50, 200]);
-    while published < most
+    let limit = one_of([5, 50, 200]);
+    while published < limit
         && !cluster.is_over.get()
-        && publisher.ask(&format!("PUBLISH {channel} {}", published + 1)).await.is_ok()
+        && publisher.call(&format!("PUBLISH {channel} {}", published + 1)).await.is_ok()
     {
         published += 1;
         cluster.pause(chance::millis(0..500)).await;
@@ -145,34 +149,34 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
 /// Reads a key with client-side tracking, and changes it through a random node. Once the reader's
 /// node shows the change, it must send an invalidation.
 async fn cache(cluster: &'static Cluster) -> Outcome<()> {
-    let mut told = Client::connect(cluster, cluster.any_node()).await?;
-    let mut reader = told.to(told.node).await?;
-    let mut witness = told.to(told.node).await?;
-    let mut writer = told.to_any_node().await?;
+    let mut listener = Client::connect(cluster, cluster.any_node()).await?;
+    let mut reader = listener.to(listener.node).await?;
+    let mut poller = listener.to(listener.node).await?;
+    let mut writer = listener.to_any_node().await?;
     let database = one_of([1, 2, 3]);
-    for client in [&mut reader, &mut witness, &mut writer] {
+    for client in [&mut reader, &mut poller, &mut writer] {
         client.select(database).await?;
     }
     let key = format!("cached:{}", next());
-    let id = number(&told.ask("CLIENT ID").await?);
-    told.ask("SUBSCRIBE __redis__:invalidate").await?;
-    reader.ask(&format!("CLIENT TRACKING ON REDIRECT {id}")).await?;
-    reader.ask(&format!("GET {key}")).await?;
-    writer.ask(&format!("SET {key} 1")).await?;
+    let id = number(&listener.call("CLIENT ID").await?);
+    listener.call("SUBSCRIBE __redis__:invalidate").await?;
+    reader.call(&format!("CLIENT TRACKING ON REDIRECT {id}")).await?;
+    reader.call(&format!("GET {key}")).await?;
+    writer.call(&format!("SET {key} 1")).await?;
     // The write may be lost with its node.
-    let given_up = now() + 3 * ARRIVES_WITHIN;
-    while number(&witness.ask(&format!("EXISTS {key}")).await?) == 0 {
-        if cluster.is_over.get() || now() > given_up {
+    let deadline = now() + 3 * ARRIVES_WITHIN;
+    while number(&poller.call(&format!("EXISTS {key}")).await?) == 0 {
+        if cluster.is_over.get() || now() > deadline {
             return Ok(());
         }
         sleep(Duration::from_secs(1)).await;
     }
-    let stretch = told.process.stretch();
-    if told.pushed(ARRIVES_WITHIN).await?.is_some() {
+    let run_token = listener.process.run_token();
+    if listener.pushed(ARRIVES_WITHIN).await?.is_some() {
         cover(Situation::Invalidated);
-    } else if stretch.is_some() && stretch == told.process.stretch() {
-        reader.ask("PING").await?;
-        let node = told.node.name();
+    } else if run_token.is_some() && run_token == listener.process.run_token() {
+        reader.call("PING").await?;
+        let node = listener.node.name();
         let text = format!("{node} has changed {key} of database {database}, and tells no cache");
         fail(Promise::NoMessageLost, text);
     }

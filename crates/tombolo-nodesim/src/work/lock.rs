@@ -17,15 +17,15 @@ use tombolo_world::now;
 pub const SCRIPT: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then \
     return redis.call('INCR', KEYS[2]) end";
 
-const LEASE: Duration = Duration::from_secs(8);
+const LOCK_TTL: Duration = Duration::from_secs(8);
 
 /// The part of the lock's TTL that may be lost because clocks differ, as far as `max-drift` allows.
-const DRIFT: Duration = Duration::from_secs(2);
+const MAX_DRIFT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
-pub struct Lock(RefCell<Vec<Holder>>);
+pub struct Lock(RefCell<Vec<LockOwner>>);
 
-struct Holder {
+struct LockOwner {
     token: u64,
     /// The logical time of the reply that granted the lock.
     got: u64,
@@ -39,33 +39,33 @@ impl Lock {
         let [lock, counter] = ["lock", "token"].map(|key| format!("{key}:{}", database.id));
         let me = next();
         let began = now();
-        let lease = LEASE.as_millis().to_string();
-        let words = ["EVAL", SCRIPT, "2", &lock, &counter, &me.to_string(), &lease];
-        match client.last_of(Batch::of(words)).await {
+        let lease = LOCK_TTL.as_millis().to_string();
+        let args = ["EVAL", SCRIPT, "2", &lock, &counter, &me.to_string(), &lease];
+        match client.call_last(Batch::of(args)).await {
             Ok(Reply::Bulk(None)) => return,
             Ok(token) => {
                 // A clock that jumps may end some leases early, but cannot reorder anything.
                 let is_timed = !cluster.plan.has_clock_jumps()
                     || database.is_strict() && cluster.keeps_strict_time();
-                let until = if is_timed { began + LEASE - DRIFT } else { began };
+                let until = if is_timed { began + LOCK_TTL - MAX_DRIFT } else { began };
                 let text = format!("{} gave the lock at {}", client.node.name(), at(now()));
                 let token = number(&token);
-                self.taken(database, me, Holder { token, got: next(), until, text });
+                self.taken(database, me, LockOwner { token, got: next(), until, text });
                 sleep(chance::millis(0..chance::one_of([100, 1_500]))).await;
                 let mut holders = self.0.borrow_mut();
                 holders.iter_mut().filter(|it| it.token == token).for_each(|it| it.until = now());
             }
             Err(_) => {}
         }
-        let _ = client.ask(&format!("DELEX {lock} IFEQ {me}")).await;
+        let _ = client.call(&format!("DELEX {lock} IFEQ {me}")).await;
     }
 
-    /// Checks a new owner of the lock, who sent its request at the logical time `asked`.
-    fn taken(&self, database: &Database, asked: u64, new: Holder) {
+    /// Checks a new owner of the lock, who sent its request at the logical time `sent_at`.
+    fn taken(&self, database: &Database, sent_at: u64, new: LockOwner) {
         cover(Situation::LockTaken);
         let mut holders = self.0.borrow_mut();
         for old in holders.iter() {
-            if old.token == new.token || old.got < asked && old.token > new.token {
+            if old.token == new.token || old.got < sent_at && old.token > new.token {
                 let tokens = format!("with the tokens {} and {}", old.token, new.token);
                 database.broken(
                     Promise::OneLockHolder,
@@ -88,13 +88,13 @@ pub async fn check_expiry(
     client: &mut Client,
     runs_from: Duration,
 ) -> Outcome<()> {
-    client.ask("SET lease 1 PX 100").await?;
+    client.call("SET lease 1 PX 100").await?;
     let set = now();
     loop {
         let began = now();
         sleep(Duration::from_millis(300)).await;
         let age = now() - set;
-        if number(&client.ask("EXISTS lease").await?) == 0 {
+        if number(&client.call("EXISTS lease").await?) == 0 {
             return Ok(());
         }
         if began >= runs_from {
@@ -109,8 +109,8 @@ pub async fn check_expiry(
 pub async fn check_absolute_expiry(client: &mut Client) -> Outcome<Option<String>> {
     let began = now();
     let ends = client.node.machine.wall().as_secs() + 60;
-    client.ask(&format!("SET lease 1 EXAT {ends}")).await?;
-    let left = number(&client.ask("TTL lease").await?) as i64;
-    let is_off = (left - 60).abs() > (2 * DRIFT + now() - began).as_secs() as i64;
+    client.call(&format!("SET lease 1 EXAT {ends}")).await?;
+    let left = number(&client.call("TTL lease").await?) as i64;
+    let is_off = (left - 60).abs() > (2 * MAX_DRIFT + now() - began).as_secs() as i64;
     Ok(is_off.then(|| format!("{} gives a lease of a minute {left} s", client.node.name())))
 }

@@ -17,10 +17,10 @@ use tombolo_world::chance;
 use tombolo_world::now;
 
 #[derive(Default)]
-pub struct Merging(RefCell<State>);
+pub struct MergingWorkload(RefCell<ExpectedContent>);
 
 #[derive(Default)]
-struct State {
+struct ExpectedContent {
     /// The members that were added, and that nobody has tried to remove.
     added: BTreeMap<u64, Vec<Holder>>,
     /// The members that a client has tried to remove, with the process that has acknowledged that.
@@ -31,8 +31,8 @@ struct State {
     tried: u64,
 }
 
-impl State {
-    fn hold(&mut self, member: u64, holder: Holder) {
+impl ExpectedContent {
+    fn add_holder(&mut self, member: u64, holder: Holder) {
         if !self.removed.contains_key(&member) {
             let holders = self.added.entry(member).or_default();
             if !holders.iter().any(|other| std::ptr::eq(other.process, holder.process)) {
@@ -42,7 +42,7 @@ impl State {
     }
 }
 
-impl Merging {
+impl MergingWorkload {
     pub async fn step(&self, database: &Database, cluster: &Cluster, client: &mut Client) {
         if cluster.healthy_since().is_some_and(|since| since <= now()) && chance::percent(50) {
             let _ = self.read_elsewhere(database, cluster, client).await;
@@ -51,9 +51,9 @@ impl Merging {
         match chance::within(0..12) {
             0..4 => {
                 let member = next();
-                if client.ask(&format!("SADD set {member}")).await.is_ok() {
-                    self.0.borrow_mut().hold(member, client.holder());
-                    let own = client.ask(&format!("SISMEMBER set {member}")).await;
+                if client.call(&format!("SADD set {member}")).await.is_ok() {
+                    self.0.borrow_mut().add_holder(member, client.holder());
+                    let own = client.call(&format!("SISMEMBER set {member}")).await;
                     if matches!(own, Ok(Reply::Integer(0)))
                         && self.0.borrow().added.contains_key(&member)
                     {
@@ -67,12 +67,12 @@ impl Merging {
                 let Some(member) = added else { return };
                 self.0.borrow_mut().added.remove(&member);
                 self.0.borrow_mut().removed.insert(member, None);
-                if let Ok(Reply::Integer(1)) = client.ask(&format!("SREM set {member}")).await {
+                if let Ok(Reply::Integer(1)) = client.call(&format!("SREM set {member}")).await {
                     self.0.borrow_mut().removed.insert(member, Some(client.holder()));
                 }
             }
             6..9 => {
-                let outcome = client.ask("INCR counter").await;
+                let outcome = client.call("INCR counter").await;
                 let mut state = self.0.borrow_mut();
                 state.tried += u64::from(!matches!(outcome, Err(RequestError::Refused(_))));
                 state.increments.extend(outcome.ok().map(|_| client.holder()));
@@ -80,20 +80,20 @@ impl Merging {
             9..11 => {
                 // In an eventual table, only the second command goes to the leader.
                 let key = format!("own:{}", next());
-                if client.ask(&format!("SET {key} 1")).await.is_ok()
-                    && let Ok(Reply::Bulk(None)) = client.ask(&format!("GETDEL {key}")).await
+                if client.call(&format!("SET {key} 1")).await.is_ok()
+                    && let Ok(Reply::Bulk(None)) = client.call(&format!("GETDEL {key}")).await
                 {
                     let text = format!("GETDEL {key} has overtaken its SET on {}", client.holder());
                     database.broken(Promise::OwnWrites, text);
                 }
             }
             _ => {
-                let Ok(members) = client.ask("SMEMBERS set").await else { return };
+                let Ok(members) = client.call("SMEMBERS set").await else { return };
                 let mut state = self.0.borrow_mut();
                 members
                     .elements()
                     .iter()
-                    .for_each(|member| state.hold(number(member), client.holder()));
+                    .for_each(|member| state.add_holder(number(member), client.holder()));
             }
         }
     }
@@ -110,8 +110,8 @@ impl Merging {
         reader.select(&database.selector).await?;
         for _ in 0..3 {
             let value = next();
-            writer.ask(&format!("SET fresh:{value} 1 EX 30")).await?;
-            let found = number(&reader.ask(&format!("EXISTS fresh:{value}")).await?);
+            writer.call(&format!("SET fresh:{value} 1 EX 30")).await?;
+            let found = number(&reader.call(&format!("EXISTS fresh:{value}")).await?);
             cover(Situation::ReadElsewhere);
             if found == 0 && cluster.healthy_since() == since {
                 let [writer, reader] = [writer.node.name(), reader.node.name()];
@@ -128,9 +128,9 @@ impl Merging {
         cluster: &Cluster,
         client: &mut Client,
     ) -> Outcome<()> {
-        let members = client.ask("SMEMBERS set").await?;
+        let members = client.call("SMEMBERS set").await?;
         let members: BTreeSet<u64> = members.elements().iter().map(number).collect();
-        let counter = client.ask("GET counter").await?;
+        let counter = client.call("GET counter").await?;
         let counter = if counter == Reply::Bulk(None) { 0 } else { number(&counter) };
         let node = client.node.name();
         let state = self.0.borrow();

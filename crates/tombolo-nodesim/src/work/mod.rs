@@ -24,10 +24,10 @@ use crate::client::{self, Client, Outcome, REPLY_TIMEOUT, RequestError, field, t
 use crate::cluster::{Cluster, Node};
 use crate::report::Promise;
 use crate::story;
-use append_list::{AppendList, Reads};
+use append_list::{AppendList, ReadGuarantee};
 use journal::Journal;
 use lock::Lock;
-use merging::Merging;
+use merging::MergingWorkload;
 use queue::Queue;
 use std::cell::Cell;
 use std::fmt::Display;
@@ -55,7 +55,7 @@ pub struct Database {
 #[expect(clippy::large_enum_variant, reason = "a run has few databases")]
 enum Content {
     OneOrder { append_lists: [AppendList; 2], lock: Lock, queue: Queue },
-    Merging(Merging, Journal),
+    Merging(MergingWorkload, Journal),
 }
 
 /// Returns a number that is greater than all earlier ones. It serves as a unique value, and as a
@@ -68,17 +68,17 @@ fn next() -> u64 {
 impl Database {
     pub fn new(number: Option<u8>, name: &str, is_strict: bool) -> &'static Database {
         let selector = number.map_or_else(|| name.to_owned(), |number| number.to_string());
-        Database::with(selector, name, is_strict.then_some(Reads::Linearizable))
+        Database::with(selector, name, is_strict.then_some(ReadGuarantee::Linearizable))
     }
 
     /// Returns fresh keys in this ordered database, which must behave as in a single Redis for as
     /// long as the cluster is healthy. `since` is the time from which writers wait for all nodes.
     pub fn as_one_redis(&self, since: Duration) -> &'static Database {
-        Database::with(self.selector.clone(), &self.name, Some(Reads::Local(since)))
+        Database::with(self.selector.clone(), &self.name, Some(ReadGuarantee::Local(since)))
     }
 
     /// `one_order` is `None` for a database that merges.
-    fn with(selector: String, name: &str, one_order: Option<Reads>) -> &'static Database {
+    fn with(selector: String, name: &str, one_order: Option<ReadGuarantee>) -> &'static Database {
         let id = next();
         let content = match one_order {
             Some(reads) => Content::OneOrder {
@@ -86,7 +86,7 @@ impl Database {
                 lock: Lock::default(),
                 queue: Queue::default(),
             },
-            None => Content::Merging(Merging::default(), Journal::default()),
+            None => Content::Merging(MergingWorkload::default(), Journal::default()),
         };
         Box::leak(Box::new(Database {
             selector,
@@ -111,7 +111,7 @@ impl Database {
     async fn select(&self, client: &mut Client) -> Option<()> {
         client.select(&self.selector).await.ok()?;
         if self.has_namesake.get() && self.selector == self.name {
-            let tables = client.ask("TOMBOLO TABLES").await.ok()?;
+            let tables = client.call("TOMBOLO TABLES").await.ok()?;
             let table = tables.elements().iter().find(|it| text(field(it, "name")) == self.name)?;
             text(field(table, "config")).contains("strict").then_some(())?;
             client.select(&self.selector).await.ok()?;
@@ -121,7 +121,7 @@ impl Database {
 
     pub fn is_strict(&self) -> bool {
         let Content::OneOrder { append_lists, .. } = &self.content else { return false };
-        matches!(append_lists[0].reads, Reads::Linearizable)
+        matches!(append_lists[0].reads, ReadGuarantee::Linearizable)
     }
 
     async fn step(&self, cluster: &Cluster, client: &mut Client) {
@@ -153,7 +153,7 @@ impl Database {
                 // directions.
                 let ahead = (2 * cluster.jumped.get()).min(Duration::from_secs(61));
                 let runs_from = match append_lists[0].reads {
-                    Reads::Local(since) if !ahead.is_zero() => since + ahead,
+                    ReadGuarantee::Local(since) if !ahead.is_zero() => since + ahead,
                     _ => Duration::ZERO,
                 };
                 lock::check_expiry(self, client, runs_from).await?;
@@ -171,27 +171,27 @@ impl Database {
 
 /// Runs one client until the run is over. It changes its node and its database now and then.
 pub async fn client(cluster: &'static Cluster) {
-    let asks_sentinels = cluster.plan.has_sentinels && percent(25);
+    let uses_sentinels = cluster.plan.has_sentinels && percent(25);
     let reply_timeout =
         one_of([REPLY_TIMEOUT, REPLY_TIMEOUT, Duration::from_secs(8), Duration::from_millis(300)]);
-    let thinks = one_of([100, 600, 600, 1_500]);
+    let max_pause_ms = one_of([100, 600, 600, 1_500]);
     while !cluster.is_over.get() {
         sleep(chance::millis(20..200)).await;
-        let mut node = chance::pick(cluster.members());
-        if let Some(sentinel) = node.filter(|_| asks_sentinels) {
+        let mut node = chance::pick(cluster.nodes());
+        if let Some(sentinel) = node.filter(|_| uses_sentinels) {
             node = client::master(cluster, sentinel).await;
         }
         let Some(node) = node else { continue };
         let Ok(mut client) = Client::connect(cluster, node).await else { continue };
         client.reply_timeout = reply_timeout;
         for _ in 0..one_of([1, 1, 3]) {
-            visit_a_database(cluster, &mut client, thinks).await;
+            visit_a_database(cluster, &mut client, max_pause_ms).await;
         }
     }
 }
 
-/// Sends some requests, with pauses of up to `thinks` milliseconds.
-async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks: u64) {
+/// Sends some requests, with pauses of up to `max_pause_ms` milliseconds.
+async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, max_pause_ms: u64) {
     // The preferred database and the newest get more clients.
     let mut databases = cluster.live_databases();
     let preferred = databases[usize::from(cluster.plan.prefers_merging)];
@@ -205,7 +205,7 @@ async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks
             break;
         }
         database.step(cluster, client).await;
-        cluster.pause(chance::millis(0..thinks)).await;
+        cluster.pause(chance::millis(0..max_pause_ms)).await;
         // Sometimes stay idle, so that the connection is used again after its node has long been
         // cut off or frozen.
         if percent(3) {
@@ -222,7 +222,7 @@ pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
     let Content::OneOrder { append_lists, .. } = &database.content else {
         unreachable!("it is strict")
     };
-    while node.is_member.get() {
+    while node.is_in_cluster.get() {
         if let Ok(mut client) = Client::connect(cluster, node).await
             && client.select(&database.selector).await.is_ok()
         {
@@ -239,12 +239,12 @@ pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
 pub async fn ballast(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         sleep(chance::millis(200..1_000)).await;
-        let Some(node) = chance::pick(cluster.members()) else { continue };
+        let Some(node) = chance::pick(cluster.nodes()) else { continue };
         let Ok(mut client) = Client::connect(cluster, node).await else { continue };
         let value = "x".repeat(chance::within(100_000..1_000_000) as usize);
         if client.select(1).await.is_ok() {
             let _writing = cluster.ballast.lock().await;
-            let _ = client.last_of(Batch::of(["SET", "ballast", &value])).await;
+            let _ = client.call_last(Batch::of(["SET", "ballast", &value])).await;
         }
     }
 }

@@ -86,8 +86,8 @@ impl Probe {
     async fn send(&mut self, command: &str) {
         let began = now();
         let mut first_error = None;
-        while let Err(miss) = self.attempt(command).await {
-            first_error.get_or_insert_with(|| format!(", after the error {:?}", miss.text()));
+        while let Err(error) = self.attempt(command).await {
+            first_error.get_or_insert_with(|| format!(", after the error {:?}", error.text()));
             if now() - began >= PROBE_TIMEOUT {
                 break;
             }
@@ -107,7 +107,7 @@ impl Probe {
                 client
             }
         };
-        client.ask(command).await?;
+        client.call(command).await?;
         self.client = Some(client);
         Ok(())
     }

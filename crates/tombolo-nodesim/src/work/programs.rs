@@ -17,7 +17,7 @@ use tombolo_world::now;
 
 /// Time within which all nodes apply a setting, or a blocked command gets its position in the wait
 /// queue.
-const SETTLES: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Commands on the key `?`, with their events. Each line needs a missing key.
 const WRITES: [(&str, &str); 7] = [
@@ -34,7 +34,7 @@ const WRITES: [(&str, &str); 7] = [
 const ENDS: [(&str, &str); 2] = [("DEL ?", "del"), ("PEXPIRE ? 500", "expire expired")];
 
 /// One run of an application.
-struct Run {
+struct ApplicationRun {
     cluster: &'static Cluster,
     healthy_since: Duration,
     /// The number of the strict or of the ordered database.
@@ -51,10 +51,10 @@ pub async fn programs(cluster: &'static Cluster) {
     while !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
         let Some(healthy_since) = cluster.healthy_since() else { continue };
-        let is_whole = is_checked && healthy_since <= now();
-        let run = Run {
+        let is_healthy = is_checked && healthy_since <= now();
+        let run = ApplicationRun {
             cluster,
-            healthy_since: if is_whole { healthy_since } else { Duration::MAX },
+            healthy_since: if is_healthy { healthy_since } else { Duration::MAX },
             database: one_of([1, 2]),
             key: format!("program:{}", next()),
         };
@@ -62,12 +62,12 @@ pub async fn programs(cluster: &'static Cluster) {
             0 | 1 if notifies => run.listen().await,
             0 | 2 => run.check_waiter_order().await,
             3 => run.add_floats().await,
-            _ => run.send_again(is_checked).await,
+            _ => run.repeat_xadd(is_checked).await,
         };
     }
 }
 
-impl Run {
+impl ApplicationRun {
     async fn client(&self) -> Outcome<Client> {
         let mut client = Client::connect(self.cluster, self.cluster.any_node()).await?;
         client.select(self.database).await.map(|()| client)
@@ -81,7 +81,7 @@ impl Run {
     /// time.
     fn expect(&self, found: &str, expected: &str, situation: Situation) {
         if self.is_undisturbed() && found != expected {
-            let Run { key, database, .. } = self;
+            let ApplicationRun { key, database, .. } = self;
             fail(
                 Promise::MatchesRedis,
                 format!("{key} of {database} has {found:?}, not {expected:?}"),
@@ -94,14 +94,14 @@ impl Run {
     /// the same keyspace events as from Redis.
     async fn listen(&self) -> Outcome<()> {
         let mut subscriber = self.client().await?;
-        subscriber.ask("CONFIG SET notify-keyspace-events KA").await?;
-        subscriber.ask(&format!("SUBSCRIBE __keyspace@{}__:{}", self.database, self.key)).await?;
-        sleep(SETTLES).await;
+        subscriber.call("CONFIG SET notify-keyspace-events KA").await?;
+        subscriber.call(&format!("SUBSCRIBE __keyspace@{}__:{}", self.database, self.key)).await?;
+        sleep(SETTLE_TIME).await;
         let mut expected = Vec::new();
         for (lines, events) in [one_of(WRITES), one_of(ENDS), one_of(WRITES), one_of(ENDS)] {
             let mut writer = self.client().await?;
             for line in lines.split(';') {
-                writer.ask(&line.replace('?', &self.key)).await?;
+                writer.call(&line.replace('?', &self.key)).await?;
             }
             if events.ends_with("expired") {
                 sleep(chance::millis(1_000..one_of([1_001, 4_000]))).await;
@@ -110,7 +110,7 @@ impl Run {
         }
         // Garbage collection frees the remains of the key meanwhile, which must cause no event.
         let mut found = Vec::new();
-        while let Some(message) = subscriber.pushed(2 * SETTLES).await? {
+        while let Some(message) = subscriber.pushed(2 * SETTLE_TIME).await? {
             found.push(text(&message.elements()[2]).to_owned());
         }
         self.expect(&found.join(" "), &expected.join(" "), Situation::EventsChecked);
@@ -123,10 +123,10 @@ impl Run {
         for _ in 0..3 {
             let mut worker = self.client().await?;
             let pop = format!("BLPOP {} 15", self.key);
-            workers.push(spawn_local(async move { worker.ask(&pop).await }));
-            sleep(SETTLES / 2).await;
+            workers.push(spawn_local(async move { worker.call(&pop).await }));
+            sleep(SETTLE_TIME / 2).await;
         }
-        self.client().await?.ask(&format!("RPUSH {} a b c", self.key)).await?;
+        self.client().await?.call(&format!("RPUSH {} a b c", self.key)).await?;
         let mut found = String::new();
         for worker in workers {
             let popped = worker.await.expect("a panic ends the run")?;
@@ -145,30 +145,30 @@ impl Run {
         let mut sum = 0.0;
         for _ in 0..8 {
             let by = chance::within(1..1_000) as f64 / one_of([10.0, 1_000.0, -7.0]);
-            let reply = self.client().await?.ask(&format!("ZINCRBY {} {by} a", self.key)).await?;
+            let reply = self.client().await?.call(&format!("ZINCRBY {} {by} a", self.key)).await?;
             sum += by;
             let found: f64 = text(&reply).parse().expect("a score is a number");
             self.expect(&found.to_string(), &sum.to_string(), Situation::FloatSumChecked);
         }
-        self.client().await?.ask(&format!("DEL {}", self.key)).await.map(drop)
+        self.client().await?.call(&format!("DEL {}", self.key)).await.map(drop)
     }
 
     /// Repeats one `XADD` with an idempotency id, through random nodes. A strict stream must add
     /// the entry at most once, whatever fails meanwhile.
-    async fn send_again(&self, is_checked: bool) -> Outcome<()> {
+    async fn repeat_xadd(&self, is_checked: bool) -> Outcome<()> {
         let add = format!("XADD {} IDMP producer message * a 1", self.key);
         // A stream remembers a message for 100 s.
         let began = now();
         for _ in 0..6 {
-            let _ = async { self.client().await?.ask(&add).await }.await;
+            let _ = async { self.client().await?.call(&add).await }.await;
             sleep(chance::millis(0..1_500)).await;
         }
         let mut client = self.client().await?;
-        let length = number(&client.ask(&format!("XLEN {}", self.key)).await?);
+        let length = number(&client.call(&format!("XLEN {}", self.key)).await?);
         let is_promised = is_checked && self.database == 1 || self.is_undisturbed();
         if is_promised && length > 1 && now() - began < Duration::from_secs(90) {
             fail(Promise::AtMostOnce, format!("{} has one message {length} times", self.key));
         }
-        client.ask(&format!("DEL {}", self.key)).await.map(drop)
+        client.call(&format!("DEL {}", self.key)).await.map(drop)
     }
 }

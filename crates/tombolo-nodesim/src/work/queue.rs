@@ -15,7 +15,7 @@ use tombolo_world::chance;
 use tombolo_world::now;
 
 /// Time for which the last worker blocks, and time within which a job must wake it.
-const BLOCKS: u64 = 20;
+const BLOCK_SECONDS: u64 = 20;
 const WAKES_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -33,20 +33,20 @@ impl Queue {
         let key = format!("jobs:{}", database.id);
         if chance::percent(50) {
             let job = next();
-            match client.ask(&format!("RPUSH {key} {job}")).await {
+            match client.call(&format!("RPUSH {key} {job}")).await {
                 Ok(_) => _ = self.acknowledged.borrow_mut().insert(job),
                 Err(RequestError::Refused(_)) => _ = self.refused.borrow_mut().insert(job),
                 Err(RequestError::Uncertain(_)) => {}
             }
             return;
         }
-        let asked = next();
+        let sent_at = next();
         // Block for less than the client's timeout. A pop without a reply would excuse a lost job.
         let blocks = (client.reply_timeout / 3).as_secs_f64().min(1.0);
-        match client.ask(&format!("BLPOP {key} {blocks}")).await {
+        match client.call(&format!("BLPOP {key} {blocks}")).await {
             Ok(reply) => {
                 let Some(job) = reply.elements().last().map(number) else { return };
-                (job > asked).then(|| cover(Situation::WaiterWoken));
+                (job > sent_at).then(|| cover(Situation::WaiterWoken));
                 let text = format!("{} gave it at {}", client.node.name(), at(now()));
                 if let Some(before) = self.delivered.borrow_mut().insert(job, text.clone()) {
                     database.broken(Promise::JobsOnce, format!("job {job}: {before}, and {text}"));
@@ -58,7 +58,7 @@ impl Queue {
     }
 
     pub async fn check_end(&self, database: &Database, client: &mut Client) -> Outcome<()> {
-        let list = client.ask(&format!("LRANGE jobs:{} 0 -1", database.id)).await?;
+        let list = client.call(&format!("LRANGE jobs:{} 0 -1", database.id)).await?;
         self.check_jobs(database, list.elements().iter().map(number));
         self.check_waking(database, client).await
     }
@@ -88,11 +88,11 @@ impl Queue {
         let mut second = worker.to(worker.node).await?;
         second.select(&database.selector).await?;
         let key = format!("last:{}", next());
-        let pop = format!("BLPOP {key} {BLOCKS}");
+        let pop = format!("BLPOP {key} {BLOCK_SECONDS}");
         let began = now();
-        let (one, other, pushed) = tokio::join!(worker.ask(&pop), second.ask(&pop), async {
+        let (one, other, pushed) = tokio::join!(worker.call(&pop), second.call(&pop), async {
             sleep(Duration::from_millis(200)).await;
-            producer.ask(&format!("RPUSH {key} 1 2")).await
+            producer.call(&format!("RPUSH {key} 1 2")).await
         });
         pushed?;
         if one?.elements().is_empty()

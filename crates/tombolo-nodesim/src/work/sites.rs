@@ -58,7 +58,7 @@ pub struct Site {
 
 impl Site {
     pub fn new(cluster: &Cluster, name: &'static str) -> &'static Site {
-        let nodes = cluster.members().into_iter().filter(|node| node.site() == name).collect();
+        let nodes = cluster.nodes().into_iter().filter(|node| node.site() == name).collect();
         let condition = RefCell::new(vec![(now(), SiteCondition::RemoteFault)]);
         let counted = RefCell::default();
         Box::leak(Box::new(Site { name, nodes, condition, counted, uncertain: Cell::new(0) }))
@@ -85,10 +85,10 @@ impl Site {
     pub async fn work(&self, cluster: &'static Cluster, round_trip: Duration) {
         while !cluster.is_over.get() {
             let began = now();
-            if let Err(miss) = self.visit(cluster, round_trip).await
+            if let Err(error) = self.visit(cluster, round_trip).await
                 && self.condition_since(began) > SiteCondition::LocalFault
             {
-                fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, miss.text()));
+                fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, error.text()));
             }
             sleep(chance::millis(10..200)).await;
         }
@@ -99,7 +99,7 @@ impl Site {
         let mut reader = self.connect(cluster).await?;
         for _ in 0..10 {
             let began = now();
-            let complaint = match chance::within(0..4) {
+            let wrong_result = match chance::within(0..4) {
                 0 => self.count(&mut writer, &mut reader).await?,
                 1 => self.watch(&mut writer).await?,
                 2 => self.write_and_read(&mut writer, &mut reader).await?,
@@ -107,12 +107,12 @@ impl Site {
                     let window = chance::within(0..4) as usize;
                     let [key, visitor] = [format!("window:{window}"), chance::any().to_string()];
                     let limit = Batch::of(["EVAL", LIMITERS[window % 2], "1", &key, &visitor]);
-                    writer.last_of(limit).await.map(|_| None)?
+                    writer.call_last(limit).await.map(|_| None)?
                 }
             };
             let condition = self.condition_since(began);
             let node = writer.node.name();
-            if let Some((_, text)) = complaint.filter(|(least, _)| condition >= *least) {
+            if let Some((_, text)) = wrong_result.filter(|(least, _)| condition >= *least) {
                 fail(Promise::SiteOrder, format!("since {}, {node} {text}", at(began)));
             }
             let limit = if condition == SiteCondition::NoFault {
@@ -130,15 +130,15 @@ impl Site {
 
     async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<WrongResult> {
         let began = now();
-        let count = writer.ask("INCR common").await.inspect_err(|miss| {
+        let count = writer.call("INCR common").await.inspect_err(|error| {
             self.uncertain
-                .update(|all| all + u64::from(matches!(miss, RequestError::Uncertain(_))));
+                .update(|all| all + u64::from(matches!(error, RequestError::Uncertain(_))));
         });
         let count = number(&count?);
         self.counted.borrow_mut().push((began, count));
         // After a cut, the leader gets the other sites' increments before its followers. So a lower
         // count is wrong only without faults.
-        let shown = reader.ask("GET common").await?;
+        let shown = reader.call("GET common").await?;
         let text = || format!("counts {count}, and {} shows {shown:?}", reader.node.name());
         Ok((shown == Reply::Bulk(None) || number(&shown) < count)
             .then(|| (SiteCondition::NoFault, text())))
@@ -147,11 +147,11 @@ impl Site {
     /// Changes a key that only this site writes, under WATCH.
     async fn watch(&self, client: &mut Client) -> Outcome<WrongResult> {
         let key = format!("watched:{}", self.name);
-        client.ask(&format!("WATCH {key}")).await?;
+        client.call(&format!("WATCH {key}")).await?;
         let mut batch = Batch::of(["MULTI"]);
         batch.push(["INCR", &key]);
         batch.push(["EXEC"]);
-        let is_aborted = client.last_of(batch).await?.elements().is_empty();
+        let is_aborted = client.call_last(batch).await?.elements().is_empty();
         Ok(is_aborted
             .then(|| (SiteCondition::RemoteFault, "aborts EXEC for another key".to_owned())))
     }
@@ -162,8 +162,8 @@ impl Site {
         reader: &mut Client,
     ) -> Outcome<WrongResult> {
         let value = chance::any().to_string();
-        writer.ask(&format!("SET own:{} {value}", self.name)).await?;
-        let shown = reader.ask(&format!("GET own:{}", self.name)).await?;
+        writer.call(&format!("SET own:{} {value}", self.name)).await?;
+        let shown = reader.call(&format!("GET own:{}", self.name)).await?;
         let text = format!("has set {value}, and {} shows {shown:?}", reader.node.name());
         Ok((shown != Reply::Bulk(Some(value))).then_some((SiteCondition::RemoteFault, text)))
     }

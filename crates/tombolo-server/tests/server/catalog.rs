@@ -423,7 +423,7 @@ fn slow_log() -> TempDir {
     set_disk(Health::Hanging);
     task::spawn_blocking(move || {
         task::sleep(Duration::from_secs(10));
-        set_disk(Health::Sound);
+        set_disk(Health::Healthy);
     });
     dir
 }

@@ -252,7 +252,7 @@ fn a_voter_that_has_only_logged_its_removal_does_not_recover_by_itself() {
     operator.send(format!("tombolo remove {follower}\r\n"));
     sleep(Duration::from_millis(200));
     fleet[leader].node.admin().cut(follower).unwrap();
-    set_disks(Health::Sound);
+    set_disks(Health::Healthy);
     assert_no_recovery_without(&mut fleet, leader);
 }
 

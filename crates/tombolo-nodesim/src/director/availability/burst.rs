@@ -6,7 +6,7 @@
 
 use super::super::seconds;
 use super::{EVENTUAL, ORDERED, STRICT, SceneRun, ZONAL};
-use super::{any_of, bulk_bytes, must_ask, probe_writes, thin_link};
+use super::{any_of, bulk_bytes, must_call, probe_writes, thin_link};
 use crate::client::{number, text};
 use crate::cluster::Node;
 use crate::report::{Promise, Situation};
@@ -31,7 +31,7 @@ impl SceneRun {
         if percent(50) {
             self.keep_lease(&mut probes, any_of(&near), any_of(&far)).await;
         }
-        probe_writes(&mut probes, &cluster.members(), &tables);
+        probe_writes(&mut probes, &cluster.nodes(), &tables);
         sleep(seconds(2)).await;
         let bytes = bulk_bytes(link);
         self.load(any_of(&near), &tables[0], bytes).await;
@@ -47,13 +47,13 @@ impl SceneRun {
         sleep(seconds(1)).await;
         let mut client = self.client(owner, "rooms").await;
         let grant = format!("TOMBOLO LEASE GRANT {}", LEASE_TERM.as_millis());
-        let lease = text(&must_ask(&mut client, &grant).await).to_owned();
-        must_ask(&mut client, &format!("TOMBOLO WITH {lease} SADD lobby ada")).await;
+        let lease = text(&must_call(&mut client, &grant).await).to_owned();
+        must_call(&mut client, &format!("TOMBOLO WITH {lease} SADD lobby ada")).await;
         probes.start(owner, "rooms", &[&format!("TOMBOLO LEASE RENEW {lease}")]);
         sleep(seconds(1)).await;
         let mut client = self.client(reader, "rooms").await;
         probes.repeat(async move || {
-            if number(&must_ask(&mut client, "SISMEMBER lobby ada").await) == 0 {
+            if number(&must_call(&mut client, "SISMEMBER lobby ada").await) == 0 {
                 let [owner, reader] = [owner.name(), reader.name()];
                 fail(Promise::Leases, format!("{reader} hides a record that {owner} renews"));
             }

@@ -20,10 +20,10 @@ mod subscribing;
 
 use super::{Director, seconds};
 use crate::client::{self, Client};
-use crate::cluster::{Node, names, tell_of};
+use crate::cluster::{Node, log_step_of, names};
 use crate::plan::Scene;
 use crate::report::Promise;
-use crate::story::{fail, tell};
+use crate::story::{fail, log_step};
 use crate::work::Database;
 use crate::work::probes::Probes;
 use rand::RngExt as _;
@@ -69,7 +69,7 @@ struct SceneRun {
 
 /// Plays a scene, and checks that the cluster converges afterwards. No node may have started yet.
 pub(super) async fn direct(director: Director, scene: Scene, is_control: bool) {
-    let all = addresses(&director.cluster.members());
+    let all = addresses(&director.cluster.nodes());
     bandwidth::limit(&all, &all, LOCAL_NETWORK);
     let mut run = SceneRun { director, is_control };
     match scene {
@@ -113,7 +113,7 @@ fn set_distance(near: &[&'static Node], far: &[&'static Node], delay: Duration) 
 
 /// Starts a probe of each table on each node.
 fn probe_writes(probes: &mut Probes, nodes: &[&'static Node], tables: &[String]) {
-    tell_of(nodes, &format!("clients write to {}, and must not wait", tables.join(" ")));
+    log_step_of(nodes, &format!("clients write to {}, and must not wait", tables.join(" ")));
     for node in nodes {
         tables.iter().for_each(|table| probes.start(node, table, &WRITES));
     }
@@ -123,13 +123,13 @@ impl SceneRun {
     /// Returns the nodes of a random site, and all other nodes.
     fn pick_site(&self) -> (Vec<&'static Node>, Vec<&'static Node>) {
         let site = self.director.cluster.any_node().site();
-        self.director.cluster.members().into_iter().partition(|node| node.site() == site)
+        self.director.cluster.nodes().into_iter().partition(|node| node.site() == site)
     }
 
     /// Makes all connections between two groups of nodes share one link.
     fn connect_by(&self, near: &[&'static Node], far: &[&'static Node], mut link: Capacity) {
         link.bytes_per_second *= if self.is_control { CONTROL_WIDENING } else { 1 };
-        tell(format_args!("{} | {}: {link:?}", names(near), names(far)));
+        log_step(format_args!("{} | {}: {link:?}", names(near), names(far)));
         set_distance(near, far, link.delay);
         bandwidth::limit(&addresses(near), &addresses(far), link);
     }
@@ -156,9 +156,9 @@ impl SceneRun {
     async fn create_through(&self, node: &'static Node, name: &str, arguments: &str) {
         let cluster = self.director.cluster;
         let create = format!("TOMBOLO CREATE {name} {arguments}");
-        while let Err(miss) = client::ask(cluster, node, &create).await {
+        while let Err(error) = client::call(cluster, node, &create).await {
             if now() > seconds(60) {
-                fail(Promise::MajorityServes, format!("{create}: {}", miss.text()));
+                fail(Promise::MajorityServes, format!("{create}: {}", error.text()));
             }
             sleep(Duration::from_millis(300)).await;
         }
@@ -166,10 +166,10 @@ impl SceneRun {
 
     /// Connects to a node that must serve the table.
     async fn client(&self, node: &'static Node, table: &str) -> Client {
-        self.director.client_of(node, table).await.unwrap_or_else(|miss| {
+        self.director.client_of(node, table).await.unwrap_or_else(|error| {
             fail(
                 Promise::MajorityServes,
-                format!("SELECT {table} on {}: {}", node.name(), miss.text()),
+                format!("SELECT {table} on {}: {}", node.name(), error.text()),
             )
         })
     }
@@ -179,26 +179,26 @@ impl SceneRun {
         let value_bytes = one_of([1_000, 4_000, 20_000]);
         let command = one_of(["MSET", "HSET"]);
         let what = format!("{command} writes {bytes} bytes to {table}, in values of {value_bytes}");
-        tell_of(&[node], &what);
+        log_step_of(&[node], &what);
         let mut client = self.client(node, table).await;
         let mut random = chance::fork();
         for _ in 0..bytes.div_ceil(2 * COMMAND_BYTES) {
             let mut batch = Batch::default();
             for _ in 0..2 {
                 let key = || format!("bulk:{:x}", chance::any()).into_bytes();
-                let mut words = vec![command.as_bytes().to_vec()];
-                words.extend((command == "HSET").then(key));
+                let mut args = vec![command.as_bytes().to_vec()];
+                args.extend((command == "HSET").then(key));
                 for _ in 0..COMMAND_BYTES / value_bytes {
                     let mut value = vec![0; value_bytes];
                     random.fill(&mut value[..]);
-                    words.extend([key(), value]);
+                    args.extend([key(), value]);
                 }
-                batch.push(&words);
+                batch.push(&args);
             }
-            if let Err(miss) = client.last_of(batch).await {
+            if let Err(error) = client.call_last(batch).await {
                 fail(
                     Promise::MajorityServes,
-                    format!("{command} on {}: {}", node.name(), miss.text()),
+                    format!("{command} on {}: {}", node.name(), error.text()),
                 );
             }
         }
@@ -210,16 +210,16 @@ impl SceneRun {
         // The nodes may not have noticed yet that they differ.
         sleep(seconds(2)).await;
         self.director.wait_until_serving().await;
-        tell("the cluster is healthy");
+        log_step("the cluster is healthy");
         sleep(seconds(2)).await;
     }
 }
 
 /// Sends a command that must not fail.
-async fn must_ask(client: &mut Client, command: &str) -> Reply {
+async fn must_call(client: &mut Client, command: &str) -> Reply {
     let node = client.node.name();
-    let reply = client.ask(command).await;
-    reply.unwrap_or_else(|miss| {
-        fail(Promise::MajorityServes, format!("{command} on {node}: {miss:?}"))
+    let reply = client.call(command).await;
+    reply.unwrap_or_else(|error| {
+        fail(Promise::MajorityServes, format!("{command} on {node}: {error:?}"))
     })
 }

@@ -7,7 +7,7 @@
 use super::super::faults::{end, split};
 use super::super::lifecycle::swap_disk;
 use super::super::seconds;
-use super::{ORDERED, STRICT, SceneRun, ZONAL, any_of, must_ask, probe_writes, set_distance};
+use super::{ORDERED, STRICT, SceneRun, ZONAL, any_of, must_call, probe_writes, set_distance};
 use crate::client::{self, MAX_WAIT, Outcome, RequestError, text};
 use crate::cluster::Node;
 use crate::report::{Action, Promise, Situation};
@@ -31,7 +31,7 @@ impl SceneRun {
         let kinds = one_of([&[ZONAL][..], &[ZONAL, ORDERED], &[ZONAL, STRICT]]);
         let tables = self.create_tables(kinds).await;
         let zonal = &tables[..1];
-        must_ask(&mut self.client(any_of(&site), &zonal[0]).await, "SET saved yes").await;
+        must_call(&mut self.client(any_of(&site), &zonal[0]).await, "SET saved yes").await;
         sleep(cluster.plan.snapshot_every + seconds(5)).await;
         let mut probes = Probes::new(cluster);
         probe_writes(&mut probes, &others, zonal);
@@ -58,11 +58,11 @@ impl SceneRun {
         self.director.repair(down).await;
         let started = now();
         for node in site {
-            while let Err(miss) = self.read_saved(node, table).await {
+            while let Err(error) = self.read_saved(node, table).await {
                 let waited = now() - started;
                 if waited > BOOTSTRAP_TIMEOUT + MAX_WAIT + POLL_INTERVAL {
                     let what = format!("{} does not serve {table} from its disk", node.name());
-                    let text = format!("{waited:.1?} after its start, {what}: {}", miss.text());
+                    let text = format!("{waited:.1?} after its start, {what}: {}", error.text());
                     fail(Promise::NoNeedlessWait, text);
                 }
                 sleep(POLL_INTERVAL).await;
@@ -75,12 +75,14 @@ impl SceneRun {
         let mut client = client::Client::connect(self.director.cluster, node).await?;
         client.reply_timeout = MAX_WAIT;
         client.select(table).await?;
-        let saved = client.ask("GET saved").await?;
+        let saved = client.call("GET saved").await?;
         if text(&saved) != "yes" {
             fail(Promise::NothingLost, format!("{} restarts with {saved:?}", node.name()));
         }
         let ready = client::http(self.director.cluster, node, "GET /ready", &[]).await;
-        ready.map(drop).map_err(|miss| RequestError::Refused(format!("/ready: {:?}", miss.text())))
+        ready
+            .map(drop)
+            .map_err(|error| RequestError::Refused(format!("/ready: {:?}", error.text())))
     }
 
     async fn restart_empty(&mut self, site: &[&'static Node]) {
@@ -96,7 +98,7 @@ impl SceneRun {
         while now() < ends {
             let node = any_of(site);
             let is_ready = client::http(cluster, node, "GET /ready", &[]).await.is_ok();
-            if is_ready || client::ask(cluster, node, "GET saved").await.is_ok() {
+            if is_ready || client::call(cluster, node, "GET saved").await.is_ok() {
                 let text = format!("{} is empty and cut off, and serves clients", node.name());
                 fail(Promise::NothingLost, text);
             }

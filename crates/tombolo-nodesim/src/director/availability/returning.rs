@@ -45,7 +45,7 @@ impl SceneRun {
         let absent = sides.minority[0];
         match one_of([Action::Isolate, Action::Isolate, Action::Stop, Action::LoseDisk]) {
             Action::LoseDisk => self.director.faults.push(swap_disk(absent, Action::Kill).await),
-            action => _ = self.director.strike(action, absent).await,
+            action => _ = self.director.inject_at(action, absent).await,
         }
         sleep(FAILOVER_TIME).await;
         let mut probes = Probes::new(self.director.cluster);
@@ -64,7 +64,7 @@ impl SceneRun {
         self.director.faults.extend(split(&sides.minority, &sides.majority));
         sleep(FAILOVER_TIME).await;
         let mut probes = Probes::new(cluster);
-        probe_writes(&mut probes, &cluster.members(), &sides.tables);
+        probe_writes(&mut probes, &cluster.nodes(), &sides.tables);
         self.load_side(&sides.majority, &sides).await;
         self.load_side(&sides.minority, &sides).await;
         self.merge(probes, &sides).await;
@@ -78,7 +78,7 @@ impl SceneRun {
     /// Chooses a minority of `size` nodes, gives each of them a thin link to each other node, and
     /// creates the tables.
     async fn prepare_sides(&mut self, size: usize) -> Sides {
-        let mut majority = self.director.cluster.members();
+        let mut majority = self.director.cluster.nodes();
         let mut minority = Vec::new();
         for _ in 0..size {
             let index = if percent(60) { 0 } else { chance::within(0..majority.len() as u64) };
@@ -172,7 +172,7 @@ async fn race_for_lock(
     let take = async |node| -> Outcome<bool> {
         let mut client = Client::connect(cluster, node).await?;
         client.select(table).await?;
-        Ok(text(&client.ask(&command).await?) == "OK")
+        Ok(text(&client.call(&command).await?) == "OK")
     };
     tokio::join!(take(nodes[0]), take(nodes[1])).into()
 }

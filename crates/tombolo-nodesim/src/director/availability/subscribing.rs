@@ -5,9 +5,9 @@
 //! subscription must be confirmed soon. With sites, "soon" is less than their round trip.
 
 use super::super::seconds;
-use super::{ORDERED, SceneRun, ZONAL, any_of, must_ask, probe_writes, set_distance};
+use super::{ORDERED, SceneRun, ZONAL, any_of, must_call, probe_writes, set_distance};
 use crate::client::{Client, number, text};
-use crate::cluster::{Node, tell_of};
+use crate::cluster::{Node, log_step_of};
 use crate::report::{Action, Promise, Situation};
 use crate::story::{cover, fail};
 use crate::work::probes::{Probes, check_wait};
@@ -36,13 +36,13 @@ impl SceneRun {
             (!has_sites).then(|| near.remove(chance::within(1..near.len() as u64) as usize));
         let tables = self.create_tables(&[if has_sites { ZONAL } else { ORDERED }]).await;
         let mut subscriber = self.client(any_of(&near), &tables[0]).await;
-        must_ask(&mut subscriber, "SUBSCRIBE news").await;
+        must_call(&mut subscriber, "SUBSCRIBE news").await;
         sleep(seconds(1)).await;
         let mut probes = Probes::new(cluster);
         probe_writes(&mut probes, &near, &tables);
         self.publish_times(&mut probes, any_of(&near), &tables[0]).await;
         if let Some(follower) = follower.filter(|_| !self.is_control) {
-            self.director.strike(Action::Freeze, follower).await;
+            self.director.inject_at(Action::Freeze, follower).await;
         }
         sleep(chance::millis(0..300)).await;
         let slowest = subscribe_repeatedly(&mut subscriber).await;
@@ -60,7 +60,7 @@ impl SceneRun {
         let mut publisher = self.client(node, table).await;
         probes.repeat(async move || {
             let began = now();
-            must_ask(&mut publisher, &format!("PUBLISH news {}", began.as_millis())).await;
+            must_call(&mut publisher, &format!("PUBLISH news {}", began.as_millis())).await;
             check_wait(began, || format!("PUBLISH on {}", node.name()));
         });
     }
@@ -71,7 +71,7 @@ impl SceneRun {
 async fn subscribe_repeatedly(subscriber: &mut Client) -> Duration {
     let node = subscriber.node.name();
     let interval = Duration::from_millis(one_of([30, 100, 1_000]));
-    tell_of(&[subscriber.node], &format!("a subscriber adds a channel every {interval:?}"));
+    log_step_of(&[subscriber.node], &format!("a subscriber adds a channel every {interval:?}"));
     let ends = now() + SUBSCRIBING_TIME;
     let mut next_subscription = now();
     let mut unconfirmed = VecDeque::new();
