@@ -1,6 +1,6 @@
 //! The steps of the model, as values.
 
-/// One step of the model. Each node is identified by its index, which the code calls its `place`.
+/// One step of the model. Each node is identified by its index, which the code calls its `node_index`.
 /// The index survives restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
@@ -32,30 +32,30 @@ pub enum Action {
         to: usize,
     },
     /// The responder of a sync processes one key.
-    Walk {
+    Scan {
         /// The node that responds to the sync.
         at: usize,
         /// The node that requested the sync.
-        asker: usize,
+        requester: usize,
         /// The key.
         key: u8,
     },
     /// The responder has processed all keys and sends the end of its response.
-    EndWalk {
+    EndScan {
         /// The node that responds to the sync.
         at: usize,
         /// The node that requested the sync.
-        asker: usize,
+        requester: usize,
     },
     /// The requester completes a sync, and advances its `seen`.
-    MoveSeen {
+    AdvanceSeen {
         /// The node that requested the sync.
         at: usize,
         /// The node that responded to the sync.
         from: usize,
     },
     /// A node starts a sync without a cause, as it may at any time.
-    Ask {
+    RequestSync {
         /// The node that requests the sync.
         at: usize,
         /// The node that is to respond to the sync.
@@ -64,9 +64,9 @@ pub enum Action {
     /// A sync is interrupted.
     Cut {
         /// The node that requested the sync.
-        asker: usize,
+        requester: usize,
         /// The node that responds to the sync.
-        answerer: usize,
+        responder: usize,
     },
     /// A send queue overflows, and its ops are dropped.
     Drop {
@@ -88,12 +88,12 @@ pub enum Action {
     /// A process crashes.
     Crash {
         /// Index of the node whose process crashes.
-        place: usize,
+        node_index: usize,
     },
     /// A process starts with empty memory.
     Restart {
         /// Index of the node that restarts.
-        place: usize,
+        node_index: usize,
     },
     /// A node gossips its version vector to another node. This is called a *report*.
     Report {

@@ -5,16 +5,16 @@ use std::fmt;
 use crate::action::{Action, Kind};
 use crate::bounds::{Bounds, Variant};
 use crate::dots::{Dot, process_name};
-use crate::state::{Asking, Message, PAIRS, PLACES, Record, State};
+use crate::state::{MAX_NODES, Message, PAIRS, Record, RequesterState, State};
 
 impl State {
     /// All steps that are possible in this state.
     #[must_use]
     pub fn actions(&self, bounds: &Bounds) -> Vec<Action> {
         let mut actions = Vec::with_capacity(32);
-        for at in self.places_up() {
+        for at in self.nodes_up() {
             self.writes(at, bounds, &mut actions);
-            for peer in (0..PLACES).filter(|peer| self.is_linked(at, *peer)) {
+            for peer in (0..MAX_NODES).filter(|peer| self.is_linked(at, *peer)) {
                 self.actions_on_link(at, peer, bounds, &mut actions);
             }
             if bounds.rules.is_lww() {
@@ -45,7 +45,7 @@ impl State {
                     actions.push(Action::Write { at, key, kind, fast: true });
                 }
             }
-            if bounds.rules.collapse && self.resolvable(at, key, &bounds.rules).is_some() {
+            if bounds.rules.resolves && self.resolvable(at, key, &bounds.rules).is_some() {
                 let kinds = kinds.into_iter();
                 actions.extend(kinds.map(|kind| Action::Resolve { at, key, kind }));
             }
@@ -64,8 +64,8 @@ impl State {
         }
         // A new process waits for its initial sync (rule "Joining a cluster"). One wrong variant
         // lets it write earlier, and so does the exception for a process that has met nobody.
-        let may_be_fresh =
-            bounds.rules.has(Variant::FreshProcessWrites) && node.met || bounds.alone && !node.met;
+        let may_be_fresh = bounds.rules.has(Variant::FreshProcessWrites) && node.has_linked
+            || bounds.alone && !node.has_linked;
         !node.fresh || may_be_fresh
     }
 
@@ -79,21 +79,23 @@ impl State {
         if self.left.drops > 0 && queue.iter().any(|message| matches!(message, Message::Op(_))) {
             actions.push(Action::Drop { from: at, to: peer });
         }
-        if let Some(walk) = node.walks[peer] {
+        if let Some(scan) = node.scans[peer] {
             // Offer every remaining key, because a store may be walked in any order.
-            let keys = (0..bounds.keys as u8).filter(|key| walk.keys_left >> key & 1 == 1);
-            actions.extend(keys.map(|key| Action::Walk { at, asker: peer, key }));
-            if walk.keys_left == 0 {
-                actions.push(Action::EndWalk { at, asker: peer });
+            let keys = (0..bounds.keys as u8).filter(|key| scan.keys_left >> key & 1 == 1);
+            actions.extend(keys.map(|key| Action::Scan { at, requester: peer, key }));
+            if scan.keys_left == 0 {
+                actions.push(Action::EndScan { at, requester: peer });
             }
         }
-        match node.asking[peer] {
-            Asking::Idle if self.left.asks > 0 => actions.push(Action::Ask { at, peer }),
-            Asking::Finishing(_) => actions.push(Action::MoveSeen { at, from: peer }),
+        match node.syncs[peer] {
+            RequesterState::Idle if self.left.sync_requests > 0 => {
+                actions.push(Action::RequestSync { at, peer })
+            }
+            RequesterState::Finishing(_) => actions.push(Action::AdvanceSeen { at, from: peer }),
             _ => {}
         }
-        if self.left.cuts > 0 && node.asking[peer] != Asking::Idle {
-            actions.push(Action::Cut { asker: at, answerer: peer });
+        if self.left.cuts > 0 && node.syncs[peer] != RequesterState::Idle {
+            actions.push(Action::Cut { requester: at, responder: peer });
         }
         // Skip a report without new information, which would lead to no new state.
         if self.has_news(at, peer, &bounds.rules) {
@@ -106,19 +108,19 @@ impl State {
             if self.linked[pair] && self.left.breaks > 0 {
                 actions.push(Action::Break { pair });
             }
-            let up = |place: usize| self.nodes[place].process.is_some();
+            let up = |node_index: usize| self.nodes[node_index].process.is_some();
             if !self.linked[pair] && self.left.links > 0 && up(one) && up(other) {
                 actions.push(Action::Link { pair });
             }
         }
-        for place in 0..bounds.nodes {
-            let up = self.nodes[place].process.is_some();
+        for node_index in 0..bounds.nodes {
+            let up = self.nodes[node_index].process.is_some();
             // Never crash the last process, because nothing would be left to check.
-            if up && self.left.crashes > 0 && self.places_up().count() > 1 {
-                actions.push(Action::Crash { place });
+            if up && self.left.crashes > 0 && self.nodes_up().count() > 1 {
+                actions.push(Action::Crash { node_index });
             }
             if !up && self.left.restarts > 0 {
-                actions.push(Action::Restart { place });
+                actions.push(Action::Restart { node_index });
             }
         }
     }
@@ -143,20 +145,20 @@ impl State {
             Action::Resolve { at, key, kind } => {
                 self.charge(kind);
                 let record = self.new_record(at, key, kind, false, bounds);
-                self.write(at, Record { marked: true, ..record }, rules);
+                self.write(at, Record { is_resolution: true, ..record }, rules);
             }
             Action::Deliver { from, to } => self.deliver(from, to, bounds.keys, rules),
-            Action::Walk { at, asker, key } => self.walk(at, asker, key, rules),
-            Action::EndWalk { at, asker } => self.end_walk(at, asker, rules),
-            Action::MoveSeen { at, from } => self.move_seen(at, from, rules),
-            Action::Ask { at, peer } => {
+            Action::Scan { at, requester, key } => self.scan(at, requester, key, rules),
+            Action::EndScan { at, requester } => self.end_scan(at, requester, rules),
+            Action::AdvanceSeen { at, from } => self.advance_seen(at, from, rules),
+            Action::RequestSync { at, peer } => {
                 // Saturate, because the final heal takes this step even with an empty budget.
-                self.left.asks = self.left.asks.saturating_sub(1);
-                self.ask(at, peer, rules);
+                self.left.sync_requests = self.left.sync_requests.saturating_sub(1);
+                self.request_sync(at, peer, rules);
             }
-            Action::Cut { asker, answerer } => {
+            Action::Cut { requester, responder } => {
                 self.left.cuts -= 1;
-                self.cut(asker, answerer);
+                self.cut(requester, responder);
             }
             Action::Drop { from, to } => {
                 self.left.drops -= 1;
@@ -173,13 +175,13 @@ impl State {
                 self.left.breaks -= 1;
                 self.unlink(pair);
             }
-            Action::Crash { place } => {
+            Action::Crash { node_index } => {
                 self.left.crashes -= 1;
-                self.crash(place);
+                self.crash(node_index);
             }
-            Action::Restart { place } => {
+            Action::Restart { node_index } => {
                 self.left.restarts -= 1;
-                self.restart(place);
+                self.restart(node_index);
             }
             Action::Report { from, to } => self.report(from, to, rules),
             Action::DropTombstone { at, index } => self.drop_tombstone(at, index),
@@ -200,22 +202,22 @@ impl State {
 
     fn new_record(&self, at: usize, key: u8, kind: Kind, fast: bool, bounds: &Bounds) -> Record {
         let node = &self.nodes[at];
-        let highest = self.ledger.iter().map(|record| record.stamp).max().unwrap_or(0);
+        let highest = self.writes.iter().map(|record| record.timestamp).max().unwrap_or(0);
         // A fast clock skips one timestamp, which leaves room for a later write with a slower
         // clock.
-        let stamp = if fast { highest + 2 } else { node.clock + 1 };
+        let timestamp = if fast { highest + 2 } else { node.clock + 1 };
         // Timestamps matter only under last-writer-wins. Elsewhere they would only make equal
         // states look different.
-        let stamp = if bounds.rules.is_lww() { stamp } else { 0 };
-        Record { kind, key, stamp, alone: node.fresh && !node.met, ..Record::default() }
+        let timestamp = if bounds.rules.is_lww() { timestamp } else { 0 };
+        Record { kind, key, timestamp, alone: node.fresh && !node.has_linked, ..Record::default() }
     }
 
     /// Name of the process that runs as a node, or the node's index if the node is down.
     #[must_use]
-    pub fn name(&self, place: usize) -> String {
-        match self.nodes[place].process {
+    pub fn name(&self, node_index: usize) -> String {
+        match self.nodes[node_index].process {
             Some(process) => process_name(usize::from(process)).to_string(),
-            None => format!("place {place}"),
+            None => format!("place {node_index}"),
         }
     }
 
@@ -234,25 +236,27 @@ struct Description<'a> {
 
 impl fmt::Display for Description<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |place| self.state.name(place);
+        let name = |node_index| self.state.name(node_index);
         match self.action {
             Action::Write { at, .. } | Action::Resolve { at, .. } => self.write(at, out),
             Action::Deliver { from, to } => {
                 let message = self.state.queues[from][to][0];
                 write!(out, "{} receives from {}: {message}", name(to), name(from))
             }
-            Action::Walk { at, asker, key } => {
-                write!(out, "{} walks key {key} for {}", name(at), name(asker))
+            Action::Scan { at, requester, key } => {
+                write!(out, "{} walks key {key} for {}", name(at), name(requester))
             }
-            Action::EndWalk { at, asker } => {
-                write!(out, "{} ends its answer to {}", name(at), name(asker))
+            Action::EndScan { at, requester } => {
+                write!(out, "{} ends its answer to {}", name(at), name(requester))
             }
-            Action::MoveSeen { at, from } => {
+            Action::AdvanceSeen { at, from } => {
                 write!(out, "{} moves `seen`, as the sync from {} ends", name(at), name(from))
             }
-            Action::Ask { at, peer } => write!(out, "{} asks {} for a sync", name(at), name(peer)),
-            Action::Cut { asker, answerer } => {
-                write!(out, "the sync of {} from {} is cut off", name(asker), name(answerer))
+            Action::RequestSync { at, peer } => {
+                write!(out, "{} asks {} for a sync", name(at), name(peer))
+            }
+            Action::Cut { requester, responder } => {
+                write!(out, "the sync of {} from {} is cut off", name(requester), name(responder))
             }
             Action::Drop { from, to } => {
                 write!(out, "the ops on their way from {} to {} are dropped", name(from), name(to))
@@ -265,10 +269,10 @@ impl fmt::Display for Description<'_> {
                 let (one, other) = PAIRS[pair];
                 write!(out, "the link of {} and {} breaks", name(one), name(other))
             }
-            Action::Crash { place } => write!(out, "{} dies", name(place)),
-            Action::Restart { place } => {
+            Action::Crash { node_index } => write!(out, "{} dies", name(node_index)),
+            Action::Restart { node_index } => {
                 let process = process_name(usize::from(self.state.processes));
-                write!(out, "{process} starts at place {place} with empty memory")
+                write!(out, "{process} starts at place {node_index} with empty memory")
             }
             Action::Report { from, to } => write!(out, "{} reports to {}", name(from), name(to)),
             Action::DropTombstone { at, .. } => {
@@ -286,11 +290,15 @@ impl Description<'_> {
         let Some(dot) = written.into_iter().next() else { return Ok(()) };
         let record = after.record(dot);
         let what = if record.kind == Kind::Delete { "deletes" } else { "writes" };
-        let marked = if record.marked { " as the outcome of a conflict" } else { "" };
+        let suffix = if record.is_resolution { " as the outcome of a conflict" } else { "" };
         let name = self.state.name(at);
         let key = record.key;
-        write!(out, "{name} {what} key {key}{marked}: {dot}, replaces {}", record.replaces)?;
-        if self.bounds.rules.is_lww() { write!(out, ", stamp {}", record.stamp) } else { Ok(()) }
+        write!(out, "{name} {what} key {key}{suffix}: {dot}, replaces {}", record.replaces)?;
+        if self.bounds.rules.is_lww() {
+            write!(out, ", stamp {}", record.timestamp)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -299,15 +307,17 @@ impl fmt::Display for Message {
         match self {
             Self::Op(dot) => write!(out, "op {dot}"),
             Self::Resume => write!(out, "ops were dropped"),
-            Self::Ask { seen, live } => write!(out, "Ask, seen {seen}, live above it {live}"),
+            Self::RequestSync { seen, live } => {
+                write!(out, "Ask, seen {seen}, live above it {live}")
+            }
             Self::Begin { seen, clock } => write!(out, "Begin, seen {seen}, clock {clock}"),
             Self::Chunk { key, now, list, entries } => {
                 write!(out, "key {key} holds {list}, with entries {entries}, seen now {now}")
             }
-            Self::Done(answer) => write!(
+            Self::Done(end) => write!(
                 out,
                 "Done, seen {}, live {}, removed ahead {}",
-                answer.seen, answer.alive, answer.removed_ahead
+                end.seen, end.alive, end.pending_removals
             ),
         }
     }

@@ -21,12 +21,12 @@ pub enum Variant {
     /// A sync response claims the responder's `seen` at its end instead of at its beginning.
     SeenReadAtTheEnd,
     /// A sync response omits the entries that are newer than the `seen` at its beginning.
-    NothingNewerThanCaptured,
+    NothingNewerThanBegin,
     /// A sync response does not contain the pending removals.
-    AnswerWithoutRemovedAhead,
+    ResponseWithoutPendingRemovals,
     /// The responder names the dead dots among the requester's live dots, instead of sending its
     /// own live dots.
-    DeadFromAskersList,
+    DeadFromRequestersList,
     /// The requester's `seen` advances when the response begins, not when it ends.
     SeenMovesFirst,
     /// If the end of a sync is applied in steps, the removals are not computed again before `seen`
@@ -39,7 +39,7 @@ pub enum Variant {
     /// rule had this mistake.
     TombstonesRemoved,
     /// A dot that is replaced before it arrives is not remembered as a pending removal.
-    NothingRemovedAhead,
+    NoPendingRemovals,
     /// A dot is stable once the linked peers, rather than all nodes, have seen it.
     LinkedPeersOnly,
     /// A reported version vector counts for stability at once, even if the receiver's own `seen`
@@ -48,13 +48,13 @@ pub enum Variant {
     /// A report that contains less than a pending one is discarded as outdated.
     WaitingReportHidesOthers,
     /// A report does not name the nodes that its sender knows.
-    ReportsWithoutMembers,
+    ReportsWithoutMembership,
     /// A new process with a peer writes before its initial sync.
     FreshProcessWrites,
     /// Siblings are resolved before they are stable.
-    UnstableCollapse,
+    ResolvedBeforeStable,
     /// Siblings are resolved once the linked peers, rather than all nodes, have seen them.
-    CollapseByLinkedPeers,
+    ResolvedByLinkedPeers,
     /// The entries of a superseded incarnation are removed, but accepted when they arrive later.
     SupersededPutAgain,
 }
@@ -65,7 +65,7 @@ pub struct Rules {
     /// Family of the table.
     pub family: Family,
     /// True if stable siblings may be resolved (rule "Siblings").
-    pub collapse: bool,
+    pub resolves: bool,
     /// True if entries whose origin is not linked are hidden (rule "Hidden owners").
     pub hide: bool,
     /// True if the end of a sync is applied in two steps: first the removals, and then `seen`.
@@ -91,7 +91,7 @@ impl Rules {
     /// left out.
     #[must_use]
     pub fn uses_stability(&self) -> bool {
-        self.is_lww() || self.collapse
+        self.is_lww() || self.resolves
     }
 }
 
@@ -112,7 +112,7 @@ pub struct Budget {
     /// Number of syncs that may be interrupted while the link stays up.
     pub cuts: u8,
     /// Number of syncs that nodes may start spontaneously.
-    pub asks: u8,
+    pub sync_requests: u8,
     /// Number of processes that may crash.
     pub crashes: u8,
     /// Number of crashed nodes that may restart.
@@ -121,7 +121,7 @@ pub struct Budget {
 
 impl Budget {
     /// An unlimited budget, for the prelude of an exploration.
-    pub(crate) const PLENTY: Self = Self {
+    pub(crate) const UNLIMITED: Self = Self {
         // No prelude and no final heal takes this many steps.
         operations: u8::MAX,
         deletes: u8::MAX,
@@ -129,7 +129,7 @@ impl Budget {
         links: u8::MAX,
         drops: u8::MAX,
         cuts: u8::MAX,
-        asks: u8::MAX,
+        sync_requests: u8::MAX,
         crashes: u8::MAX,
         restarts: u8::MAX,
     };
@@ -149,9 +149,9 @@ pub struct Bounds {
     /// Limits on the number of events of each kind.
     pub budget: Budget,
     /// Pairs of nodes without a link at the beginning: A and B, A and C, B and C.
-    pub parted: [bool; 3],
+    pub unlinked: [bool; 3],
     /// True if nodes only know their linked peers at the beginning.
-    pub strangers: bool,
+    pub knows_only_peers: bool,
     /// Fixed steps before the exploration, which let the search start in a state beyond its own
     /// budget.
     pub prelude: &'static [Action],
@@ -180,7 +180,7 @@ impl Bounds {
             (budget.links, "links"),
             (budget.drops, "dropped queues"),
             (budget.cuts, "cut syncs"),
-            (budget.asks, "syncs started"),
+            (budget.sync_requests, "syncs started"),
             (budget.crashes, "crashes"),
             (budget.restarts, "restarts"),
         ];
@@ -188,8 +188,8 @@ impl Bounds {
         words.extend(counts.map(|(count, what)| format!("{count} {what}")));
         let flags = [
             (!self.prelude.is_empty(), "behind a prelude"),
-            (self.parted.contains(&true), "some parted"),
-            (self.strangers, "strangers"),
+            (self.unlinked.contains(&true), "some parted"),
+            (self.knows_only_peers, "strangers"),
             (self.fast_clocks, "any clocks"),
             (self.alone, "writes alone"),
             (self.rules.done_in_steps, "end of a sync in steps"),

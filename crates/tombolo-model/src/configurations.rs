@@ -6,13 +6,13 @@ use crate::bounds::{Bounds, Budget, Family, Rules, Variant};
 
 const SIBLING: Rules = Rules {
     family: Family::Sibling,
-    collapse: false,
+    resolves: false,
     hide: false,
     done_in_steps: false,
     wrong: None,
 };
 const IN_STEPS: Rules = Rules { done_in_steps: true, ..SIBLING };
-const COLLAPSE: Rules = Rules { collapse: true, ..SIBLING };
+const RESOLVING: Rules = Rules { resolves: true, ..SIBLING };
 const HIDE: Rules = Rules { hide: true, ..SIBLING };
 const LWW: Rules = Rules { family: Family::LastWriterWins, ..SIBLING };
 const LWW_IN_STEPS: Rules = Rules { done_in_steps: true, ..LWW };
@@ -24,7 +24,7 @@ const NOTHING: Budget = Budget {
     links: 0,
     drops: 0,
     cuts: 0,
-    asks: 0,
+    sync_requests: 0,
     crashes: 0,
     restarts: 0,
 };
@@ -39,8 +39,8 @@ const BASE: Bounds = Bounds {
     nodes: 3,
     keys: 1,
     budget: NOTHING,
-    parted: [false; 3],
-    strangers: false,
+    unlinked: [false; 3],
+    knows_only_peers: false,
     prelude: &[],
     fast_clocks: false,
     alone: false,
@@ -81,7 +81,7 @@ const DELETED_AT_C: &[Action] = &[put(B), delete(B), gets(C, B), gets(C, B)];
 const DELETED_BETWEEN: &[Action] = &[put(A), gets(B, A), delete(B), gets(C, B), put(C), gets(A, C)];
 /// B deleted A's value, C wrote a new value that A received without the delete, and then the link
 /// between A and B broke.
-const DELETED_AND_PARTED: &[Action] =
+const DELETED_AND_UNLINKED: &[Action] =
     &[put(A), gets(B, A), delete(B), gets(C, B), put(C), gets(A, C), Action::Break { pair: 0 }];
 /// C has deleted A's value, and received an older value from B. A has the delete, but not B's
 /// value.
@@ -126,12 +126,12 @@ fn large_sibling() -> Vec<Bounds> {
             // Until B and C link, neither gets the ops of the other: only an origin sends its own.
             name: "sibling, 3 nodes, a chain closes",
             budget: Budget { links: 1, ..THREE },
-            parted: NO_BC,
+            unlinked: NO_BC,
             ..BASE
         },
         Bounds {
             name: "sibling, 3 nodes, a sync in steps is cut, a queue dropped",
-            budget: Budget { asks: 1, cuts: 1, drops: 1, operations: 2, ..THREE },
+            budget: Budget { sync_requests: 1, cuts: 1, drops: 1, operations: 2, ..THREE },
             rules: IN_STEPS,
             writers_in_order: true,
             ..BASE
@@ -178,7 +178,7 @@ fn large_lww() -> Vec<Bounds> {
         Bounds {
             name: "lww, 3 nodes, a value comes late, a sync in steps",
             rules: LWW_IN_STEPS,
-            budget: Budget { asks: 1, ..NOTHING },
+            budget: Budget { sync_requests: 1, ..NOTHING },
             prelude: OLDER_ON_ITS_WAY,
             ..BASE
         },
@@ -195,8 +195,8 @@ fn large_lww() -> Vec<Bounds> {
             rules: LWW,
             budget: Budget { operations: 1, links: 1, ..NOTHING },
             prelude: DELETED_AT_C,
-            parted: NO_AC,
-            strangers: true,
+            unlinked: NO_AC,
+            knows_only_peers: true,
             ..BASE
         },
     ]
@@ -206,14 +206,14 @@ fn large_stable_and_hidden() -> Vec<Bounds> {
     vec![
         Bounds {
             name: "collapse, 3 nodes",
-            rules: COLLAPSE,
+            rules: RESOLVING,
             budget: THREE,
             writers_in_order: true,
             ..BASE
         },
         Bounds {
             name: "collapse, 3 nodes, a delete comes late",
-            rules: COLLAPSE,
+            rules: RESOLVING,
             budget: Budget { operations: 1, deletes: 1, breaks: 2, ..NOTHING },
             prelude: DELETED_BETWEEN,
             ..BASE
@@ -259,7 +259,7 @@ pub fn small() -> Vec<Bounds> {
         Bounds {
             name: "lww, 2 nodes",
             rules: LWW_IN_STEPS,
-            budget: Budget { asks: 1, drops: 1, ..THREE },
+            budget: Budget { sync_requests: 1, drops: 1, ..THREE },
             ..TWO
         },
         Bounds {
@@ -273,11 +273,11 @@ pub fn small() -> Vec<Bounds> {
         Bounds {
             name: "lww, 3 nodes, a value comes late",
             rules: LWW_IN_STEPS,
-            budget: Budget { asks: 1, ..NOTHING },
+            budget: Budget { sync_requests: 1, ..NOTHING },
             prelude: OLDER_ON_ITS_WAY,
             ..BASE
         },
-        Bounds { name: "collapse, 2 nodes", rules: COLLAPSE, budget: THREE, ..TWO },
+        Bounds { name: "collapse, 2 nodes", rules: RESOLVING, budget: THREE, ..TWO },
         Bounds { name: "hide, 2 nodes", rules: HIDE, budget: THREE_AND_A_RESTART, ..TWO },
     ]
 }
@@ -296,54 +296,58 @@ fn case(wrong: Variant, rules: Rules, bounds: Bounds) -> Bounds {
 
 fn wrong_sync() -> Vec<Bounds> {
     let two = Budget { operations: 2, ..NOTHING };
-    let asked = Budget { asks: 1, ..two };
+    let with_sync = Budget { sync_requests: 1, ..two };
     let linked = Budget { links: 1, ..two };
     let deleted = Budget { deletes: 1, ..two };
     vec![
         // The response's `seen` covers an op that arrived after the scan, and so was never sent.
-        case(Variant::SeenReadAtTheEnd, SIBLING, Bounds { budget: asked, ..TWO }),
+        case(Variant::SeenReadAtTheEnd, SIBLING, Bounds { budget: with_sync, ..TWO }),
         case(
             // A newer value replaces an old one during the responder's scan, and the requester gets
             // neither.
-            Variant::NothingNewerThanCaptured,
+            Variant::NothingNewerThanBegin,
             SIBLING,
-            Bounds { budget: linked, parted: NO_AC, ..BASE },
+            Bounds { budget: linked, unlinked: NO_AC, ..BASE },
         ),
         case(
             // The requester's `seen` covers the delete, but the requester keeps the value that the
             // delete replaced.
-            Variant::AnswerWithoutRemovedAhead,
+            Variant::ResponseWithoutPendingRemovals,
             SIBLING,
-            Bounds { budget: Budget { links: 1, ..deleted }, parted: NO_BC, ..BASE },
+            Bounds { budget: Budget { links: 1, ..deleted }, unlinked: NO_BC, ..BASE },
         ),
         case(
             // The responder receives a newer value after its response has begun. The requester
             // removes the old value, and does not get the new one.
-            Variant::DeadFromAskersList,
+            Variant::DeadFromRequestersList,
             SIBLING,
-            Bounds { budget: linked, parted: NO_AB, ..BASE },
+            Bounds { budget: linked, unlinked: NO_AB, ..BASE },
         ),
         case(
             // The requester refuses the entries, because its `seen` covers them already.
             Variant::SeenMovesFirst,
             SIBLING,
-            Bounds { budget: Budget { cuts: 1, ..linked }, parted: NO_AB, ..TWO },
+            Bounds { budget: Budget { cuts: 1, ..linked }, unlinked: NO_AB, ..TWO },
         ),
         case(
             // A dead value arrives after the removals and before `seen` advances.
             Variant::RemovalsWorkedOutOnce,
             IN_STEPS,
-            Bounds { budget: Budget { asks: 1, ..deleted }, ..BASE },
+            Bounds { budget: Budget { sync_requests: 1, ..deleted }, ..BASE },
         ),
         // A newer write arrives before the value that it replaces.
-        case(Variant::NothingRemovedAhead, SIBLING, Bounds { budget: deleted, ..BASE }),
+        case(Variant::NoPendingRemovals, SIBLING, Bounds { budget: deleted, ..BASE }),
         // Without a tombstone, only the clock tells a new process how high its timestamp must be.
         case(Variant::BeginWithoutClock, LWW, Bounds { budget: THREE_AND_A_RESTART, ..TWO }),
         case(
             // C has dropped the tombstone, which A still needs to remove an older value in transit.
             Variant::TombstonesRemoved,
             LWW_IN_STEPS,
-            Bounds { budget: Budget { asks: 1, ..NOTHING }, prelude: OLDER_ON_ITS_WAY, ..BASE },
+            Bounds {
+                budget: Budget { sync_requests: 1, ..NOTHING },
+                prelude: OLDER_ON_ITS_WAY,
+                ..BASE
+            },
         ),
     ]
 }
@@ -351,13 +355,13 @@ fn wrong_sync() -> Vec<Bounds> {
 fn wrong_stability() -> Vec<Bounds> {
     let linked = Budget { operations: 1, links: 1, ..NOTHING };
     let late = Budget { operations: 1, ..NOTHING };
-    let restart = Budget { operations: 1, deletes: 0, asks: 1, ..THREE_AND_A_RESTART };
+    let restart = Budget { operations: 1, deletes: 0, sync_requests: 1, ..THREE_AND_A_RESTART };
     vec![
         case(
             // All linked peers of B have the delete, but C may still make an older write.
             Variant::LinkedPeersOnly,
             LWW,
-            Bounds { budget: linked, parted: NO_BC, prelude: DELETED_AT_A, ..BASE },
+            Bounds { budget: linked, unlinked: NO_BC, prelude: DELETED_AT_A, ..BASE },
         ),
         // The reporter also has an older write, which is still in transit to the receiver.
         case(Variant::ReportCountsAtOnce, LWW, Bounds { budget: THREE, ..BASE }),
@@ -367,19 +371,19 @@ fn wrong_stability() -> Vec<Bounds> {
             LWW,
             Bounds {
                 budget: Budget { operations: 1, crashes: 1, ..NOTHING },
-                parted: NO_BC,
+                unlinked: NO_BC,
                 prelude: DELETED_AT_B,
                 ..BASE
             },
         ),
         case(
             // C has never met A, and the reports of B do not mention A.
-            Variant::ReportsWithoutMembers,
+            Variant::ReportsWithoutMembership,
             LWW,
             Bounds {
                 budget: linked,
-                parted: NO_AC,
-                strangers: true,
+                unlinked: NO_AC,
+                knows_only_peers: true,
                 prelude: DELETED_AT_C,
                 ..BASE
             },
@@ -388,15 +392,15 @@ fn wrong_stability() -> Vec<Bounds> {
         case(Variant::FreshProcessWrites, LWW, Bounds { budget: THREE_AND_A_RESTART, ..TWO }),
         case(
             // A lacks the delete between the two values, which makes them look like siblings.
-            Variant::UnstableCollapse,
-            COLLAPSE,
+            Variant::ResolvedBeforeStable,
+            RESOLVING,
             Bounds { budget: late, prelude: DELETED_BETWEEN, ..BASE },
         ),
         case(
             // Only B could tell A about the delete, and the link between them is down.
-            Variant::CollapseByLinkedPeers,
-            COLLAPSE,
-            Bounds { budget: Budget { breaks: 1, ..late }, prelude: DELETED_AND_PARTED, ..BASE },
+            Variant::ResolvedByLinkedPeers,
+            RESOLVING,
+            Bounds { budget: Budget { breaks: 1, ..late }, prelude: DELETED_AND_UNLINKED, ..BASE },
         ),
         // A third node still has entries of the crashed process, and sends them in a sync.
         case(Variant::SupersededPutAgain, HIDE, Bounds { budget: restart, ..BASE }),

@@ -1,6 +1,6 @@
 //! Dots and sets of dots.
 //!
-//! A run has at most [`ORIGINS`] processes with at most [`NUMBERS`] writes each, so that a set of
+//! A run has at most [`MAX_ORIGINS`] processes with at most [`MAX_WRITES`] writes each, so that a set of
 //! dots fits into one machine word. `seen` is such a set, too. A version vector is then a set
 //! without gaps, the union of two vectors is their maximum, and a dot is covered if it is an
 //! element. [`Dots::is_prefix`] is asserted wherever `seen` changes.
@@ -9,11 +9,11 @@ use std::fmt;
 use std::ops::{BitAnd, BitOr, BitOrAssign, Sub, SubAssign};
 
 /// Limit of the processes in a run, including restarted ones.
-pub const ORIGINS: usize = 4;
+pub const MAX_ORIGINS: usize = 4;
 /// Limit of the writes and deletes of one process.
-pub const NUMBERS: usize = 4;
+pub const MAX_WRITES: usize = 4;
 /// Number of possible dots.
-pub const DOTS: usize = ORIGINS * NUMBERS;
+pub const MAX_DOTS: usize = MAX_ORIGINS * MAX_WRITES;
 
 /// The id of a write or delete: the process that made it, and its sequence number there, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -23,22 +23,22 @@ impl Dot {
     /// The write of `origin` with this sequence number.
     #[must_use]
     pub fn new(origin: usize, number: usize) -> Self {
-        assert!(origin < ORIGINS, "more processes than a dot can name");
-        assert!((1..=NUMBERS).contains(&number), "more writes of a process than a dot can name");
+        assert!(origin < MAX_ORIGINS, "more processes than a dot can name");
+        assert!((1..=MAX_WRITES).contains(&number), "more writes of a process than a dot can name");
         // Sequence numbers count from 1, bits from 0.
-        Self((origin * NUMBERS + number - 1) as u8)
+        Self((origin * MAX_WRITES + number - 1) as u8)
     }
 
     /// The process that made the write.
     #[must_use]
     pub fn origin(self) -> usize {
-        self.index() / NUMBERS
+        self.index() / MAX_WRITES
     }
 
     /// The sequence number among the writes of the dot's origin, from 1.
     #[must_use]
     pub fn number(self) -> usize {
-        self.index() % NUMBERS + 1
+        self.index() % MAX_WRITES + 1
     }
 
     /// Index of the dot in arrays.
@@ -85,7 +85,7 @@ impl Dots {
     #[must_use]
     pub fn of_origin(origin: usize) -> Self {
         // One bit for each sequence number, shifted to the origin's position.
-        Self(((1 << NUMBERS) - 1) << (origin * NUMBERS))
+        Self(((1 << MAX_WRITES) - 1) << (origin * MAX_WRITES))
     }
 
     /// True if the set contains the dot.
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn a_dot_keeps_its_origin_and_number() {
-        for origin in 0..ORIGINS {
-            for number in 1..=NUMBERS {
+        for origin in 0..MAX_ORIGINS {
+            for number in 1..=MAX_WRITES {
                 let dot = Dot::new(origin, number);
                 assert_eq!((dot.origin(), dot.number()), (origin, number));
                 assert!(Dots::of_origin(origin).contains(dot));

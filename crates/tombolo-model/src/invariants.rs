@@ -7,7 +7,7 @@ use crate::action::Kind;
 use crate::bounds::{Bounds, Rules};
 use crate::dots::{Dot, Dots};
 use crate::settle::settle;
-use crate::state::{Asking, State};
+use crate::state::{RequesterState, State};
 
 /// A violated invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub enum Violation {
         than: Dot,
     },
     /// A key has more than one version (rule "Last writer wins").
-    TwoEvents {
+    TwoVersions {
         /// Index of the node with the violation.
         at: usize,
         /// The key.
@@ -61,7 +61,7 @@ pub enum Violation {
         at: usize,
     },
     /// The `seen`, the live dots and the pending removals of a process contradict each other.
-    Muddled {
+    InconsistentSets {
         /// Index of the node with the violation.
         at: usize,
     },
@@ -88,7 +88,7 @@ pub enum Violation {
     },
     /// Invariant C, convergence: a pending removal remains after the final heal, although its
     /// origin is alive.
-    LeftAhead {
+    PendingRemovalLeft {
         /// Index of the node with the violation.
         at: usize,
         /// The dot that is still a pending removal.
@@ -101,14 +101,14 @@ impl State {
     /// messages. This suffices: delivery does not use up any budget, so that from every other state
     /// such a state is reached and checked.
     pub(crate) fn check(&self, bounds: &Bounds) -> Result<(), Violation> {
-        self.check_places(&bounds.rules)?;
+        self.check_nodes(&bounds.rules)?;
         if self.is_quiet() { self.check_convergence(bounds) } else { Ok(()) }
     }
 
-    pub(crate) fn check_places(&self, rules: &Rules) -> Result<(), Violation> {
-        for at in self.places_up() {
+    pub(crate) fn check_nodes(&self, rules: &Rules) -> Result<(), Violation> {
+        for at in self.nodes_up() {
             self.check_sets(at)?;
-            for dot in self.nodes[at].taken {
+            for dot in self.nodes[at].ever_applied {
                 self.check_no_zombie(at, dot)?;
                 self.check_not_lost(at, dot, rules)?;
             }
@@ -123,7 +123,7 @@ impl State {
     }
 
     fn check_superseded(&self, at: usize) -> Result<(), Violation> {
-        let superseded = self.superseded(self.nodes[at].members);
+        let superseded = self.superseded(self.nodes[at].membership);
         let mut live = self.nodes[at].live.into_iter();
         // The entries must be removed as soon as the newer incarnation is known
         // (rule "Hidden owners").
@@ -133,11 +133,11 @@ impl State {
 
     fn check_sets(&self, at: usize) -> Result<(), Violation> {
         let node = &self.nodes[at];
-        let ahead = node.removed_ahead;
-        let whole = node.seen.is_prefix() && node.seen.is_within(node.taken);
+        let pending = node.pending_removals;
+        let is_prefix = node.seen.is_prefix() && node.seen.is_within(node.ever_applied);
         // A pending removal must be neither covered by `seen` nor live.
-        let apart = (ahead & node.seen).is_empty() && (ahead & node.live).is_empty();
-        if whole && apart { Ok(()) } else { Err(Violation::Muddled { at }) }
+        let is_disjoint = (pending & node.seen).is_empty() && (pending & node.live).is_empty();
+        if is_prefix && is_disjoint { Ok(()) } else { Err(Violation::InconsistentSets { at }) }
     }
 
     /// Checks invariant A, also for ops that are acknowledged but not covered by `seen`.
@@ -161,11 +161,11 @@ impl State {
     /// value, the value was deleted, or it was removed with its superseded owner.
     fn is_succeeded(&self, at: usize, dot: Dot, rules: &Rules) -> bool {
         let node = &self.nodes[at];
-        let has = node.taken | node.live;
-        let everybody = (1 << self.processes) - 1;
+        let has = node.ever_applied | node.live;
+        let all_processes = (1 << self.processes) - 1;
         // Any process may have removed the entry, and syncs spread the removal. So this process
         // need not know the newer incarnation.
-        if rules.hide && self.superseded(everybody) >> dot.origin() & 1 == 1 {
+        if rules.hide && self.superseded(all_processes) >> dot.origin() & 1 == 1 {
             return true;
         }
         let is_delete = |by: Dot| self.record(by).kind == Kind::Delete;
@@ -192,11 +192,11 @@ impl State {
             let record = self.record(dot);
             let key = record.key;
             if self.of_key(node.live, key).len() > 1 {
-                return Err(Violation::TwoEvents { at, key });
+                return Err(Violation::TwoVersions { at, key });
             }
-            let events = self.of_key(node.taken, key).into_iter();
-            let mut met = events.filter(|than| !self.record(*than).alone);
-            let newer = met.find(|than| self.rank(*than) > self.rank(dot));
+            let versions = self.of_key(node.ever_applied, key).into_iter();
+            let mut competing = versions.filter(|than| !self.record(*than).alone);
+            let newer = competing.find(|than| self.rank(*than) > self.rank(dot));
             if let (Kind::Put, false, Some(than)) = (record.kind, record.alone, newer) {
                 return Err(Violation::Older { at, dot, than });
             }
@@ -208,17 +208,17 @@ impl State {
     /// state.
     fn is_quiet(&self) -> bool {
         let empty = self.queues.iter().flatten().all(Vec::is_empty);
-        let idle = |place: usize| {
-            let node = &self.nodes[place];
-            node.asking.iter().all(|asking| *asking == Asking::Idle)
-                && node.walks.iter().all(Option::is_none)
+        let idle = |node_index: usize| {
+            let node = &self.nodes[node_index];
+            node.syncs.iter().all(|syncs| *syncs == RequesterState::Idle)
+                && node.scans.iter().all(Option::is_none)
         };
-        empty && self.places_up().all(idle)
+        empty && self.nodes_up().all(idle)
     }
 
     fn check_convergence(&self, bounds: &Bounds) -> Result<(), Violation> {
         let healed = settle(self.clone(), bounds, |_, _| ());
-        healed.check_places(&bounds.rules)?;
+        healed.check_nodes(&bounds.rules)?;
         healed.check_survivors()
     }
 
@@ -226,13 +226,13 @@ impl State {
         if let Some((one, other)) = self.differing() {
             return Err(Violation::Diverged { one, other });
         }
-        let origins = self.places_up().filter_map(|place| self.nodes[place].process);
+        let origins = self.nodes_up().filter_map(|node_index| self.nodes[node_index].process);
         // Pending removals of a dead origin may stay: no node can fill the gap before them.
         let alive = origins.map(|origin| Dots::of_origin(usize::from(origin)));
         let alive = alive.fold(Dots::NONE, |all, dots| all | dots);
-        for at in self.places_up() {
-            if let Some(dot) = (self.nodes[at].removed_ahead & alive).into_iter().next() {
-                return Err(Violation::LeftAhead { at, dot });
+        for at in self.nodes_up() {
+            if let Some(dot) = (self.nodes[at].pending_removals & alive).into_iter().next() {
+                return Err(Violation::PendingRemovalLeft { at, dot });
             }
         }
         Ok(())
@@ -240,36 +240,38 @@ impl State {
 
     /// Two processes whose tables differ, if there are any.
     pub(crate) fn differing(&self) -> Option<(usize, usize)> {
-        let one = self.places_up().next()?;
-        let table = |place: usize| (self.nodes[place].seen, self.nodes[place].live);
-        self.places_up().find(|other| table(*other) != table(one)).map(|other| (one, other))
+        let one = self.nodes_up().next()?;
+        let table = |node_index: usize| (self.nodes[node_index].seen, self.nodes[node_index].live);
+        self.nodes_up().find(|other| table(*other) != table(one)).map(|other| (one, other))
     }
 
     /// Checks the conditions on a step from this state to `next`.
     pub(crate) fn check_step(&self, next: &Self, rules: &Rules) -> Result<(), Violation> {
-        for at in self.places_up() {
+        for at in self.nodes_up() {
             let before = &self.nodes[at];
             let after = &next.nodes[at];
             // A restarted process begins with nothing, so there is nothing to compare.
             if before.process != after.process {
                 continue;
             }
-            if !before.seen.is_within(after.seen) || !before.taken.is_within(after.taken) {
+            if !before.seen.is_within(after.seen)
+                || !before.ever_applied.is_within(after.ever_applied)
+            {
                 return Err(Violation::Forgotten { at });
             }
             // A dot that `seen` covers and that is not live is dead, for ever.
-            let dead = (before.seen - before.live) | before.removed_ahead;
+            let dead = (before.seen - before.live) | before.pending_removals;
             if let Some(dot) = (dead & after.live).into_iter().next() {
                 return Err(Violation::Returned { at, dot });
             }
         }
-        if rules.collapse { self.check_resolved(next) } else { Ok(()) }
+        if rules.resolves { self.check_resolved(next) } else { Ok(()) }
     }
 
     fn check_resolved(&self, next: &Self) -> Result<(), Violation> {
         let written = next.written() - self.written();
-        let outcome = written.into_iter().find(|dot| next.record(*dot).marked);
-        let siblings = outcome.map_or(Dots::NONE, |dot| next.record(dot).replaces);
+        let resolution = written.into_iter().find(|dot| next.record(*dot).is_resolution);
+        let siblings = resolution.map_or(Dots::NONE, |dot| next.record(dot).replaces);
         for newer in siblings {
             let seen = (siblings & self.record(newer).past) - Dots::of(newer);
             if let Some(older) = seen.into_iter().next() {
@@ -293,7 +295,7 @@ struct Explanation<'a> {
 
 impl fmt::Display for Explanation<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |place| self.state.name(place);
+        let name = |node_index| self.state.name(node_index);
         match self.violation {
             Violation::Zombie { at, dot, by } => {
                 write!(
@@ -309,14 +311,16 @@ impl fmt::Display for Explanation<'_> {
             Violation::Older { at, dot, than } => {
                 write!(out, "last writer wins: {} shows {dot}, older than {than}", name(at))
             }
-            Violation::TwoEvents { at, key } => {
+            Violation::TwoVersions { at, key } => {
                 write!(out, "last writer wins: {} keeps two events of key {key}", name(at))
             }
             Violation::Returned { at, dot } => {
                 write!(out, "dead for ever: {dot} was dead at {} and lives again", name(at))
             }
             Violation::Forgotten { at } => write!(out, "{} forgot what it had taken in", name(at)),
-            Violation::Muddled { at } => write!(out, "the sets of {} contradict", name(at)),
+            Violation::InconsistentSets { at } => {
+                write!(out, "the sets of {} contradict", name(at))
+            }
             Violation::Superseded { at, dot } => {
                 write!(out, "hide: {} keeps {dot} though a newer incarnation is known", name(at))
             }
@@ -329,7 +333,7 @@ impl fmt::Display for Explanation<'_> {
             Violation::Diverged { one, other } => {
                 write!(out, "C, divergence: {} and {} differ after a heal", name(one), name(other))
             }
-            Violation::LeftAhead { at, dot } => {
+            Violation::PendingRemovalLeft { at, dot } => {
                 write!(out, "C: {dot} stays removed ahead at {} after a heal", name(at))
             }
         }

@@ -5,8 +5,8 @@
 
 use crate::action::Kind;
 use crate::bounds::{Rules, Variant};
-use crate::dots::{Dot, Dots, ORIGINS};
-use crate::state::{Asking, Message, PAIRS, Record, Reports, State, pair_of};
+use crate::dots::{Dot, Dots, MAX_ORIGINS};
+use crate::state::{Message, PAIRS, Record, Reports, RequesterState, State, pair_of};
 
 impl State {
     /// Removes a dot from the live set. If `seen` does not cover the dot, it becomes a pending
@@ -15,8 +15,8 @@ impl State {
         let node = &mut self.nodes[at];
         node.live.remove(dot);
         // A dot that `seen` covers is refused without being remembered.
-        if !node.seen.contains(dot) && !rules.has(Variant::NothingRemovedAhead) {
-            node.removed_ahead.insert(dot);
+        if !node.seen.contains(dot) && !rules.has(Variant::NoPendingRemovals) {
+            node.pending_removals.insert(dot);
         }
     }
 
@@ -31,12 +31,12 @@ impl State {
     pub(crate) fn put(&mut self, at: usize, dot: Dot, rules: &Rules) {
         // The clock moves up even if the version is refused: the next write here must have a higher
         // timestamp than every version that arrived (rule "Local writes").
-        self.hear_clock(at, self.record(dot).stamp);
+        self.advance_clock(at, self.record(dot).timestamp);
         let node = &self.nodes[at];
-        if (node.seen | node.removed_ahead | node.live).contains(dot) {
+        if (node.seen | node.pending_removals | node.live).contains(dot) {
             return;
         }
-        let superseded = self.superseded(node.members) >> dot.origin() & 1 == 1;
+        let superseded = self.superseded(node.membership) >> dot.origin() & 1 == 1;
         if rules.hide && superseded && !rules.has(Variant::SupersededPutAgain) {
             return;
         }
@@ -52,13 +52,13 @@ impl State {
 
     /// Keeps the latest version of a key and removes the others (rule "Last writer wins").
     fn keep_highest(&mut self, at: usize, key: u8, rules: &Rules) {
-        let events = self.of_key(self.nodes[at].live, key);
-        let highest = events.into_iter().max_by_key(|dot| self.rank(*dot));
-        let others = highest.map_or(events, |highest| events - Dots::of(highest));
+        let versions = self.of_key(self.nodes[at].live, key);
+        let highest = versions.into_iter().max_by_key(|dot| self.rank(*dot));
+        let others = highest.map_or(versions, |highest| versions - Dots::of(highest));
         self.remove_all(at, others, rules);
     }
 
-    pub(crate) fn hear_clock(&mut self, at: usize, clock: u8) {
+    pub(crate) fn advance_clock(&mut self, at: usize, clock: u8) {
         let node = &mut self.nodes[at];
         node.clock = node.clock.max(clock);
     }
@@ -75,28 +75,28 @@ impl State {
         }
         debug_assert!(node.seen.is_prefix(), "`seen` has a hole");
         node.applied -= node.seen;
-        node.removed_ahead -= node.seen;
-        node.taken |= node.seen;
+        node.pending_removals -= node.seen;
+        node.ever_applied |= node.seen;
         if rules.uses_stability() {
             self.count_reports(at);
         }
     }
 
-    /// Makes a write, a delete, or (if `marked`) the resolution of a conflict
+    /// Makes a write, a delete, or (if `is_resolution`) the resolution of a conflict
     /// (rule "Local writes").
     pub(crate) fn write(&mut self, at: usize, record: Record, rules: &Rules) -> Dot {
         let node = &mut self.nodes[at];
-        node.given += 1;
-        node.clock = record.stamp;
+        node.last_seq += 1;
+        node.clock = record.timestamp;
         let origin = usize::from(node.process.expect("only a process writes"));
-        let dot = Dot::new(origin, usize::from(node.given));
+        let dot = Dot::new(origin, usize::from(node.last_seq));
         let node = &self.nodes[at];
-        let past = node.seen | node.applied | node.live | node.removed_ahead;
+        let past = node.seen | node.applied | node.live | node.pending_removals;
         let replaces = self.shown(at, record.key, rules);
         // Only the check of resolved conflicts needs the writer's past. Elsewhere it would only
         // make equal states look different.
-        let past = if rules.collapse { past } else { Dots::NONE };
-        self.ledger[dot.index()] = Record { replaces, past, ..record };
+        let past = if rules.resolves { past } else { Dots::NONE };
+        self.writes[dot.index()] = Record { replaces, past, ..record };
         self.remove_all(at, replaces, rules);
         // Only tables in which the last writer wins keep a delete, as a tombstone.
         if record.kind == Kind::Put || rules.is_lww() {
@@ -121,15 +121,15 @@ impl State {
     /// True if the origin of an entry is down, which in this model means not linked
     /// (rule "Hidden owners").
     fn is_hidden(&self, at: usize, dot: Dot) -> bool {
-        let place = usize::from(self.place_of[dot.origin()]);
-        let runs = self.nodes[place].process == Some(dot.origin() as u8);
-        !(runs && (place == at || self.is_linked(place, at)))
+        let node_index = usize::from(self.node_of[dot.origin()]);
+        let runs = self.nodes[node_index].process == Some(dot.origin() as u8);
+        !(runs && (node_index == at || self.is_linked(node_index, at)))
     }
 
     /// Applies an op that was received from its origin (rule "Applying ops").
-    pub(crate) fn take_in(&mut self, at: usize, from: usize, dot: Dot, rules: &Rules) {
+    pub(crate) fn apply_op(&mut self, at: usize, from: usize, dot: Dot, rules: &Rules) {
         let record = *self.record(dot);
-        self.hear_clock(at, record.stamp);
+        self.advance_clock(at, record.timestamp);
         let node = &self.nodes[at];
         // Ignore an op that already arrived by a sync, or earlier on this link
         // (rule "Applying ops").
@@ -141,7 +141,7 @@ impl State {
             self.put(at, dot, rules);
         }
         let node = &mut self.nodes[at];
-        node.taken.insert(dot);
+        node.ever_applied.insert(dot);
         if dot.follows(node.seen) {
             self.advance(at, Dots::of(dot), rules);
             return;
@@ -152,21 +152,21 @@ impl State {
             node.applied -= Dots::of_origin(dot.origin());
         }
         node.applied.insert(dot);
-        self.ask(at, from, rules);
+        self.request_sync(at, from, rules);
     }
 
     /// Asks a peer for a sync, unless one is in progress.
-    pub(crate) fn ask(&mut self, at: usize, peer: usize, rules: &Rules) {
-        if self.nodes[at].asking[peer] != Asking::Idle || !self.is_linked(at, peer) {
+    pub(crate) fn request_sync(&mut self, at: usize, peer: usize, rules: &Rules) {
+        if self.nodes[at].syncs[peer] != RequesterState::Idle || !self.is_linked(at, peer) {
             return;
         }
-        self.nodes[at].asking[peer] = Asking::Asked;
+        self.nodes[at].syncs[peer] = RequesterState::Requested;
         let node = &self.nodes[at];
         // In the wrong variant where the responder names the dead dots, the responder needs all
         // live dots of the requester.
-        let all = rules.has(Variant::DeadFromAskersList);
+        let all = rules.has(Variant::DeadFromRequestersList);
         let live = if all { node.live } else { node.live - node.seen };
-        self.send(at, peer, Message::Ask { seen: node.seen, live });
+        self.send(at, peer, Message::RequestSync { seen: node.seen, live });
     }
 
     /// Brings a link up. The handshake comes first and exchanges the membership. Then each side
@@ -174,11 +174,11 @@ impl State {
     pub(crate) fn link(&mut self, pair: usize, rules: &Rules) {
         let (one, other) = PAIRS[pair];
         self.linked[pair] = true;
-        let members = self.nodes[one].members | self.nodes[other].members;
+        let membership = self.nodes[one].membership | self.nodes[other].membership;
         for (at, peer) in [(one, other), (other, one)] {
-            self.nodes[at].met = true;
-            self.meet(at, members, rules);
-            self.ask(at, peer, rules);
+            self.nodes[at].has_linked = true;
+            self.extend_membership(at, membership, rules);
+            self.request_sync(at, peer, rules);
         }
     }
 
@@ -190,8 +190,8 @@ impl State {
             self.queues[at][peer].clear();
             let origin = self.nodes[peer].process;
             let node = &mut self.nodes[at];
-            node.asking[peer] = Asking::Idle;
-            node.walks[peer] = None;
+            node.syncs[peer] = RequesterState::Idle;
+            node.scans[peer] = None;
             // The interval of applied ops is lost with the link. A sync has to cover its dots
             // again.
             if let Some(origin) = origin {
@@ -201,31 +201,31 @@ impl State {
     }
 
     /// Ends the process of a node, and discards its memory.
-    pub(crate) fn crash(&mut self, place: usize) {
+    pub(crate) fn crash(&mut self, node_index: usize) {
         for (pair, (one, other)) in PAIRS.into_iter().enumerate() {
-            if one == place || other == place {
+            if one == node_index || other == node_index {
                 self.unlink(pair);
             }
         }
-        self.nodes[place] = Default::default();
+        self.nodes[node_index] = Default::default();
     }
 
     /// Starts a process with empty memory, as a new incarnation that knows no other node.
-    pub(crate) fn restart(&mut self, place: usize) {
+    pub(crate) fn restart(&mut self, node_index: usize) {
         let process = self.processes;
         self.processes += 1;
-        self.place_of[usize::from(process)] = place as u8;
-        let node = &mut self.nodes[place];
+        self.node_of[usize::from(process)] = node_index as u8;
+        let node = &mut self.nodes[node_index];
         node.process = Some(process);
-        node.members = 1 << process;
+        node.membership = 1 << process;
         node.fresh = true;
     }
 
     /// Adds nodes that a handshake or a report named.
-    fn meet(&mut self, at: usize, members: u8, rules: &Rules) {
-        self.nodes[at].members |= members;
-        let superseded = self.superseded(self.nodes[at].members);
-        for origin in (0..ORIGINS).filter(|origin| superseded >> origin & 1 == 1) {
+    fn extend_membership(&mut self, at: usize, membership: u8, rules: &Rules) {
+        self.nodes[at].membership |= membership;
+        let superseded = self.superseded(self.nodes[at].membership);
+        for origin in (0..MAX_ORIGINS).filter(|origin| superseded >> origin & 1 == 1) {
             // Clear the reports of superseded nodes: they are never used again, and would only make
             // equal states look different.
             self.nodes[at].reports[origin] = Reports::default();
@@ -236,13 +236,13 @@ impl State {
         }
     }
 
-    /// The incarnations in `members` that a newer one of the same name replaces.
-    pub(crate) fn superseded(&self, members: u8) -> u8 {
-        let knows = |origin: usize| members >> origin & 1 == 1;
+    /// The incarnations in `membership` that a newer one of the same name replaces.
+    pub(crate) fn superseded(&self, membership: u8) -> u8 {
+        let knows = |origin: usize| membership >> origin & 1 == 1;
         let is_older = |origin: usize| {
             // Incarnations are numbered in the order of their starts.
             let mut newer = origin + 1..usize::from(self.processes);
-            newer.any(|newer| knows(newer) && self.place_of[newer] == self.place_of[origin])
+            newer.any(|newer| knows(newer) && self.node_of[newer] == self.node_of[origin])
         };
         let older = (0..usize::from(self.processes)).filter(|origin| is_older(*origin));
         older.fold(0, |bits, origin| bits | 1 << origin)
@@ -255,10 +255,10 @@ impl State {
     /// later report counts under weaker conditions, so that a delayed one allows nothing more.
     pub(crate) fn report(&mut self, from: usize, to: usize, rules: &Rules) {
         let reporter = self.nodes[from];
-        if !rules.has(Variant::ReportsWithoutMembers) {
-            self.meet(to, reporter.members, rules);
+        if !rules.has(Variant::ReportsWithoutMembership) {
+            self.extend_membership(to, reporter.membership, rules);
         }
-        let superseded = self.superseded(self.nodes[to].members);
+        let superseded = self.superseded(self.nodes[to].membership);
         for origin in 0..usize::from(self.processes) {
             // A process needs no report about itself, and superseded nodes no longer count.
             let own = self.nodes[to].process == Some(origin as u8);
@@ -277,27 +277,28 @@ impl State {
     /// (rule "Last writer wins"), a value that may have siblings (rule "Siblings"), or a node.
     /// Nothing else depends on stability.
     pub(crate) fn has_news(&self, from: usize, to: usize, rules: &Rules) -> bool {
-        let matter = match (rules.is_lww(), rules.collapse) {
+        let matter = match (rules.is_lww(), rules.resolves) {
             (true, _) => self.written() - self.values(self.written()),
             (false, true) => self.written(),
             (false, false) => return false,
         };
         let reporter = &self.nodes[from];
         let receiver = &self.nodes[to];
-        let superseded = self.superseded(receiver.members);
+        let superseded = self.superseded(receiver.membership);
         let tells = |origin: usize| {
             let is_reporter = reporter.process == Some(origin as u8);
             let seen = if is_reporter { reporter.seen } else { reporter.reports[origin].counted };
-            let asked = receiver.process != Some(origin as u8) && superseded >> origin & 1 == 0;
+            let is_relevant =
+                receiver.process != Some(origin as u8) && superseded >> origin & 1 == 0;
             let reports = &receiver.reports[origin];
             let waiting = reports.oldest | reports.newest;
             let counts = seen.is_within(receiver.seen);
             // A report that counts at once is new information, even if the same dots are pending
             // already.
             let known = reports.counted | if counts { Dots::NONE } else { waiting };
-            asked && !(seen & matter).is_within(known)
+            is_relevant && !(seen & matter).is_within(known)
         };
-        reporter.members & !receiver.members != 0 || (0..ORIGINS).any(tells)
+        reporter.membership & !receiver.membership != 0 || (0..MAX_ORIGINS).any(tells)
     }
 
     fn receive_report(&mut self, at: usize, origin: usize, seen: Dots, rules: &Rules) {
@@ -337,11 +338,11 @@ impl State {
     /// The dots that every node is known to have seen (rule "Stability").
     pub(crate) fn stable(&self, at: usize, rules: &Rules) -> Dots {
         let node = &self.nodes[at];
-        let superseded = self.superseded(node.members);
+        let superseded = self.superseded(node.membership);
         let mut stable = node.seen;
         for origin in 0..usize::from(self.processes) {
             let own = node.process == Some(origin as u8);
-            let mut counts = node.members >> origin & 1 == 1 && superseded >> origin & 1 == 0;
+            let mut counts = node.membership >> origin & 1 == 1 && superseded >> origin & 1 == 0;
             if rules.has(Variant::LinkedPeersOnly) {
                 counts = self.is_peer(at, origin);
             }
@@ -353,9 +354,9 @@ impl State {
     }
 
     fn is_peer(&self, at: usize, origin: usize) -> bool {
-        let place = usize::from(self.place_of[origin]);
-        let runs = self.nodes[place].process == Some(origin as u8);
-        runs && place != at && self.linked[pair_of(at, place)]
+        let node_index = usize::from(self.node_of[origin]);
+        let runs = self.nodes[node_index].process == Some(origin as u8);
+        runs && node_index != at && self.linked[pair_of(at, node_index)]
     }
 
     /// The tombstones that may be dropped (rule "Last writer wins").
@@ -368,15 +369,15 @@ impl State {
     /// counts as leader in this model, because nodes can disagree on who leads.
     pub(crate) fn resolvable(&self, at: usize, key: u8, rules: &Rules) -> Option<Dots> {
         let siblings = self.of_key(self.nodes[at].live, key);
-        let all_marked = siblings.into_iter().all(|dot| self.record(dot).marked);
+        let are_all_resolutions = siblings.into_iter().all(|dot| self.record(dot).is_resolution);
         // Siblings that are all resolutions are not resolved again, so that two leaders cannot loop
         // (rule "Siblings").
-        if siblings.len() < 2 || all_marked {
+        if siblings.len() < 2 || are_all_resolutions {
             return None;
         }
         let wanted = match rules.wrong {
-            Some(Variant::UnstableCollapse) => siblings,
-            Some(Variant::CollapseByLinkedPeers) => {
+            Some(Variant::ResolvedBeforeStable) => siblings,
+            Some(Variant::ResolvedByLinkedPeers) => {
                 let linked = Rules { wrong: Some(Variant::LinkedPeersOnly), ..*rules };
                 self.stable(at, &linked)
             }

@@ -64,7 +64,11 @@ pub fn explore(bounds: &Bounds, threads: usize) -> Outcome {
         depth += 1;
     }
     Outcome {
-        states: search.met.iter().map(|shard| shard.lock().expect("no thread failed").len()).sum(),
+        states: search
+            .visited
+            .iter()
+            .map(|shard| shard.lock().expect("no thread failed").len())
+            .sum(),
         transitions: search.transitions.load(Ordering::Relaxed),
         depth,
         seconds: started.elapsed().as_secs_f64(),
@@ -73,7 +77,7 @@ pub fn explore(bounds: &Bounds, threads: usize) -> Outcome {
 }
 
 /// The step that violated an invariant.
-struct Broken {
+struct FailedStep {
     from: u64,
     action: Action,
     violation: Violation,
@@ -102,25 +106,25 @@ fn add(layer: &mut Layer, state: State) {
 struct Search<'a> {
     bounds: &'a Bounds,
     /// Maps the hash of each known state to the hash of its predecessor.
-    met: Vec<Mutex<HashMap<u64, u64>>>,
+    visited: Vec<Mutex<HashMap<u64, u64>>>,
     transitions: AtomicU64,
 }
 
 impl<'a> Search<'a> {
     fn new(bounds: &'a Bounds) -> Self {
-        let met = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { bounds, met, transitions: AtomicU64::new(0) }
+        let visited = (0..SHARDS).map(|_| Mutex::default()).collect();
+        Self { bounds, visited, transitions: AtomicU64::new(0) }
     }
 
     /// Records a state by its hash. Returns true if it is new.
     fn remember(&self, hash: u64, from: u64) -> bool {
-        let mut shard = self.met[hash as usize % SHARDS].lock().expect("no thread failed");
+        let mut shard = self.visited[hash as usize % SHARDS].lock().expect("no thread failed");
         let before = shard.len();
         shard.entry(hash).or_insert(from);
         shard.len() > before
     }
 
-    fn expand(&self, layer: Layer, threads: usize) -> (Layer, Option<Broken>) {
+    fn expand(&self, layer: Layer, threads: usize) -> (Layer, Option<FailedStep>) {
         let layer = Mutex::new(layer);
         let work = || self.expand_batches(&layer);
         let parts: Vec<_> = thread::scope(|scope| {
@@ -138,7 +142,7 @@ impl<'a> Search<'a> {
     }
 
     /// Expands batches until none is left. Each is freed as soon as it is expanded, to save memory.
-    fn expand_batches(&self, layer: &Mutex<Layer>) -> (Layer, Option<Broken>) {
+    fn expand_batches(&self, layer: &Mutex<Layer>) -> (Layer, Option<FailedStep>) {
         let mut next = Layer::new();
         let mut broken = None;
         loop {
@@ -152,7 +156,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn expand_state(&self, state: &State, next: &mut Layer) -> Option<Broken> {
+    fn expand_state(&self, state: &State, next: &mut Layer) -> Option<FailedStep> {
         let from = fingerprint(state);
         let actions = state.actions(self.bounds);
         // Update the counter once per state, because all threads contend for it.
@@ -168,7 +172,7 @@ impl<'a> Search<'a> {
                 add(next, after);
             }
             if let (Err(violation), None) = (checked, &broken) {
-                broken = Some(Broken { from, action, violation });
+                broken = Some(FailedStep { from, action, violation });
             }
         }
         broken
@@ -176,7 +180,7 @@ impl<'a> Search<'a> {
 
     /// Reconstructs the steps to a violation. The hashes give the path back to the start; going
     /// forward, each step is found by trying all actions.
-    fn retrace(&self, broken: &Broken) -> Counterexample {
+    fn retrace(&self, broken: &FailedStep) -> Counterexample {
         let mut way = vec![broken.from];
         while let Some(from) = self.before(way[way.len() - 1]) {
             way.push(from);
@@ -197,7 +201,7 @@ impl<'a> Search<'a> {
     }
 
     fn before(&self, hash: u64) -> Option<u64> {
-        let shard = self.met[hash as usize % SHARDS].lock().expect("no thread failed");
+        let shard = self.visited[hash as usize % SHARDS].lock().expect("no thread failed");
         shard.get(&hash).copied().filter(|from| *from != 0)
     }
 }

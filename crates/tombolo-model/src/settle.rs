@@ -2,10 +2,10 @@
 
 use crate::action::Action;
 use crate::bounds::Bounds;
-use crate::state::{Asking, PAIRS, PLACES, State};
+use crate::state::{MAX_NODES, PAIRS, RequesterState, State};
 
 /// A final heal in progress, which takes the model's steps without the limits of the budget.
-pub(crate) struct Heal<'a, F> {
+pub(crate) struct FinalHeal<'a, F> {
     state: State,
     bounds: &'a Bounds,
     watch: F,
@@ -14,7 +14,7 @@ pub(crate) struct Heal<'a, F> {
 /// Returns the state that the processes reach without further faults. Calls `watch` with every step
 /// and the state before it.
 pub(crate) fn settle(state: State, bounds: &Bounds, watch: impl FnMut(&State, Action)) -> State {
-    let mut heal = Heal { state, bounds, watch };
+    let mut heal = FinalHeal { state, bounds, watch };
     heal.drain();
     heal.link_all();
     heal.drain();
@@ -26,7 +26,7 @@ pub(crate) fn settle(state: State, bounds: &Bounds, watch: impl FnMut(&State, Ac
     heal.state
 }
 
-impl<F: FnMut(&State, Action)> Heal<'_, F> {
+impl<F: FnMut(&State, Action)> FinalHeal<'_, F> {
     fn take(&mut self, action: Action) {
         (self.watch)(&self.state, action);
         self.state.apply(action, self.bounds);
@@ -34,7 +34,7 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
 
     fn link_all(&mut self) {
         for (pair, (one, other)) in PAIRS.into_iter().enumerate() {
-            let up = |place: usize| self.state.nodes[place].process.is_some();
+            let up = |node_index: usize| self.state.nodes[node_index].process.is_some();
             if !self.state.linked[pair] && up(one) && up(other) {
                 self.take(Action::Link { pair });
             }
@@ -50,7 +50,7 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
             }
             for (at, peer) in each_way() {
                 if self.state.is_linked(at, peer) {
-                    self.take(Action::Ask { at, peer });
+                    self.take(Action::RequestSync { at, peer });
                 }
             }
             self.drain();
@@ -67,7 +67,7 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
             }
         }
         // Only tables in which the last writer wins have tombstones.
-        for at in (0..PLACES).filter(|_| self.bounds.rules.is_lww()) {
+        for at in (0..MAX_NODES).filter(|_| self.bounds.rules.is_lww()) {
             for dot in self.state.droppable(at, &self.bounds.rules) {
                 self.take(Action::DropTombstone { at, index: dot.index() as u8 });
             }
@@ -87,12 +87,12 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
             if !self.state.queues[at][peer].is_empty() {
                 return Some(Action::Deliver { from: at, to: peer });
             }
-            if let Asking::Finishing(_) = node.asking[peer] {
-                return Some(Action::MoveSeen { at, from: peer });
+            if let RequesterState::Finishing(_) = node.syncs[peer] {
+                return Some(Action::AdvanceSeen { at, from: peer });
             }
-            node.walks[peer].map(|walk| match walk.keys_left {
-                0 => Action::EndWalk { at, asker: peer },
-                keys => Action::Walk { at, asker: peer, key: keys.trailing_zeros() as u8 },
+            node.scans[peer].map(|scan| match scan.keys_left {
+                0 => Action::EndScan { at, requester: peer },
+                keys => Action::Scan { at, requester: peer, key: keys.trailing_zeros() as u8 },
             })
         })
     }
@@ -100,5 +100,5 @@ impl<F: FnMut(&State, Action)> Heal<'_, F> {
 
 fn each_way() -> impl Iterator<Item = (usize, usize)> {
     // Pairs of a node with itself are filtered out later, because they are never linked.
-    (0..PLACES).flat_map(|one| (0..PLACES).map(move |other| (one, other)))
+    (0..MAX_NODES).flat_map(|one| (0..MAX_NODES).map(move |other| (one, other)))
 }

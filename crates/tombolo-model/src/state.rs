@@ -4,11 +4,11 @@ use std::hash::{Hash, Hasher};
 
 use crate::action::Kind;
 use crate::bounds::{Bounds, Budget};
-use crate::dots::{DOTS, Dot, Dots, ORIGINS};
+use crate::dots::{Dot, Dots, MAX_DOTS, MAX_ORIGINS};
 
-/// Largest number of nodes. A `place` is the index of a node, and is shared by the node's
+/// Largest number of nodes. A `node_index` is the index of a node, and is shared by the node's
 /// successive processes.
-pub const PLACES: usize = 3;
+pub const MAX_NODES: usize = 3;
 
 /// The pairs of nodes, indexed by [`pair_of`].
 pub const PAIRS: [(usize, usize); 3] = [(0, 1), (0, 2), (1, 2)];
@@ -29,9 +29,9 @@ pub struct Record {
     /// The key.
     pub key: u8,
     /// Timestamp of the writer, compared together with the origin. Always 0 in sibling tables.
-    pub stamp: u8,
+    pub timestamp: u8,
     /// True for the resolution of a resolved conflict.
-    pub marked: bool,
+    pub is_resolution: bool,
     /// True if the writer bootstrapped without a peer, and so without an initial sync.
     pub alone: bool,
     /// Dots that the write replaces (its causal context). They are sent with the op but not stored,
@@ -46,10 +46,10 @@ pub struct Record {
 impl Hash for Record {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         // `kind` has three values, and so takes two bits.
-        let flags = self.kind as u8 | u8::from(self.marked) << 2 | u8::from(self.alone) << 3;
+        let flags = self.kind as u8 | u8::from(self.is_resolution) << 2 | u8::from(self.alone) << 3;
         let [low, high] = self.replaces.to_bytes();
         let [past_low, past_high] = self.past.to_bytes();
-        let bytes = [flags, self.key, self.stamp, low, high, past_low, past_high, 0];
+        let bytes = [flags, self.key, self.timestamp, low, high, past_low, past_high, 0];
         hasher.write_u64(u64::from_le_bytes(bytes));
     }
 }
@@ -62,7 +62,7 @@ pub enum Message {
     /// A marker that ops were dropped at this point, so that the receiver has a gap.
     Resume,
     /// A request for a sync.
-    Ask {
+    RequestSync {
         /// The requester's `seen`.
         seen: Dots,
         /// The requester's live dots that its `seen` does not cover.
@@ -87,43 +87,43 @@ pub enum Message {
         entries: Dots,
     },
     /// The end of a sync response.
-    Done(Answer),
+    Done(ResponseEnd),
 }
 
 /// Content of the last message of a sync response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub struct Answer {
+pub struct ResponseEnd {
     /// The `seen` that the requester advances to.
     pub seen: Dots,
     /// The responder's live dots when the response began.
     pub alive: Dots,
     /// The responder's pending removals when the response began.
-    pub removed_ahead: Dots,
+    pub pending_removals: Dots,
     /// The dead dots of the requester's list. Only used by a wrong variant.
     pub dead: Dots,
 }
 
 /// State of a sync at the requester.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub enum Asking {
+pub enum RequesterState {
     /// No sync is in progress.
     #[default]
     Idle,
     /// The sync request was sent. Parts of the response may have been applied.
-    Asked,
+    Requested,
     /// The response is complete and its removals are made, but `seen` has not advanced.
-    Finishing(Answer),
+    Finishing(ResponseEnd),
 }
 
 /// State of a sync at the responder.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Walk {
+pub struct Scan {
     /// The requester's `seen`.
-    pub asker_seen: Dots,
+    pub requester_seen: Dots,
     /// The requester's live dots that its `seen` does not cover.
-    pub asker_live: Dots,
+    pub requester_live: Dots,
     /// The responder's state, captured at the start of the response.
-    pub captured: Answer,
+    pub at_begin: ResponseEnd,
     /// The keys that still have to be processed, one bit each.
     pub keys_left: u8,
 }
@@ -158,13 +158,13 @@ pub struct Node {
     /// Incarnation of the process, or `None` while the node is down.
     pub process: Option<u8>,
     /// Number of dots that the process has assigned.
-    pub given: u8,
+    pub last_seq: u8,
     /// Hybrid logical clock of the process.
     pub clock: u8,
     /// True until the initial sync is complete.
     pub fresh: bool,
     /// True once the process has had a link.
-    pub met: bool,
+    pub has_linked: bool,
     /// Version vector of the replica.
     pub seen: Dots,
     /// The live dots of the replica.
@@ -172,33 +172,33 @@ pub struct Node {
     /// Ops applied beyond a gap: one interval per link, and so per origin.
     pub applied: Dots,
     /// Pending removals: dots that were replaced before they arrived.
-    pub removed_ahead: Dots,
+    pub pending_removals: Dots,
     /// Everything the process ever applied, and so acknowledged. Used to check invariants, not by
     /// any rule.
-    pub taken: Dots,
+    pub ever_applied: Dots,
     /// The incarnations that the process knows, one bit each.
-    pub members: u8,
+    pub membership: u8,
     /// Received reports, by incarnation.
-    pub reports: [Reports; ORIGINS],
+    pub reports: [Reports; MAX_ORIGINS],
     /// Syncs that the process requested, indexed by peer.
-    pub asking: [Asking; PLACES],
+    pub syncs: [RequesterState; MAX_NODES],
     /// Syncs that the process responds to, indexed by peer.
-    pub walks: [Option<Walk>; PLACES],
+    pub scans: [Option<Scan>; MAX_NODES],
 }
 
 /// The complete state of the model.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct State {
     /// The current process of each node.
-    pub nodes: [Node; PLACES],
+    pub nodes: [Node; MAX_NODES],
     /// True for each pair that is linked.
     pub linked: [bool; PAIRS.len()],
     /// Pending messages, by sender and receiver.
-    pub queues: [[Vec<Message>; PLACES]; PLACES],
+    pub queues: [[Vec<Message>; MAX_NODES]; MAX_NODES],
     /// All writes so far, by dot.
-    pub ledger: [Record; DOTS],
+    pub writes: [Record; MAX_DOTS],
     /// The node index of each incarnation so far.
-    pub place_of: [u8; ORIGINS],
+    pub node_of: [u8; MAX_ORIGINS],
     /// Number of incarnations so far.
     pub processes: u8,
     /// The remaining budget of events.
@@ -219,40 +219,40 @@ impl State {
 
     /// The state before the prelude: empty tables, and an unlimited budget for the prelude.
     pub(crate) fn empty(bounds: &Bounds) -> Self {
-        let mut nodes = [Node::default(); PLACES];
-        let everybody = (1 << bounds.nodes) - 1;
-        for (place, node) in nodes.iter_mut().enumerate().take(bounds.nodes) {
-            node.process = Some(place as u8);
-            node.members = everybody;
+        let mut nodes = [Node::default(); MAX_NODES];
+        let all_processes = (1 << bounds.nodes) - 1;
+        for (node_index, node) in nodes.iter_mut().enumerate().take(bounds.nodes) {
+            node.process = Some(node_index as u8);
+            node.membership = all_processes;
             // The first processes count as joined. Only those that start later are fresh.
-            node.met = true;
+            node.has_linked = true;
         }
         let mut linked = [false; PAIRS.len()];
         for (pair, (one, other)) in PAIRS.into_iter().enumerate() {
             // With two nodes, only the first pair exists.
             let there = one.max(other) < bounds.nodes;
-            linked[pair] = there && !bounds.parted[pair];
-            if there && bounds.parted[pair] && bounds.strangers {
-                nodes[one].members &= !(1 << other);
-                nodes[other].members &= !(1 << one);
+            linked[pair] = there && !bounds.unlinked[pair];
+            if there && bounds.unlinked[pair] && bounds.knows_only_peers {
+                nodes[one].membership &= !(1 << other);
+                nodes[other].membership &= !(1 << one);
             }
         }
         Self {
             nodes,
             linked,
             queues: Default::default(),
-            ledger: [Record::default(); DOTS],
+            writes: [Record::default(); MAX_DOTS],
             // The last entry is reserved for a process that starts later.
-            place_of: [0, 1, 2, 0],
+            node_of: [0, 1, 2, 0],
             processes: bounds.nodes as u8,
-            left: Budget::PLENTY,
+            left: Budget::UNLIMITED,
         }
     }
 
     /// Content of a write or delete.
     #[must_use]
     pub fn record(&self, dot: Dot) -> &Record {
-        &self.ledger[dot.index()]
+        &self.writes[dot.index()]
     }
 
     /// All dots written so far.
@@ -277,12 +277,12 @@ impl State {
     /// Position in the order of last writer wins: timestamp first, then the origin.
     #[must_use]
     pub fn rank(&self, dot: Dot) -> (u8, usize, usize) {
-        (self.record(dot).stamp, dot.origin(), dot.number())
+        (self.record(dot).timestamp, dot.origin(), dot.number())
     }
 
     /// The indexes of the nodes that are up.
-    pub fn places_up(&self) -> impl Iterator<Item = usize> + '_ {
-        (0..PLACES).filter(|place| self.nodes[*place].process.is_some())
+    pub fn nodes_up(&self) -> impl Iterator<Item = usize> + '_ {
+        (0..MAX_NODES).filter(|node_index| self.nodes[*node_index].process.is_some())
     }
 
     /// True if the two nodes are linked.

@@ -6,7 +6,7 @@ use crate::action::Action;
 use crate::bounds::Bounds;
 use crate::search::Counterexample;
 use crate::settle::settle;
-use crate::state::{PLACES, State};
+use crate::state::{MAX_NODES, State};
 
 /// Prints the steps one by one, each with the changes it made, and the violated invariant.
 #[must_use]
@@ -27,7 +27,7 @@ pub fn print(counterexample: &Counterexample, bounds: &Bounds) -> String {
         broken_before_heal = state.check_step(&next, &bounds.rules).is_err();
         state = next;
     }
-    broken_before_heal |= state.check_places(&bounds.rules).is_err();
+    broken_before_heal |= state.check_nodes(&bounds.rules).is_err();
     // If no step broke an invariant, the violation appears only in the final heal.
     if !broken_before_heal {
         let _ = writeln!(trace.text, "     nothing more happens, everything links and syncs:");
@@ -51,10 +51,10 @@ impl Trace<'_> {
         self.steps += 1;
         let text = state.describe(action, self.bounds);
         let _ = writeln!(self.text, "{:>3}. {text}", self.steps);
-        for place in 0..PLACES {
-            let line = replica(next, place, self.bounds);
+        for node_index in 0..MAX_NODES {
+            let line = replica(next, node_index, self.bounds);
             // A step changes one or two replicas, and only these are printed.
-            if line != replica(state, place, self.bounds) {
+            if line != replica(state, node_index, self.bounds) {
                 let _ = writeln!(self.text, "       {line}");
             }
         }
@@ -73,17 +73,17 @@ impl Trace<'_> {
     }
 }
 
-fn replica(state: &State, place: usize, bounds: &Bounds) -> String {
-    let node = &state.nodes[place];
-    let mut line = format!("{}: seen {} | live {}", state.name(place), node.seen, node.live);
+fn replica(state: &State, node_index: usize, bounds: &Bounds) -> String {
+    let node = &state.nodes[node_index];
+    let mut line = format!("{}: seen {} | live {}", state.name(node_index), node.seen, node.live);
     if !node.applied.is_empty() {
         let _ = write!(line, " | applied {}", node.applied);
     }
-    if !node.removed_ahead.is_empty() {
-        let _ = write!(line, " | removed ahead {}", node.removed_ahead);
+    if !node.pending_removals.is_empty() {
+        let _ = write!(line, " | removed ahead {}", node.pending_removals);
     }
     if bounds.rules.uses_stability() {
-        let _ = write!(line, " | stable {}", state.stable(place, &bounds.rules));
+        let _ = write!(line, " | stable {}", state.stable(node_index, &bounds.rules));
     }
     line
 }

@@ -41,7 +41,7 @@ fn each_wrong_variant_is_refuted() {
 /// meet".
 #[test]
 fn the_right_rules_hold_where_a_wrong_variant_is_refuted() {
-    let is_large = |bounds: &Bounds| bounds.rules.has(Variant::ReportsWithoutMembers);
+    let is_large = |bounds: &Bounds| bounds.rules.has(Variant::ReportsWithoutMembership);
     for bounds in configurations::wrong().into_iter().filter(|bounds| !is_large(bounds)) {
         let rules = Rules { wrong: None, ..bounds.rules };
         assert_holds(&Bounds { rules, ..bounds });
@@ -52,7 +52,7 @@ fn the_right_rules_hold_where_a_wrong_variant_is_refuted() {
 fn a_trace_names_the_steps_and_the_violation() {
     let bounds = configurations::wrong()
         .into_iter()
-        .find(|bounds| bounds.rules.has(Variant::NothingRemovedAhead))
+        .find(|bounds| bounds.rules.has(Variant::NoPendingRemovals))
         .expect("it is one of the wrong variants");
     let counterexample = explore(&bounds, THREADS).counterexample.expect("it is caught");
     let text = trace::print(&counterexample, &bounds);

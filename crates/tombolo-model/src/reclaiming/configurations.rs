@@ -9,32 +9,32 @@ const TWO: Limits = Limits {
     names: 1,
     ticks: 1,
     commands: 4,
-    upkeep_ops: None,
+    gc_ops: None,
     prelude: &[],
     wrong: &[],
     denied: None,
 };
 const ONE_WRITER: Limits = Limits { writers: 1, names: 2, ticks: 2, ..TWO };
-const THREE: Limits = Limits { nodes: 3, commands: 3, prelude: HELD_BY_TWO, ..TWO };
-const OPS: Limits = Limits { upkeep_ops: Some(2), ..TWO };
+const THREE: Limits = Limits { nodes: 3, commands: 3, prelude: STORED_BY_TWO, ..TWO };
+const OPS: Limits = Limits { gc_ops: Some(2), ..TWO };
 const EXPIRING: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10)];
 const EXPIRED: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10), Step::Tick];
 const AFTER_EXPIRY: Limits = Limits { ticks: 2, prelude: EXPIRED, ..TWO };
 const NEW_KEY: Limits = Limits { commands: 5, prelude: EXPIRED, ..ONE_WRITER };
-const RENEWAL: Limits = Limits { names: 2, ticks: 2, prelude: EXPIRING, ..TWO };
-const HELD_BY_TWO: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Persist(0)];
+const TTL_UPDATE: Limits = Limits { names: 2, ticks: 2, prelude: EXPIRING, ..TWO };
+const STORED_BY_TWO: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Persist(0)];
 const SHARED: &[Step] =
-    &[Step::Add(0, 0), Step::Sync(1, 0), Step::Expire(1, 10), Step::Tick, Step::ReclaimMembers(1)];
-const HELD_BY_ALL: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Sync(2, 0)];
+    &[Step::Add(0, 0), Step::Sync(1, 0), Step::Expire(1, 10), Step::Tick, Step::ReclaimElements(1)];
+const STORED_BY_ALL: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Sync(2, 0)];
 const SIBLINGS: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10), Step::Add(1, 0)];
 const SHORTENED: &[Step] =
     &[Step::Add(0, 0), Step::Persist(0), Step::Op(1, 0), Step::Expire(1, 10), Step::Tick];
-const MORE_UPKEEP: Limits = Limits { upkeep_ops: Some(3), prelude: SHORTENED, ..OPS };
+const MORE_GC_OPS: Limits = Limits { gc_ops: Some(3), prelude: SHORTENED, ..OPS };
 const THREE_WITH_OPS: Limits = Limits { nodes: 3, commands: 3, prelude: SHARED, ..OPS };
-const ALL_HOLD: Limits = Limits { prelude: HELD_BY_ALL, ..THREE };
-const RENEWED: &[Step] =
+const ALL_STORE: Limits = Limits { prelude: STORED_BY_ALL, ..THREE };
+const EXTENDED: &[Step] =
     &[Step::Add(0, 0), Step::Expire(0, 10), Step::Sync(1, 0), Step::Persist(1)];
-const ADOPTED: Limits = Limits { prelude: RENEWED, ..THREE_WITH_OPS };
+const ADOPTED: Limits = Limits { prelude: EXTENDED, ..THREE_WITH_OPS };
 const OUTRANKED: &[Step] =
     &[Step::Add(0, 0), Step::Sync(1, 0), Step::Expire(0, 20), Step::Expire(1, 10), Step::Tick];
 const RELAYED: Limits = Limits { prelude: EXPIRED, ..THREE_WITH_OPS };
@@ -48,12 +48,12 @@ pub const SMALL: &[Limits] = &[
     OPS,
     AFTER_EXPIRY,
     NEW_KEY,
-    RENEWAL,
+    TTL_UPDATE,
     THREE_WITH_OPS,
     RELAYED,
-    MORE_UPKEEP,
+    MORE_GC_OPS,
     WITH_SIBLINGS,
-    ALL_HOLD,
+    ALL_STORE,
     ADOPTED,
 ];
 
@@ -63,37 +63,37 @@ pub const LARGE: &[Limits] = &[
     Limits { commands: 5, ..TWO },
     Limits { commands: 6, ticks: 1, ..ONE_WRITER },
     Limits { commands: 4, ..THREE },
-    Limits { names: 2, upkeep_ops: Some(3), ..OPS },
+    Limits { names: 2, gc_ops: Some(3), ..OPS },
     Limits { nodes: 3, writers: 3, commands: 3, ..OPS },
 ];
 
 /// One configuration for each wrong variant.
 pub const WRONG: &[Limits] = &[
     Limits { wrong: &[Variant::FreeingDeletes], ..ONE_WRITER },
-    Limits { wrong: &[Variant::PersistedLifetimeDeleted], ..ONE_WRITER },
-    Limits { wrong: &[Variant::AnyLifetimeCovers], ..ONE_WRITER },
-    Limits { wrong: &[Variant::DeadLifetimeCovers], ..TWO },
-    Limits { wrong: &[Variant::SiblingLifetimesReclaimed], ..THREE },
-    Limits { wrong: &[Variant::ExpiredLifetimeCovers], ..AFTER_EXPIRY },
-    Limits { wrong: &[Variant::BirthOnlyInherited], ..OPS },
-    Limits { wrong: &[Variant::NothingReclaimedAhead], ..THREE_WITH_OPS },
+    Limits { wrong: &[Variant::PersistedTtlRecordDeleted], ..ONE_WRITER },
+    Limits { wrong: &[Variant::AnyTtlRecordCovers], ..ONE_WRITER },
+    Limits { wrong: &[Variant::DeadTtlRecordCovers], ..TWO },
+    Limits { wrong: &[Variant::SiblingTtlRecordsReclaimed], ..THREE },
+    Limits { wrong: &[Variant::ExpiredTtlRecordCovers], ..AFTER_EXPIRY },
+    Limits { wrong: &[Variant::CreationTimeOnlyInherited], ..OPS },
+    Limits { wrong: &[Variant::EarlyReclaimIgnored], ..THREE_WITH_OPS },
     Limits { wrong: &[Variant::ConfirmationNotAwaited], ..OPS },
     Limits { wrong: &[Variant::OfferNotAwaited], ..OPS },
     Limits { wrong: &[Variant::OfferIgnored], ..THREE_WITH_OPS },
-    Limits { wrong: &[Variant::BirthOfLoserInherited], ..NEW_KEY },
+    Limits { wrong: &[Variant::CreationTimeOfLoserInherited], ..NEW_KEY },
     Limits { wrong: &[Variant::OnlyReclaimersAwait], ..RELAYED },
-    Limits { wrong: &[Variant::RefusalIsFinal], ..MORE_UPKEEP },
+    Limits { wrong: &[Variant::RefusalIsFinal], ..MORE_GC_OPS },
     Limits { wrong: &[Variant::AdoptionIsFinal], ..ADOPTED },
     Limits { wrong: &[Variant::ChunkKillsReclaimed], ..WITH_SIBLINGS },
     Limits { wrong: &[Variant::WinnerDeleted], ..TWO },
-    Limits { wrong: &[Variant::WinnerGoesFirst], ..ALL_HOLD },
+    Limits { wrong: &[Variant::WinnerGoesFirst], ..ALL_STORE },
 ];
 
 /// One configuration for each excuse, in which the rule breaks a promise without it.
 pub const EXCUSED: &[Limits] = &[
-    Limits { denied: Some(Excuse::WrittenAnew), ..RENEWAL },
-    Limits { denied: Some(Excuse::MemberMissed), ..TWO },
+    Limits { denied: Some(Excuse::WrittenAnew), ..TTL_UPDATE },
+    Limits { denied: Some(Excuse::ElementMissed), ..TWO },
     Limits { denied: Some(Excuse::SiblingHidden), ..TWO },
     Limits { denied: Some(Excuse::LoserOutlives), prelude: OUTRANKED, ..AFTER_EXPIRY },
-    Limits { denied: Some(Excuse::LifetimeRefused), ..THREE_WITH_OPS },
+    Limits { denied: Some(Excuse::TtlRecordRefused), ..THREE_WITH_OPS },
 ];

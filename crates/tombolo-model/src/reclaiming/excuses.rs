@@ -20,7 +20,7 @@ pub enum Excuse {
     WrittenAnew,
     /// A node frees a TTL record without having heard of an element. That element may never expire.
     /// An `EXPIRE` or `PERSIST` that sees it counts as a TTL update of the old collection.
-    MemberMissed,
+    ElementMissed,
     /// A TTL record is freed while it hides an older sibling of a visible element. That sibling may
     /// become visible once the newer one is deleted.
     SiblingHidden,
@@ -30,12 +30,12 @@ pub enum Excuse {
     LoserOutlives,
     /// A node refuses a TTL record whose reclaim has arrived first, and so shows its expired
     /// elements. An `EXPIRE` or `PERSIST` there counts as a concurrent TTL update too.
-    LifetimeRefused,
+    TtlRecordRefused,
 }
 
 /// The elements for which each excuse applies.
 #[derive(Clone, Copy, Hash, Default)]
-pub struct Excused([Dots; Excuse::LifetimeRefused as usize + 1]);
+pub struct Excused([Dots; Excuse::TtlRecordRefused as usize + 1]);
 
 impl Excused {
     /// Returns the elements for which one of the `excuses` applies, and is allowed.

@@ -40,20 +40,20 @@ pub enum Variant {
     /// Expired records are freed by a plain delete.
     FreeingDeletes,
     /// The TTL record of a persisted collection is deleted, although the collection has elements.
-    PersistedLifetimeDeleted,
+    PersistedTtlRecordDeleted,
     /// A TTL record covers an element regardless of the collection's creation time, even if the
     /// other node has seen the record.
-    AnyLifetimeCovers,
+    AnyTtlRecordCovers,
     /// A TTL record covers elements although it is dead on the other node.
-    DeadLifetimeCovers,
+    DeadTtlRecordCovers,
     /// A TTL record covers elements after its deadline.
-    ExpiredLifetimeCovers,
+    ExpiredTtlRecordCovers,
     /// An expired TTL record is reclaimed although it has siblings.
-    SiblingLifetimesReclaimed,
+    SiblingTtlRecordsReclaimed,
     /// A TTL record inherits its creation time, even if its writer holds an older element.
-    BirthOnlyInherited,
+    CreationTimeOnlyInherited,
     /// The reclaim of a dot that has not arrived is ignored.
-    NothingReclaimedAhead,
+    EarlyReclaimIgnored,
     /// Another node's TTL record of an emptied collection is deleted before the peers have
     /// confirmed.
     ConfirmationNotAwaited,
@@ -62,7 +62,7 @@ pub enum Variant {
     /// A node without reclaimed dots ignores the offer of a sync.
     OfferIgnored,
     /// A TTL record also inherits the creation times of the siblings that have lost.
-    BirthOfLoserInherited,
+    CreationTimeOfLoserInherited,
     /// A node without reclaimed dots deletes another node's TTL record at once.
     OnlyReclaimersAwait,
     /// A node does not request a second sync for the elements that it has refused.
@@ -93,7 +93,7 @@ pub struct Limits {
     pub commands: u8,
     /// Number of ops that garbage collection may write. `None` means syncs only, and garbage
     /// collection without a limit.
-    pub upkeep_ops: Option<u8>,
+    pub gc_ops: Option<u8>,
     /// The steps that lead to the first state.
     pub prelude: &'static [Step],
     /// The wrong variants that are active.
@@ -123,7 +123,7 @@ pub fn explore(limits: &Limits) -> Outcome {
     let orders = promises::orders(limits.nodes);
     let start =
         limits.prelude.iter().fold(State::default(), |state, step| state.after(*step, limits));
-    let mut met = HashSet::default();
+    let mut visited = HashSet::default();
     // For each state but the first: the index of its predecessor, and the step from there.
     let mut ways: Vec<(Option<usize>, Step)> = Vec::new();
     let mut queue = VecDeque::from([(start, None)]);
@@ -133,15 +133,15 @@ pub fn explore(limits: &Limits) -> Outcome {
             let mut steps: Vec<Step> = back.map(|way| ways[way].1).collect();
             steps.extend(limits.prelude.iter().rev());
             steps.reverse();
-            return Outcome { states: met.len(), counterexample: Some((steps, violation)) };
+            return Outcome { states: visited.len(), counterexample: Some((steps, violation)) };
         }
         for step in state.steps(limits) {
             let next = state.after(step, limits);
-            if met.insert(FixedState::default().hash_one(&next)) {
+            if visited.insert(FixedState::default().hash_one(&next)) {
                 queue.push_back((next, Some(ways.len())));
                 ways.push((way, step));
             }
         }
     }
-    Outcome { states: met.len(), counterexample: None }
+    Outcome { states: visited.len(), counterexample: None }
 }

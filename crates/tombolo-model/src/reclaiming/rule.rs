@@ -23,14 +23,14 @@ pub fn select(dots: Dots, test: impl Fn(usize) -> bool) -> Dots {
 
 /// The TTL record of a collection. Of several concurrent records, the greatest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Lifetime {
+pub struct TtlRecord {
     pub version: u8,
     pub deadline: u8,
     pub floor: u8,
-    pub birth: u8,
+    pub created: u8,
 }
 
-impl Lifetime {
+impl TtlRecord {
     pub fn cutoff(self, now: u8) -> u8 {
         if self.deadline <= now { self.floor.max(self.deadline) } else { self.floor }
     }
@@ -38,8 +38,8 @@ impl Lifetime {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
-    Member { name: u8 },
-    Lifetime(Lifetime),
+    Element { name: u8 },
+    TtlRecord(TtlRecord),
     Delete,
     Reclaim,
 }
@@ -47,7 +47,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Hash)]
 pub struct Write {
     pub origin: usize,
-    pub stamp: u8,
+    pub timestamp: u8,
     pub kind: Kind,
     /// The dots that the write replaces, deletes or reclaims.
     pub removes: Dots,
@@ -81,47 +81,49 @@ impl Replica {
 }
 
 /// The meaning of all dots at one moment.
-pub struct World<'a> {
+pub struct History<'a> {
     pub writes: &'a [Write],
     pub now: u8,
-    pub members: Dots,
-    pub lifetimes: Dots,
+    pub elements: Dots,
+    pub ttl_records: Dots,
     wrong: &'static [Variant],
 }
 
-impl<'a> World<'a> {
+impl<'a> History<'a> {
     pub fn new(writes: &'a [Write], now: u8, limits: &Limits) -> Self {
         let all = (1 << writes.len()) - 1;
-        let members = select(all, |dot| matches!(writes[dot].kind, Kind::Member { .. }));
-        let lifetimes = select(all, |dot| matches!(writes[dot].kind, Kind::Lifetime(_)));
-        World { writes, now, members, lifetimes, wrong: limits.wrong }
+        let elements = select(all, |dot| matches!(writes[dot].kind, Kind::Element { .. }));
+        let ttl_records = select(all, |dot| matches!(writes[dot].kind, Kind::TtlRecord(_)));
+        History { writes, now, elements, ttl_records, wrong: limits.wrong }
     }
 
     pub fn has(&self, variant: Variant) -> bool {
         self.wrong.contains(&variant)
     }
 
-    pub fn lifetime(&self, dot: usize) -> Lifetime {
-        let Kind::Lifetime(lifetime) = self.writes[dot].kind else { unreachable!("no lifetime") };
-        lifetime
+    pub fn ttl_record(&self, dot: usize) -> TtlRecord {
+        let Kind::TtlRecord(ttl_record) = self.writes[dot].kind else {
+            unreachable!("no lifetime")
+        };
+        ttl_record
     }
 
     /// Returns the dot of the winning TTL record among the `live` dots.
     pub fn winner(&self, live: Dots) -> Option<usize> {
-        each(live & self.lifetimes).max_by_key(|dot| self.lifetime(*dot))
+        each(live & self.ttl_records).max_by_key(|dot| self.ttl_record(*dot))
     }
 
     /// Returns the elements among `dots` that were written before the cutoff.
     pub fn before(&self, cutoff: u8, dots: Dots) -> Dots {
-        select(dots & self.members, |member| self.writes[member].stamp < cutoff)
+        select(dots & self.elements, |element| self.writes[element].timestamp < cutoff)
     }
 
     pub fn hidden(&self, live: Dots) -> Dots {
-        self.winner(live).map_or(0, |dot| self.before(self.lifetime(dot).cutoff(self.now), live))
+        self.winner(live).map_or(0, |dot| self.before(self.ttl_record(dot).cutoff(self.now), live))
     }
 
     pub fn shown(&self, live: Dots) -> Dots {
-        live & self.members & !self.hidden(live)
+        live & self.elements & !self.hidden(live)
     }
 
     /// Returns the entries that readers see: the newest sibling of each shown element.
@@ -136,35 +138,37 @@ impl<'a> World<'a> {
     }
 
     /// Returns the hidden elements that have a shown sibling.
-    pub fn buried(&self, live: Dots) -> Dots {
+    pub fn hidden_siblings(&self, live: Dots) -> Dots {
         self.beside(self.hidden(live), self.shown(live))
     }
 
     /// Returns the entries of the elements whose newest sibling is hidden.
-    pub fn remains(&self, live: Dots) -> Dots {
-        self.hidden(live) & !self.buried(live)
+    pub fn expired_entries(&self, live: Dots) -> Dots {
+        self.hidden(live) & !self.hidden_siblings(live)
     }
 
-    fn covers(&self, dot: usize, member: usize, other: &Replica) -> bool {
-        let lifetime = self.lifetime(dot);
-        let stamp = self.writes[member].stamp;
+    fn covers(&self, dot: usize, element: usize, other: &Replica) -> bool {
+        let ttl_record = self.ttl_record(dot);
+        let timestamp = self.writes[element].timestamp;
         let is_unseen = other.seen & 1 << dot == 0;
-        lifetime.cutoff(self.now) <= stamp
-            && (is_unseen || lifetime.birth <= stamp || self.has(Variant::AnyLifetimeCovers))
-            && (other.dead & 1 << dot == 0 || self.has(Variant::DeadLifetimeCovers))
-            && (lifetime.deadline > self.now || self.has(Variant::ExpiredLifetimeCovers))
+        ttl_record.cutoff(self.now) <= timestamp
+            && (is_unseen
+                || ttl_record.created <= timestamp
+                || self.has(Variant::AnyTtlRecordCovers))
+            && (other.dead & 1 << dot == 0 || self.has(Variant::DeadTtlRecordCovers))
+            && (ttl_record.deadline > self.now || self.has(Variant::ExpiredTtlRecordCovers))
     }
 
     /// Returns true if a node with the entries `live` keeps a dot that `other` has reclaimed.
     fn keeps(&self, dot: usize, live: Dots, other: &Replica) -> bool {
         let Some(winner) = self.winner(live) else { return false };
-        if self.members & 1 << dot != 0 {
+        if self.elements & 1 << dot != 0 {
             return self.covers(winner, dot, other);
         }
-        let is_ahead = self.now < self.lifetime(winner).deadline;
-        let has_siblings = (live & self.lifetimes).count_ones() > 1;
+        let is_ahead = self.now < self.ttl_record(winner).deadline;
+        let has_siblings = (live & self.ttl_records).count_ones() > 1;
         let hides_losers = dot == winner && has_siblings && !self.has(Variant::WinnerGoesFirst);
-        self.remains(live) != 0 || is_ahead && self.shown(live) != 0 || hides_losers
+        self.expired_entries(live) != 0 || is_ahead && self.shown(live) != 0 || hides_losers
     }
 
     /// Keeps or reclaims one live dot that the other node has reclaimed.
@@ -181,15 +185,15 @@ impl<'a> World<'a> {
         match write.kind {
             Kind::Reclaim if is_origin => node.reclaim(write.removes),
             Kind::Reclaim => {
-                for held in each(write.removes & node.live) {
-                    self.decide(node, held, &Replica::default());
+                for dot_here in each(write.removes & node.live) {
+                    self.decide(node, dot_here, &Replica::default());
                 }
-                if !self.has(Variant::NothingReclaimedAhead) {
+                if !self.has(Variant::EarlyReclaimIgnored) {
                     node.reclaim(write.removes & !node.seen);
                 }
             }
             Kind::Delete => node.kill(write.removes),
-            Kind::Member { .. } | Kind::Lifetime(_) => {
+            Kind::Element { .. } | Kind::TtlRecord(_) => {
                 node.kill(write.removes);
                 // A dot whose reclaim has arrived first is refused. Only a sync restores it.
                 node.put(1 << dot & !node.reclaimed);
@@ -199,40 +203,43 @@ impl<'a> World<'a> {
 
     fn is_same_record(&self, one: usize, other: usize) -> bool {
         match (self.writes[one].kind, self.writes[other].kind) {
-            (Kind::Lifetime(_), Kind::Lifetime(_)) => true,
+            (Kind::TtlRecord(_), Kind::TtlRecord(_)) => true,
             (one, other) => one == other,
         }
     }
 
     /// Returns the requester after a sync (rule "Syncs"), and true if it must ask again. `request`
     /// is the requester before the sync.
-    pub fn sync(&self, request: &Replica, answerer: &Replica) -> (Replica, bool) {
-        let mut asker = *request;
-        if request == answerer {
-            return (asker, false);
+    pub fn sync(&self, request: &Replica, responder: &Replica) -> (Replica, bool) {
+        let mut requester = *request;
+        if request == responder {
+            return (requester, false);
         }
-        let lacking = answerer.live & !request.seen & !request.reclaimed;
+        let lacking = responder.live & !request.seen & !request.reclaimed;
         // A request does not tell the responder which dots are dead.
-        let asked = Replica { seen: request.seen, ..Replica::default() };
-        let wanted = answerer.live & request.reclaimed;
-        let kept = select(wanted, |dot| self.keeps(dot, answerer.live, &asked));
-        let spared = if self.has(Variant::ChunkKillsReclaimed) { 0 } else { answerer.reclaimed };
-        let unlisted = request.live & answerer.seen & !answerer.live;
-        asker.kill(self.beside(unlisted & !spared, lacking | kept));
-        asker.put(lacking | kept & self.lifetimes);
-        asker.put(select(kept & self.members, |dot| self.keeps(dot, asker.live, &asked)));
-        let has_refused = kept & asker.reclaimed != 0;
-        let gone = asker.live & (answerer.dead | answerer.reclaimed);
-        for dot in each(gone & self.members).chain(each(gone & self.lifetimes)) {
-            if answerer.reclaimed & 1 << dot == 0 {
-                asker.kill(1 << dot);
+        let as_requested = Replica { seen: request.seen, ..Replica::default() };
+        let wanted = responder.live & request.reclaimed;
+        let kept = select(wanted, |dot| self.keeps(dot, responder.live, &as_requested));
+        let protected =
+            if self.has(Variant::ChunkKillsReclaimed) { 0 } else { responder.reclaimed };
+        let unlisted = request.live & responder.seen & !responder.live;
+        requester.kill(self.beside(unlisted & !protected, lacking | kept));
+        requester.put(lacking | kept & self.ttl_records);
+        requester.put(select(kept & self.elements, |dot| {
+            self.keeps(dot, requester.live, &as_requested)
+        }));
+        let has_refused = kept & requester.reclaimed != 0;
+        let gone = requester.live & (responder.dead | responder.reclaimed);
+        for dot in each(gone & self.elements).chain(each(gone & self.ttl_records)) {
+            if responder.reclaimed & 1 << dot == 0 {
+                requester.kill(1 << dot);
             } else {
-                self.decide(&mut asker, dot, answerer);
+                self.decide(&mut requester, dot, responder);
             }
         }
-        asker.kill(answerer.dead);
-        asker.reclaim(answerer.reclaimed & !request.seen);
-        asker.seen |= answerer.seen;
-        (asker, has_refused && !self.has(Variant::RefusalIsFinal))
+        requester.kill(responder.dead);
+        requester.reclaim(responder.reclaimed & !request.seen);
+        requester.seen |= responder.seen;
+        (requester, has_refused && !self.has(Variant::RefusalIsFinal))
     }
 }
