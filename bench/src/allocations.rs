@@ -11,11 +11,11 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// Number of threads that have a counter of their own. The benchmarks have fewer threads.
-const THREADS: usize = 64;
+const MAX_THREADS: usize = 64;
 
 /// One counter for each thread, and a shared one for any further threads. Each has its own cache
 /// line, so that counting costs only a load and a store.
-static COUNTS: [Count; THREADS + 1] = [const { Count(AtomicU64::new(0)) }; THREADS + 1];
+static COUNTS: [Count; MAX_THREADS + 1] = [const { Count(AtomicU64::new(0)) }; MAX_THREADS + 1];
 
 #[repr(align(64))]
 struct Count(AtomicU64);
@@ -23,11 +23,11 @@ struct Count(AtomicU64);
 static THREADS_SO_FAR: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static MINE: Cell<Option<usize>> = const { Cell::new(None) };
+    static COUNTER_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 /// The system's allocator with a counter. It counts where it is the `#[global_allocator]`.
-pub struct Counting;
+pub struct CountingAllocator;
 
 /// Returns the number of allocations of this process so far. Resizing counts as one.
 pub fn count() -> u64 {
@@ -35,15 +35,15 @@ pub fn count() -> u64 {
 }
 
 fn note() {
-    // The initial value of `MINE` is constant, so nothing is allocated here. Otherwise this
+    // The initial value of `COUNTER_INDEX` is constant, so nothing is allocated here. Otherwise this
     // function would call itself.
-    let mine = MINE.get().unwrap_or_else(|| {
-        let mine = THREADS_SO_FAR.fetch_add(1, Ordering::Relaxed).min(THREADS);
-        MINE.set(Some(mine));
+    let mine = COUNTER_INDEX.get().unwrap_or_else(|| {
+        let mine = THREADS_SO_FAR.fetch_add(1, Ordering::Relaxed).min(MAX_THREADS);
+        COUNTER_INDEX.set(Some(mine));
         mine
     });
     let count = &COUNTS[mine].0;
-    if mine < THREADS {
+    if mine < MAX_THREADS {
         // Only this thread changes the counter, so it needs no atomic addition.
         count.store(count.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     } else {
@@ -53,7 +53,7 @@ fn note() {
 
 // SAFETY: `System` keeps the contract of `GlobalAlloc`, and every method passes its arguments and
 // results on unchanged. Counting neither allocates nor unwinds.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         note();
         // SAFETY: the caller keeps the contract of this method, which is that of `System`.
@@ -90,14 +90,14 @@ mod tests {
         // SAFETY: the layouts are not empty, and each block is used within its size, and resized
         // and freed with its present layout.
         unsafe {
-            let block = Counting.alloc(layout);
+            let block = CountingAllocator.alloc(layout);
             block.write_bytes(7, 64);
-            let block = Counting.realloc(block, layout, 128);
+            let block = CountingAllocator.realloc(block, layout, 128);
             assert_eq!(block.add(63).read(), 7);
-            Counting.dealloc(block, larger);
-            let zeroed = Counting.alloc_zeroed(layout);
+            CountingAllocator.dealloc(block, larger);
+            let zeroed = CountingAllocator.alloc_zeroed(layout);
             assert_eq!(zeroed.read(), 0);
-            Counting.dealloc(zeroed, layout);
+            CountingAllocator.dealloc(zeroed, layout);
         }
         assert!(count() >= before + 3);
     }

@@ -1,7 +1,7 @@
 //! A cluster of three processes, linked over loopback TCP, with a filled table.
 
 use crate::load::KEYS;
-use crate::role::{Child, Embedding, Way};
+use crate::role::{Child, Embedding, WriteKind};
 use crate::runner::Bench;
 use crate::syscalls::{self, Calls};
 use anyhow::{Context, Result, ensure};
@@ -12,7 +12,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// The three nodes. Dropping this value ends their processes.
 pub struct Cluster {
-    members: Vec<Child>,
+    nodes: Vec<Child>,
     /// Number of loads so far. It selects the new keys, so that no two loads insert the same ones.
     loads: usize,
 }
@@ -21,7 +21,7 @@ pub struct Cluster {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
     /// Kind of writes.
-    pub way: Way,
+    pub kind: WriteKind,
     /// Number of writers on each node that is written on.
     pub writers: u64,
     /// Nodes that are written on. Node 0 executes the atomic operations.
@@ -30,7 +30,7 @@ pub struct Load {
 
 /// Results of a load. Costs are per record, for all three processes together.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Loaded {
+pub struct LoadResults {
     /// Records per second of all writers together.
     pub per_second: f64,
     /// Median latency in microseconds. All latencies are those of the node with the worst.
@@ -57,35 +57,35 @@ impl Cluster {
             Embedding::Shared => "shared",
             Embedding::Own => "own",
         };
-        let mut members = Vec::new();
+        let mut nodes = Vec::new();
         let mut addresses = Vec::<String>::new();
         // Each node joins those that run already.
         for name in NAMES {
             let mut arguments = vec!["member", "--name", name, "--embedding", embedding];
             arguments.extend(addresses.iter().flat_map(|address| ["--join", address]));
-            let mut member = Child::spawn(&arguments)?;
-            let address = member.ready()?;
-            members.push(member);
+            let mut child = Child::spawn(&arguments)?;
+            let address = child.ready()?;
+            nodes.push(child);
             addresses.push(address);
         }
-        let mut cluster = Cluster { members, loads: 0 };
+        let mut cluster = Cluster { nodes, loads: 0 };
         // Writes go to linked peers only, so the table is filled after all have met.
         cluster.all("members 3")?;
         cluster.all("open")?;
-        cluster.members[0].ask(&format!("fill {}", bench.records(KEYS)))?;
+        cluster.nodes[0].request(&format!("fill {}", bench.records(KEYS)))?;
         Ok(cluster)
     }
 
     /// Runs a load: a warm-up, then the measured window. Fails if the nodes do not have equal
     /// tables afterwards.
-    pub fn load(&mut self, bench: &Bench, load: &Load) -> Result<Loaded> {
-        bench.show(&format!("{} x {} writers on {:?}", load.way.name(), load.writers, load.on));
+    pub fn load(&mut self, bench: &Bench, load: &Load) -> Result<LoadResults> {
+        bench.show(&format!("{} x {} writers on {:?}", load.kind.name(), load.writers, load.on));
         self.begin(load, bench.warm_up())?;
         std::thread::sleep(bench.window());
-        let answers = self.end(load)?;
+        let replies = self.end(load)?;
         // A load that lost a write has no valid figures.
         self.check()?;
-        summary(load, &answers)
+        summary(load, &replies)
     }
 
     /// Runs a load for a short time and counts its system calls, per record. Returns `None` where
@@ -94,32 +94,32 @@ impl Cluster {
     pub fn count_calls(&mut self, bench: &Bench, load: &Load) -> Result<Option<Calls>> {
         bench.show("counting system calls");
         self.begin(load, bench.warm_up() / 4)?;
-        let processes: Vec<u32> = self.members.iter().map(Child::id).collect();
+        let processes: Vec<u32> = self.nodes.iter().map(Child::id).collect();
         let calls = syscalls::count(&processes, bench.window() / 4);
-        let answers = self.end(load)?;
+        let replies = self.end(load)?;
         self.check()?;
-        let loaded = summary(load, &answers)?;
-        Ok(calls.map(|calls| calls.per_record(loaded.per_second)))
+        let results = summary(load, &replies)?;
+        Ok(calls.map(|calls| calls.per_record(results.per_second)))
     }
 
     /// Fails if the nodes do not have equal records within some seconds.
     pub fn check(&mut self) -> Result<()> {
-        let patience = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let states = self.all("state")?;
             if states.iter().all(|state| state == &states[0]) {
                 return Ok(());
             }
-            ensure!(Instant::now() < patience, "the nodes have different tables: {states:?}");
+            ensure!(Instant::now() < deadline, "the nodes have different tables: {states:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
     fn begin(&mut self, load: &Load, warm_up: Duration) -> Result<()> {
-        let Load { way, writers, on } = load;
+        let Load { kind, writers, on } = load;
         for &node in *on {
-            let command = format!("load {} {writers} {}", way.name(), self.loads);
-            self.members[node].ask(&command)?;
+            let command = format!("load {} {writers} {}", kind.name(), self.loads);
+            self.nodes[node].request(&command)?;
             self.loads += 1;
         }
         std::thread::sleep(warm_up);
@@ -130,65 +130,65 @@ impl Cluster {
 
     /// Ends the window, on the nodes with writers first: the work of the others until everything is
     /// applied belongs to the load.
-    fn end(&mut self, load: &Load) -> Result<Vec<Answer>> {
-        let mut answers = vec![Answer::new(); self.members.len()];
+    fn end(&mut self, load: &Load) -> Result<Vec<Reply>> {
+        let mut replies = vec![Reply::new(); self.nodes.len()];
         // All writers are told to stop before any result is awaited.
         for &node in load.on {
-            self.members[node].say("end")?;
+            self.nodes[node].send_line("end")?;
         }
         for &node in load.on {
-            answers[node] = self.members[node].results()?;
+            replies[node] = self.nodes[node].results()?;
         }
-        for (node, answer) in answers.iter_mut().enumerate() {
+        for (node, reply) in replies.iter_mut().enumerate() {
             if !load.on.contains(&node) {
-                *answer = self.members[node].ask("end")?;
+                *reply = self.nodes[node].request("end")?;
             }
         }
-        Ok(answers)
+        Ok(replies)
     }
 
-    fn all(&mut self, command: &str) -> Result<Vec<Answer>> {
+    fn all(&mut self, command: &str) -> Result<Vec<Reply>> {
         // The command goes to all before any answer is read, so that the nodes work in parallel.
-        for member in &mut self.members {
-            member.say(command)?;
+        for child in &mut self.nodes {
+            child.send_line(command)?;
         }
-        self.members.iter_mut().map(Child::results).collect()
+        self.nodes.iter_mut().map(Child::results).collect()
     }
 }
 
-type Answer = BTreeMap<String, f64>;
+type Reply = BTreeMap<String, f64>;
 
-fn summary(load: &Load, answers: &[Answer]) -> Result<Loaded> {
+fn summary(load: &Load, replies: &[Reply]) -> Result<LoadResults> {
     let get = |node: usize, name: &str| {
-        let value = answers[node].get(name).copied();
+        let value = replies[node].get(name).copied();
         value.with_context(|| format!("node {} told no {name}", NAMES[node]))
     };
-    let mut loaded = Loaded::default();
+    let mut results = LoadResults::default();
     let mut records = 0.0;
     for &node in load.on {
         records += get(node, "records")?;
         // The windows of the nodes differ a little in length.
-        loaded.per_second += get(node, "records")? / get(node, "seconds")?;
-        loaded.p50 = loaded.p50.max(get(node, "p50")?);
-        loaded.p99 = loaded.p99.max(get(node, "p99")?);
-        loaded.p999 = loaded.p999.max(get(node, "p999")?);
-        loaded.max = loaded.max.max(get(node, "max")?);
+        results.per_second += get(node, "records")? / get(node, "seconds")?;
+        results.p50 = results.p50.max(get(node, "p50")?);
+        results.p99 = results.p99.max(get(node, "p99")?);
+        results.p999 = results.p999.max(get(node, "p999")?);
+        results.max = results.max.max(get(node, "max")?);
     }
     // The costs are divided by this number.
     ensure!(records > 0.0, "nothing was written");
-    for node in 0..answers.len() {
-        loaded.cpu_nanos += get(node, "cpu_nanos")? / records;
-        loaded.allocations += get(node, "allocations")? / records;
-        loaded.switches += get(node, "switches")? / records;
+    for node in 0..replies.len() {
+        results.cpu_nanos += get(node, "cpu_nanos")? / records;
+        results.allocations += get(node, "allocations")? / records;
+        results.switches += get(node, "switches")? / records;
     }
-    Ok(loaded)
+    Ok(results)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn answer(records: f64, p99: f64) -> Answer {
+    fn reply(records: f64, p99: f64) -> Reply {
         let numbers = [
             ("records", records),
             ("seconds", 2.0),
@@ -205,12 +205,12 @@ mod tests {
 
     #[test]
     fn rates_add_up_and_the_worst_latency_counts() {
-        let load = Load { way: Way::Insert, writers: 64, on: &[0, 2] };
-        let answers = [answer(100.0, 7.0), answer(0.0, 99.0), answer(50.0, 9.0)];
-        let loaded = summary(&load, &answers).unwrap();
-        assert_eq!((loaded.per_second, loaded.p99, loaded.cpu_nanos), (75.0, 9.0, 2.0));
-        assert_eq!(loaded.allocations, 0.2);
-        let idle = [answer(0.0, 0.0), answer(0.0, 0.0), answer(0.0, 0.0)];
+        let load = Load { kind: WriteKind::Insert, writers: 64, on: &[0, 2] };
+        let replies = [reply(100.0, 7.0), reply(0.0, 99.0), reply(50.0, 9.0)];
+        let results = summary(&load, &replies).unwrap();
+        assert_eq!((results.per_second, results.p99, results.cpu_nanos), (75.0, 9.0, 2.0));
+        assert_eq!(results.allocations, 0.2);
+        let idle = [reply(0.0, 0.0), reply(0.0, 0.0), reply(0.0, 0.0)];
         assert!(summary(&load, &idle).is_err(), "writers that wrote nothing are a failure");
     }
 }

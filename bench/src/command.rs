@@ -73,7 +73,7 @@ fn measure(run: &Run) -> Result<bool> {
     let outcome = runner::run(&cases, run.runs, run.quick)?;
     let report = Report::new(&cases, &outcome, machine, run.runs);
     report::write(&report, &run.out)?;
-    print!("{}", report::verdicts(&report));
+    print!("{}", report::summary_lines(&report));
     println!("written to {}", run.out.join("RESULTS.md").display());
     Ok(report.is_met())
 }

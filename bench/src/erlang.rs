@@ -1,6 +1,6 @@
 //! Programs in Erlang that measure peers. They are in `bench/peers`.
 
-use crate::sample::{Measured, Metric};
+use crate::sample::{Metric, SampleBuilder};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::env;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Tests if CETS can be measured. `CETS_EBIN` must name the folder in which it was built.
-pub fn cets_is_here() -> bool {
+pub fn is_cets_available() -> bool {
     env::var_os("CETS_EBIN").is_some()
 }
 
@@ -18,12 +18,12 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<BTreeMap<String, f64>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers/run");
     let output = Command::new(&script).arg(program).args(arguments).output();
     let output = output.with_context(|| format!("starting {}", script.display()))?;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let printed = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        bail!("{program} {arguments:?} failed ({}): {said}{errors}", output.status);
+        bail!("{program} {arguments:?} failed ({}): {printed}{errors}", output.status);
     }
-    parse(&said)
+    parse(&printed)
 }
 
 /// Cost of joining two CETS tables of a million records while both are written: milliseconds,
@@ -37,7 +37,7 @@ pub struct CetsJoin {
 impl CetsJoin {
     /// Measures a join of CETS, if CETS is available.
     pub fn measure(shape: &str) -> Result<Option<CetsJoin>> {
-        if !cets_is_here() {
+        if !is_cets_available() {
             return Ok(None);
         }
         let found = run("peer_cets_join", &[shape])?;
@@ -52,15 +52,15 @@ impl CetsJoin {
     }
 
     /// Adds the numbers to a sample of the report.
-    pub fn of(&self, measured: Measured) -> Measured {
+    pub fn of(&self, measured: SampleBuilder) -> SampleBuilder {
         let measured = measured.with(Metric::Millis, self.millis);
         measured.with(Metric::MegaBytes, self.megabytes).with(Metric::LongestGap, self.gap)
     }
 }
 
-fn parse(said: &str) -> Result<BTreeMap<String, f64>> {
+fn parse(printed: &str) -> Result<BTreeMap<String, f64>> {
     // All other lines are messages for people.
-    let numbers = said.lines().filter_map(|line| line.strip_prefix("RES ")?.split_once(' '));
+    let numbers = printed.lines().filter_map(|line| line.strip_prefix("RES ")?.split_once(' '));
     let number = |(name, value): (&str, &str)| {
         let parsed = value.parse().with_context(|| format!("{value:?} is no number"));
         Ok((name.to_owned(), parsed?))
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_found_among_what_else_is_said() {
+    fn results_are_found_among_other_output() {
         let numbers = parse("hello\nRES a.b 1.5\n\nRES c 2\n").unwrap();
         assert_eq!(numbers, BTreeMap::from([("a.b".to_owned(), 1.5), ("c".to_owned(), 2.0)]));
         assert!(parse("RES a x").is_err());

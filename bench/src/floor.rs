@@ -5,7 +5,7 @@
 
 use crate::histogram::Histogram;
 use crate::role::Child;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use anyhow::{Context, Result};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -37,8 +37,8 @@ impl Floor {
 
     /// Returns the floor as samples of the report.
     pub fn samples(self) -> Vec<Sample> {
-        let free = Measured::of(ROW, LOAD, "unpinned");
-        let together = Measured::of(ROW, LOAD, "both on one CPU");
+        let free = SampleBuilder::of(ROW, LOAD, "unpinned");
+        let together = SampleBuilder::of(ROW, LOAD, "both on one CPU");
         let free = free.with(Metric::P50, self.p50).with(Metric::P99, self.p99);
         [free.samples(), together.with(Metric::P50, self.one_cpu).samples()].concat()
     }
@@ -59,7 +59,7 @@ fn ping_pong(time: Duration, one_cpu: bool) -> Result<(f64, f64)> {
 /// Runs the process that returns every byte. It serves one connection and ends.
 pub fn pong() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    crate::role::say(&format!("READY {}", listener.local_addr()?));
+    crate::role::send_line(&format!("READY {}", listener.local_addr()?));
     let (mut stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
     let mut byte = [0];

@@ -1,9 +1,10 @@
 //! A histogram of latencies.
 
 /// Number of buckets for each doubling of the value. A bucket is at most 1/32 of its value wide.
-const PARTS: u64 = 32;
-// Values below `PARTS` have a bucket each, and every further doubling has `PARTS` buckets.
-const BUCKETS: usize = ((64 - PARTS.ilog2() + 1) as u64 * PARTS) as usize;
+const BUCKETS_PER_DOUBLING: u64 = 32;
+// Values below `BUCKETS_PER_DOUBLING` have a bucket each, and every further doubling has `BUCKETS_PER_DOUBLING` buckets.
+const BUCKETS: usize =
+    ((64 - BUCKETS_PER_DOUBLING.ilog2() + 1) as u64 * BUCKETS_PER_DOUBLING) as usize;
 
 /// Counts durations in buckets whose width grows with the value.
 #[derive(Clone, Debug)]
@@ -64,21 +65,21 @@ impl Histogram {
 }
 
 fn bucket(nanos: u64) -> usize {
-    if nanos < PARTS {
+    if nanos < BUCKETS_PER_DOUBLING {
         return nanos as usize;
     }
-    let doubling = u64::from(nanos.ilog2() - PARTS.ilog2());
+    let doubling = u64::from(nanos.ilog2() - BUCKETS_PER_DOUBLING.ilog2());
     // All values of a doubling have the same highest bit, which `- PARTS` removes.
-    ((doubling + 1) * PARTS + (nanos >> doubling) - PARTS) as usize
+    ((doubling + 1) * BUCKETS_PER_DOUBLING + (nanos >> doubling) - BUCKETS_PER_DOUBLING) as usize
 }
 
 /// Returns the middle of a bucket, in nanoseconds.
 fn middle(index: u64) -> f64 {
-    if index < PARTS {
+    if index < BUCKETS_PER_DOUBLING {
         return index as f64;
     }
-    let doubling = (index / PARTS - 1) as i32;
-    let first = (PARTS + index % PARTS) as f64;
+    let doubling = (index / BUCKETS_PER_DOUBLING - 1) as i32;
+    let first = (BUCKETS_PER_DOUBLING + index % BUCKETS_PER_DOUBLING) as f64;
     // A bucket ends one below the next, so its middle is half a nanosecond lower.
     (first + 0.5) * 2f64.powi(doubling) - 0.5
 }
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_what_all_counted() {
+    fn adding_histograms_adds_their_counts() {
         let mut one = Histogram::default();
         let mut other = Histogram::default();
         one.record(10);

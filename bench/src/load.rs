@@ -1,21 +1,21 @@
 //! The keys and values of all loads.
 
 /// Length of a key in bytes.
-pub const KEY: usize = 16;
+pub const KEY_BYTES: usize = 16;
 /// Length of a value in bytes.
-pub const VALUE: usize = 100;
+pub const VALUE_BYTES: usize = 100;
 /// Number of keys.
 pub const KEYS: u64 = 1_000_000;
 
 /// A key of 16 bytes.
-pub type Key = [u8; KEY];
+pub type Key = [u8; KEY_BYTES];
 /// A value of 100 bytes.
-pub type Value = [u8; VALUE];
+pub type Value = [u8; VALUE_BYTES];
 
 /// Returns the key with the given number. Each number has another key, and consecutive ones share
 /// no prefix.
 pub fn key(number: u64) -> Key {
-    let mut key = [0; KEY];
+    let mut key = [0; KEY_BYTES];
     key[..8].copy_from_slice(&mix(number).to_le_bytes());
     // The constant only makes the second half of a key differ from the first.
     key[8..].copy_from_slice(&mix(number ^ 0x5bd1_e995).to_le_bytes());
@@ -24,7 +24,7 @@ pub fn key(number: u64) -> Key {
 
 /// Returns the value with the given number. Each number has another value.
 pub fn value(number: u64) -> Value {
-    let mut value = [b'v'; VALUE];
+    let mut value = [b'v'; VALUE_BYTES];
     value[..8].copy_from_slice(&number.to_le_bytes());
     value
 }
@@ -52,28 +52,29 @@ impl Record {
         push_hex(&mut self.key, mix(number));
         self.value.clear();
         push_hex(&mut self.value, content);
-        self.value.push_str(FILLING);
+        self.value.push_str(PADDING);
     }
 }
 
 // 84 characters: with the 16 digits of its number, a value has 100.
-const FILLING: &str =
+const PADDING: &str =
     "------------------------------------------------------------------------------------";
 
 fn push_hex(text: &mut String, number: u64) {
-    let digit = |place: usize| b"0123456789abcdef"[(number >> (60 - 4 * place)) as usize & 15];
+    let digit =
+        |position: usize| b"0123456789abcdef"[(number >> (60 - 4 * position)) as usize & 15];
     let digits: [u8; 16] = std::array::from_fn(digit);
     text.push_str(std::str::from_utf8(&digits).expect("digits are ASCII"));
 }
 
 /// A generator of pseudo-random numbers. A seed always gives the same sequence.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Creates a generator. Each seed gives another sequence.
-    pub fn new(seed: u64) -> Dice {
-        Dice(mix(seed))
+    pub fn new(seed: u64) -> Rng {
+        Rng(mix(seed))
     }
 
     /// Returns the next number below `limit`.
@@ -102,14 +103,14 @@ mod tests {
         let first = record.clone();
         record.set(2, 3);
         assert_ne!((&first.key, &first.value), (&record.key, &record.value));
-        assert_eq!((record.key.len(), record.value.len()), (KEY, VALUE));
+        assert_eq!((record.key.len(), record.value.len()), (KEY_BYTES, VALUE_BYTES));
     }
 
     #[test]
-    fn keys_differ_and_dice_cover_their_range() {
+    fn keys_differ_and_random_numbers_cover_their_range() {
         assert_eq!((0..10_000).map(key).collect::<BTreeSet<Key>>().len(), 10_000);
-        let mut dice = Dice::new(1);
-        let thrown: BTreeSet<u64> = (0..1_000).map(|_| dice.below(10)).collect();
-        assert_eq!(thrown, (0..10).collect());
+        let mut rng = Rng::new(1);
+        let drawn: BTreeSet<u64> = (0..1_000).map(|_| rng.below(10)).collect();
+        assert_eq!(drawn, (0..10).collect());
     }
 }

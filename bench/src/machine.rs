@@ -9,12 +9,15 @@ pub fn describe() -> Vec<(&'static str, String)> {
     vec![
         ("processors", format!("{cpus} x {}", field("/proc/cpuinfo", "model name"))),
         ("memory", field("/proc/meminfo", "MemTotal")),
-        ("system", format!("{} {}", said("uname", &["-sr"]), said("uname", &["-m"]))),
-        ("rustc", said("rustc", &["--version"])),
-        ("redis-server", said("redis-server", &["--version"])),
-        ("erlang", said("erl", &["-noshell", "-eval", ERLANG_VERSION])),
+        (
+            "system",
+            format!("{} {}", first_line_of("uname", &["-sr"]), first_line_of("uname", &["-m"])),
+        ),
+        ("rustc", first_line_of("rustc", &["--version"])),
+        ("redis-server", first_line_of("redis-server", &["--version"])),
+        ("erlang", first_line_of("erl", &["-noshell", "-eval", ERLANG_VERSION])),
         ("commit", commit()),
-        ("date", said("date", &["-u", "+%Y-%m-%d %H:%M UTC"])),
+        ("date", first_line_of("date", &["-u", "+%Y-%m-%d %H:%M UTC"])),
         ("load at the start", first_words("/proc/loadavg", 3)),
     ]
 }
@@ -23,16 +26,16 @@ const ERLANG_VERSION: &str = "io:format(\"OTP ~s, erts ~s\", \
      [erlang:system_info(otp_release), erlang:system_info(version)]), halt().";
 
 fn commit() -> String {
-    let commit = said("git", &["rev-parse", "--short=10", "HEAD"]);
+    let commit = first_line_of("git", &["rev-parse", "--short=10", "HEAD"]);
     // Untracked files, such as a report, are no part of what is measured.
-    let changed = said("git", &["status", "--porcelain", "--untracked-files=no"]);
+    let changed = first_line_of("git", &["status", "--porcelain", "--untracked-files=no"]);
     if changed.is_empty() || changed == UNKNOWN { commit } else { format!("{commit}, changed") }
 }
 
 const UNKNOWN: &str = "not known";
 
 /// Returns the first line that a program prints.
-fn said(program: &str, arguments: &[&str]) -> String {
+fn first_line_of(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
     match output {
         Ok(output) if output.status.success() => {
@@ -61,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_said() {
-        assert_eq!(said("no-such-program-here", &[]), UNKNOWN);
+    fn a_missing_fact_is_reported_as_unknown() {
+        assert_eq!(first_line_of("no-such-program-here", &[]), UNKNOWN);
         assert_eq!(field("/proc/meminfo", "no such field"), UNKNOWN);
         assert!(describe().iter().all(|(_, text)| !text.is_empty()));
     }

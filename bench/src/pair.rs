@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Largest time to wait for a condition.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Pause between a sync and the reading of the byte counters, for reports and the last cleanup.
-const REST: Duration = Duration::from_millis(300);
+const SETTLE_TIME: Duration = Duration::from_millis(300);
 
 /// A node in a process of its own.
 pub struct Node {
@@ -44,19 +44,19 @@ impl Node {
     }
 
     /// Sends a command, and returns the numbers of the answer.
-    pub fn ask(&mut self, command: &str) -> Result<State> {
-        Ok(State(self.child.ask(command).with_context(|| command.to_owned())?))
+    pub fn request(&mut self, command: &str) -> Result<State> {
+        Ok(State(self.child.request(command).with_context(|| command.to_owned())?))
     }
 
     /// Waits until a sync has completed since the start or the last heal. The repeated question
     /// costs the node very little.
     pub fn until_synced(&mut self) -> Result<()> {
-        until(|| Ok(self.ask("synced")?.get("synced") > 0.0))
+        until(|| Ok(self.request("synced")?.get("synced") > 0.0))
     }
 
     /// Returns the state of the node.
     pub fn state(&mut self) -> Result<State> {
-        self.ask("state")
+        self.request("state")
     }
 }
 
@@ -75,7 +75,7 @@ pub fn until(mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
     while !holds()? {
         // A condition that never holds must not block the run.
-        ensure!(start.elapsed() < PATIENCE, "it did not come to rest");
+        ensure!(start.elapsed() < WAIT_TIMEOUT, "it did not come to rest");
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())
@@ -84,7 +84,7 @@ pub fn until(mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
 /// Starts two nodes with the same `records`.
 pub fn equal(records: u64) -> Result<[Node; 2]> {
     let mut one = Node::start("one", &[])?;
-    one.ask(&format!("fill {records}"))?;
+    one.request(&format!("fill {records}"))?;
     let mut other = Node::start("other", &[&one])?;
     until_equal(&mut one, &mut other)?;
     Ok([one, other])
@@ -92,7 +92,7 @@ pub fn equal(records: u64) -> Result<[Node; 2]> {
 
 /// Results of a heal.
 #[derive(Clone, Copy, Debug)]
-pub struct Healed {
+pub struct HealResults {
     /// Time from the link until both nodes have the records of the other, in milliseconds.
     pub millis: f64,
     /// Bytes received at both ends of the link.
@@ -107,25 +107,30 @@ pub struct Healed {
 
 /// Cuts two nodes apart, overwrites half of the `differences` on each, and lets them link again.
 /// With `write`, each node has a writer meanwhile.
-pub fn heal(nodes: &mut [Node; 2], records: u64, differences: u64, write: bool) -> Result<Healed> {
+pub fn heal(
+    nodes: &mut [Node; 2],
+    records: u64,
+    differences: u64,
+    write: bool,
+) -> Result<HealResults> {
     let names = [nodes[0].name.clone(), nodes[1].name.clone()];
     // Each node cuts off the other, so that neither dials again.
     for (node, peer) in nodes.iter_mut().zip(names.iter().rev()) {
-        node.ask(&format!("cut {peer}"))?;
+        node.request(&format!("cut {peer}"))?;
     }
     let mut before = 0.0;
     for (side, node) in nodes.iter_mut().enumerate() {
         until(|| Ok(node.state()?.get("links") == 0.0))?;
         // Written only after the cut, so that each side lacks the writes of the other.
-        node.ask(&format!("differ {side} {} {records}", differences / 2))?;
+        node.request(&format!("differ {side} {} {records}", differences / 2))?;
         // The CPU time up to here is that of the overwrites.
         before += node.state()?.get("cpu");
         if write {
-            node.ask("write")?;
+            node.request("write")?;
         }
     }
     for node in nodes.iter_mut() {
-        node.ask("heal")?;
+        node.request("heal")?;
     }
     // The time of the heal is that from the first link to the last sync.
     let mut linked = f64::MAX;
@@ -142,11 +147,11 @@ pub fn heal(nodes: &mut [Node; 2], records: u64, differences: u64, write: bool) 
     let mut gap = 0f64;
     let mut applied = 0f64;
     for node in nodes.iter_mut().filter(|_| write) {
-        let written = node.ask("rest")?;
+        let written = node.request("rest")?;
         gap = gap.max(written.get("gap"));
         applied = applied.max(written.get("applied"));
     }
-    std::thread::sleep(REST);
+    std::thread::sleep(SETTLE_TIME);
     let mut bytes = 0.0;
     let mut cpu_nanos = -before;
     for node in nodes.iter_mut() {
@@ -157,5 +162,5 @@ pub fn heal(nodes: &mut [Node; 2], records: u64, differences: u64, write: bool) 
     let [one, other] = nodes;
     until_equal(one, other)?;
     let millis = synced - linked;
-    Ok(Healed { millis, megabytes: bytes / 1e6, cpu_nanos, gap, applied })
+    Ok(HealResults { millis, megabytes: bytes / 1e6, cpu_nanos, gap, applied })
 }

@@ -107,22 +107,26 @@ pub struct Sample {
 
 /// A builder of samples with the same row, load and subject.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct SampleBuilder {
     row: &'static str,
     load: String,
     subject: String,
     samples: Vec<Sample>,
 }
 
-impl Measured {
+impl SampleBuilder {
     /// Creates a builder without samples.
-    pub fn of(row: &'static str, load: impl Into<String>, subject: impl Into<String>) -> Measured {
-        Measured { row, load: load.into(), subject: subject.into(), samples: Vec::new() }
+    pub fn of(
+        row: &'static str,
+        load: impl Into<String>,
+        subject: impl Into<String>,
+    ) -> SampleBuilder {
+        SampleBuilder { row, load: load.into(), subject: subject.into(), samples: Vec::new() }
     }
 
     /// Adds a sample.
     #[must_use]
-    pub fn with(mut self, metric: Metric, value: f64) -> Measured {
+    pub fn with(mut self, metric: Metric, value: f64) -> SampleBuilder {
         let row = self.row;
         let load = self.load.clone();
         let subject = self.subject.clone();
@@ -200,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_for_is_spread() {
-        let one = Measured::of("3", "one", "a").with(Metric::P50, 1.0).with(Metric::P99, 9.0);
-        let other = Measured::of("3", "one", "b").with(Metric::P50, 5.0);
+    fn a_spread_covers_only_the_selected_samples() {
+        let one = SampleBuilder::of("3", "one", "a").with(Metric::P50, 1.0).with(Metric::P99, 9.0);
+        let other = SampleBuilder::of("3", "one", "b").with(Metric::P50, 5.0);
         let samples = [one.samples(), other.samples()].concat();
         assert_eq!(spread(&samples, "3", "one", "a", Metric::P50).unwrap().max, 1.0);
         assert_eq!(spread(&samples, "3", "two", "a", Metric::P50), None);

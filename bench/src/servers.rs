@@ -1,6 +1,6 @@
 //! Servers that speak Redis's protocol: Tombolo's daemon and Redis itself.
 
-use crate::load::{VALUE, value};
+use crate::load::{VALUE_BYTES, value};
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// Largest time until a server is ready.
-const START_WITHIN: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a key in the format of redis-benchmark: 16 bytes.
 pub fn key(number: u64) -> String {
@@ -20,7 +20,7 @@ pub fn key(number: u64) -> String {
 }
 
 /// Appends a command to a request.
-pub fn push_words(request: &mut Vec<u8>, words: &[&[u8]]) {
+pub fn push_command(request: &mut Vec<u8>, words: &[&[u8]]) {
     request.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
     for word in words {
         request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
@@ -127,18 +127,18 @@ impl Server {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         // QUIT makes the server close the connection, which marks the end of the answer.
         stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes())?;
-        let mut said = Vec::new();
-        stream.read_to_end(&mut said)?;
-        Ok(String::from_utf8_lossy(&said).into_owned())
+        let mut printed = Vec::new();
+        stream.read_to_end(&mut printed)?;
+        Ok(String::from_utf8_lossy(&printed).into_owned())
     }
 
     fn wait_for(&self, what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
-        let end = Instant::now() + START_WITHIN;
+        let end = Instant::now() + START_TIMEOUT;
         // A server that is still starting refuses the connection.
         while !holds().unwrap_or(false) {
             if Instant::now() > end {
                 let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
-                bail!("not within {START_WITHIN:?}: {what}; the server says: {log}");
+                bail!("not within {START_TIMEOUT:?}: {what}; the server says: {log}");
             }
             thread::sleep(Duration::from_millis(20));
         }
@@ -158,7 +158,7 @@ impl Server {
         });
         let mut requests = Vec::new();
         for number in 0..records {
-            push_words(&mut requests, &[b"SET", key(number).as_bytes(), &value(number)]);
+            push_command(&mut requests, &[b"SET", key(number).as_bytes(), &value(number)]);
             // Large writes make filling quick.
             if requests.len() > 64 * 1024 || number + 1 == records {
                 stream.write_all(&requests)?;
@@ -172,8 +172,8 @@ impl Server {
 
     /// Returns a number from the answer to INFO.
     pub fn info(&self, section: &str, field: &str) -> Result<f64> {
-        let said = self.lines(&format!("INFO {section}"))?;
-        let value = said.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let printed = self.lines(&format!("INFO {section}"))?;
+        let value = printed.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         let value = value.with_context(|| format!("INFO {section} has no {field}"))?;
         Ok(value.trim().parse()?)
     }
@@ -207,7 +207,7 @@ fn free_port() -> Result<u16> {
 
 /// Results of redis-benchmark for one load.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Benchmarked {
+pub struct BenchmarkResults {
     /// Requests per second.
     pub per_second: f64,
     /// Median latency in microseconds.
@@ -224,9 +224,9 @@ pub fn benchmark(
     pipeline: usize,
     requests: u64,
     keys: u64,
-) -> Result<Benchmarked> {
+) -> Result<BenchmarkResults> {
     let port = server.port.to_string();
-    let numbers = [pipeline as u64, requests, keys, VALUE as u64].map(|n| n.to_string());
+    let numbers = [pipeline as u64, requests, keys, VALUE_BYTES as u64].map(|n| n.to_string());
     let [pipeline, requests, keys, size] = numbers.each_ref().map(String::as_str);
     let output = Command::new("redis-benchmark")
         .args(["-p", &port, "-t", test, "-c", "50", "-P", pipeline])
@@ -238,13 +238,13 @@ pub fn benchmark(
 
 /// Parses the results. The columns are test, requests per second, and the latencies in
 /// milliseconds: average, lowest, p50, p95, p99, highest.
-fn parse(csv: &str) -> Result<Benchmarked> {
+fn parse(csv: &str) -> Result<BenchmarkResults> {
     let line = csv.lines().last().context("redis-benchmark said nothing")?;
     let field = |index: usize| {
         let text = line.split(',').nth(index).unwrap_or_default().trim_matches('"');
         text.parse::<f64>().with_context(|| format!("redis-benchmark said {line}"))
     };
-    Ok(Benchmarked { per_second: field(1)?, p50: field(4)? * 1e3, p99: field(6)? * 1e3 })
+    Ok(BenchmarkResults { per_second: field(1)?, p50: field(4)? * 1e3, p99: field(6)? * 1e3 })
 }
 
 #[cfg(test)]
@@ -256,15 +256,15 @@ mod tests {
         let csv = "\"test\",\"rps\",\"avg_latency_ms\",\"min_latency_ms\",\"p50_latency_ms\",\
                    \"p95_latency_ms\",\"p99_latency_ms\",\"max_latency_ms\"\n\
                    \"SET\",\"1000.50\",\"0.1\",\"0.2\",\"0.25\",\"0.4\",\"0.5\",\"0.6\"\n";
-        let found = Benchmarked { per_second: 1000.5, p50: 250.0, p99: 500.0 };
+        let found = BenchmarkResults { per_second: 1000.5, p50: 250.0, p99: 500.0 };
         assert_eq!(parse(csv).unwrap(), found);
         assert!(parse("Could not connect").is_err());
     }
 
     #[test]
-    fn commands_are_arrays_of_words() {
+    fn commands_are_arrays_of_bulk_strings() {
         let mut request = Vec::new();
-        push_words(&mut request, &[b"GET", key(7).as_bytes()]);
+        push_command(&mut request, &[b"GET", key(7).as_bytes()]);
         assert_eq!(request, b"*2\r\n$3\r\nGET\r\n$16\r\nkey:000000000007\r\n");
     }
 }

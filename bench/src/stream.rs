@@ -26,9 +26,9 @@ impl TableCopy {
     /// Creates the empty copy of the process `me`.
     pub fn new(me: Incarnation) -> TableCopy {
         let (store, reader) = TableMemory::open(KeyOrder::Hashed, 1);
-        let declared = TableConfig::last_writer_wins();
+        let config = TableConfig::last_writer_wins();
         let limits = TableLimits::default();
-        let table = Table::new(me, store, limits, &declared, ConfigHistory::default());
+        let table = Table::new(me, store, limits, &config, ConfigHistory::default());
         TableCopy { table, reader, encoder: OpsEncoder::new(TABLE) }
     }
 
@@ -55,17 +55,16 @@ impl TableCopy {
         let change = Change::Put { value: &value, expires: None, owner: None };
         let written = self.table.write(now(), &key, change).expect("a put is always written");
         let dot = written.dot;
-        let stamp = written.timestamp;
-        let mark = written.meta;
-        let entry =
-            EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(&value) };
+        let timestamp = written.timestamp;
+        let meta = written.meta;
+        let entry = EntryRef { dot, timestamp, meta, expires: None, value: Some(&value) };
         let op = OpRef { key: &key, entry, replaces: written.replaces, after: &[], request: None };
         self.encoder.add(&op);
         out.extend_from_slice(&self.encoder.finish()[PACKET_HEAD..]);
     }
 
     /// Applies the ops of `from` in the same way as a link, and appends the acknowledgement.
-    pub fn take_in(&mut self, from: Incarnation, ops: &[u8], out: &mut Vec<u8>) {
+    pub fn apply_ops(&mut self, from: Incarnation, ops: &[u8], out: &mut Vec<u8>) {
         decoded(ops, from, |records| {
             // As in a node's read task, the records of a whole batch are fetched first.
             self.reader.prefetch_keys(records.iter().map(|record| record.key));

@@ -63,7 +63,7 @@ pub enum Rule {
 
 /// Result of a target.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Judged {
+pub struct TargetResult {
     /// Our median, if it was measured.
     pub ours: Option<f64>,
     /// Number of the peer, if it was measured or published.
@@ -92,7 +92,7 @@ impl Peer {
 
 impl Target {
     /// Compares the medians of `samples`.
-    pub fn judge(&self, samples: &[Sample]) -> Judged {
+    pub fn evaluate(&self, samples: &[Sample]) -> TargetResult {
         let ours = median(samples, self, self.ours);
         let peer = self.peer.value(self, samples);
         let reference = match self.rule {
@@ -106,7 +106,7 @@ impl Target {
             Rule::AtMost(times) => ratio <= times,
             Rule::AtMostAbsolute(_) => ratio <= 1.0,
         });
-        Judged { ours, peer, ratio, met }
+        TargetResult { ours, peer, ratio, met }
     }
 }
 
@@ -117,7 +117,7 @@ fn median(samples: &[Sample], target: &Target, subject: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::Measured;
+    use crate::sample::SampleBuilder;
 
     fn target(peer: Peer, rule: Rule) -> Target {
         let metric = Metric::PerSecond;
@@ -126,7 +126,7 @@ mod tests {
     }
 
     fn measured(subject: &str, values: &[f64]) -> Vec<Sample> {
-        let all = values.iter().fold(Measured::of("4", "64", subject), |all, &value| {
+        let all = values.iter().fold(SampleBuilder::of("4", "64", subject), |all, &value| {
             all.with(Metric::PerSecond, value)
         });
         all.samples()
@@ -135,37 +135,37 @@ mod tests {
     #[test]
     fn medians_are_compared_with_a_subject_of_the_run() {
         let samples = [measured("we", &[90.0, 100.0, 500.0]), measured("they", &[10.0])].concat();
-        let judged = target(Peer::Subject("they"), Rule::AtLeast(10.0)).judge(&samples);
-        assert_eq!(judged.ratio, Some(10.0));
-        assert!(judged.met);
-        assert!(!target(Peer::Subject("they"), Rule::AtLeast(10.1)).judge(&samples).met);
-        assert!(!target(Peer::Subject("they"), Rule::AtMost(9.9)).judge(&samples).met);
-        assert!(target(Peer::Subject("they"), Rule::AtMost(10.0)).judge(&samples).met);
+        let result = target(Peer::Subject("they"), Rule::AtLeast(10.0)).evaluate(&samples);
+        assert_eq!(result.ratio, Some(10.0));
+        assert!(result.met);
+        assert!(!target(Peer::Subject("they"), Rule::AtLeast(10.1)).evaluate(&samples).met);
+        assert!(!target(Peer::Subject("they"), Rule::AtMost(9.9)).evaluate(&samples).met);
+        assert!(target(Peer::Subject("they"), Rule::AtMost(10.0)).evaluate(&samples).met);
     }
 
     #[test]
-    fn what_was_not_measured_is_missed() {
+    fn a_target_without_a_measurement_is_missed() {
         let samples = measured("we", &[90.0]);
-        let judged = target(Peer::Subject("they"), Rule::AtMost(1.0)).judge(&samples);
-        assert_eq!(judged, Judged { ours: Some(90.0), peer: None, ratio: None, met: false });
-        assert!(!target(Peer::None, Rule::AtMostAbsolute(5.0)).judge(&[]).met);
+        let result = target(Peer::Subject("they"), Rule::AtMost(1.0)).evaluate(&samples);
+        assert_eq!(result, TargetResult { ours: Some(90.0), peer: None, ratio: None, met: false });
+        assert!(!target(Peer::None, Rule::AtMostAbsolute(5.0)).evaluate(&[]).met);
     }
 
     #[test]
     fn a_figure_is_scaled_by_its_yardstick() {
         let scaled = Peer::Scaled { value: 80.0, source: "", yardstick: "rod", published: 50.0 };
         let samples = [measured("we", &[400.0]), measured("rod", &[25.0])].concat();
-        let judged = target(scaled, Rule::AtLeast(10.0)).judge(&samples);
-        assert_eq!(judged.peer, Some(40.0));
-        assert!(judged.met);
+        let result = target(scaled, Rule::AtLeast(10.0)).evaluate(&samples);
+        assert_eq!(result.peer, Some(40.0));
+        assert!(result.met);
         let figure = Peer::Figure { value: 80.0, source: "" };
-        assert_eq!(target(figure, Rule::AtLeast(5.0)).judge(&samples).ratio, Some(5.0));
+        assert_eq!(target(figure, Rule::AtLeast(5.0)).evaluate(&samples).ratio, Some(5.0));
     }
 
     #[test]
     fn a_limit_needs_no_peer() {
         let samples = measured("we", &[20.0]);
-        assert!(target(Peer::None, Rule::AtMostAbsolute(20.0)).judge(&samples).met);
-        assert!(!target(Peer::None, Rule::AtMostAbsolute(19.0)).judge(&samples).met);
+        assert!(target(Peer::None, Rule::AtMostAbsolute(20.0)).evaluate(&samples).met);
+        assert!(!target(Peer::None, Rule::AtMostAbsolute(19.0)).evaluate(&samples).met);
     }
 }

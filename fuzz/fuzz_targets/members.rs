@@ -20,46 +20,46 @@ const ABOUT_A_TABLE: [u8; 8] = [1, 3, 4, 5, 6, 11, 13, 24];
 // The first byte chooses the policy. Before each frame, the input has its length.
 fuzz_target!(|input: &[u8]| {
     let Some((policy, mut rest)) = input.split_first() else { return };
-    let mut victim = Victim::new(*policy);
+    let mut target = TargetNode::new(*policy);
     while let Some((length, after)) = rest.split_first_chunk() {
         let length = usize::from(u16::from_le_bytes(*length)).min(after.len());
         let (frame, after) = after.split_at(length);
-        victim.take_in(frame.to_vec());
-        victim.go_on();
+        target.apply_frame(frame.to_vec());
+        target.run_background_work();
         rest = after;
     }
-    victim.is_sound();
+    target.check_own_write();
 });
 
 /// A node that shares a table with the member.
-struct Victim {
+struct TargetNode {
     node: Node<Memory>,
     table: TableId,
     now: Millis,
 }
 
-impl Victim {
-    fn new(policy: u8) -> Victim {
+impl TargetNode {
+    fn new(policy: u8) -> TargetNode {
         let policy = match policy % 4 {
             0 => Policy::LastWriterWins,
             1 => Policy::Newest,
             2 => Policy::MergeOnly,
             _ => Policy::LargerSideWins,
         };
-        let declaration = TableConfig { policy, ..TableConfig::default() };
+        let config = TableConfig { policy, ..TableConfig::default() };
         let node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-        let mut victim = Victim { node, table: TableId::of(TABLE), now: NOW };
-        victim.handle(Event::Discovered { addresses: Vec::new(), complete: true });
-        let (_, effects) = victim.node.create(NOW, TABLE, declaration.clone()).unwrap();
-        victim.carry_out(effects);
-        victim.write(b"a");
-        victim.write(b"b");
-        victim.handle(Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
-        let epochs = ConfigHistory::default();
-        victim.hear(Message::Declare { name: TABLE.into(), config: declaration, history: epochs });
-        victim.hear(Message::Join(JoinState::Joined));
-        victim.hear(Message::Attach { table: victim.table, seq: 0 });
-        victim
+        let mut target = TargetNode { node, table: TableId::of(TABLE), now: NOW };
+        target.handle(Event::Discovered { addresses: Vec::new(), complete: true });
+        let (_, effects) = target.node.create(NOW, TABLE, config.clone()).unwrap();
+        target.carry_out(effects);
+        target.write(b"a");
+        target.write(b"b");
+        target.handle(Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
+        let history = ConfigHistory::default();
+        target.receive(Message::Declare { name: TABLE.into(), config, history });
+        target.receive(Message::Join(JoinState::Joined));
+        target.receive(Message::Attach { table: target.table, seq: 0 });
+        target
     }
 
     fn handle(&mut self, event: Event) {
@@ -67,11 +67,11 @@ impl Victim {
         self.carry_out(effects);
     }
 
-    fn hear(&mut self, message: Message) {
+    fn receive(&mut self, message: Message) {
         self.handle(Event::Received { from: peer().incarnation(), message });
     }
 
-    fn take_in(&mut self, mut frame: Vec<u8>) {
+    fn apply_frame(&mut self, mut frame: Vec<u8>) {
         let at = match frame.first() {
             Some(kind) if ABOUT_A_TABLE.contains(kind) => 1,
             _ => frame.len(),
@@ -96,13 +96,13 @@ impl Victim {
                     });
                 }
             }
-            Ok(Frame::Message(message)) => self.hear(message),
+            Ok(Frame::Message(message)) => self.receive(message),
             _ => {}
         }
     }
 
     /// Does what the driver does between two messages.
-    fn go_on(&mut self) {
+    fn run_background_work(&mut self) {
         self.now = self.now.plus(100);
         self.handle(Event::Tick { wall: self.now });
         while self.node.respond_step(peer().incarnation()) != ResponseProgress::Idle {}
@@ -123,8 +123,8 @@ impl Victim {
                 Effect::Attach { table, to } => {
                     tables.with(table, |table| table.attach(to));
                 }
-                Effect::Adopt { table, config: declaration, history: epochs } => {
-                    tables.with(table, |table| table.adopt(&declaration, epochs));
+                Effect::Adopt { table, config, history } => {
+                    tables.with(table, |table| table.adopt(&config, history));
                 }
                 Effect::Override { table, exclusive } => tables.with(table, |table| {
                     for found in exclusive {
@@ -156,7 +156,7 @@ impl Victim {
     }
 
     /// Checks that the node's own writes still count, if it still has its table.
-    fn is_sound(&self) {
+    fn check_own_write(&self) {
         let tables = self.node.tables();
         if !tables.tables.borrow().contains_key(&self.table) {
             return;

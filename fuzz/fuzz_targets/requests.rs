@@ -7,8 +7,8 @@ use tombolo_redis::protocol::{Limits, ParseOutcome, Parser, ProtocolError};
 fuzz_target!(|input: (usize, Vec<u8>)| {
     let (piece, bytes) = input;
     for authenticated in [false, true] {
-        let whole = parse(&bytes, bytes.len().max(1), authenticated);
-        assert_eq!(parse(&bytes, piece % 64 + 1, authenticated), whole);
+        let at_once = parse(&bytes, bytes.len().max(1), authenticated);
+        assert_eq!(parse(&bytes, piece % 64 + 1, authenticated), at_once);
     }
 });
 

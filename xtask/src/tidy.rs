@@ -3,10 +3,10 @@
 //! Each check is a module below. They work on text rather than on a syntax tree, which keeps them
 //! fast and short. [`source::code_of`] removes comments and literals first.
 
-mod arrows;
 mod assignments;
 mod boundary;
 mod coverage;
+mod dependencies;
 mod futures;
 mod imports;
 mod layers;
@@ -60,7 +60,7 @@ struct File {
 pub fn run() -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has no parent")?;
     let files = files(root)?;
-    let mut violations = arrows::check(&files)?;
+    let mut violations = dependencies::check(&files)?;
     violations.extend(layers::check(&files));
     violations.extend(purity::check_crate(&files));
     violations.extend(surface::check(&files));
@@ -101,16 +101,16 @@ fn files(root: &Path) -> Result<Vec<File>> {
         .current_dir(root)
         .output()
         .context("cannot run git, which lists the files")?;
-    let complaint = String::from_utf8_lossy(&listing.stderr);
-    ensure!(listing.status.success(), "git ls-files failed: {}", complaint.trim());
+    let stderr = String::from_utf8_lossy(&listing.stderr);
+    ensure!(listing.status.success(), "git ls-files failed: {}", stderr.trim());
     let listing = String::from_utf8(listing.stdout).context("a path is not UTF-8")?;
     let mut files = Vec::new();
     for path in listing.split_terminator('\0') {
-        let place = root.join(path);
+        let full_path = root.join(path);
         // The rest are deleted files that git still lists, and directories of other repositories.
-        if place.is_file() {
+        if full_path.is_file() {
             // The target of a link is checked under its own path.
-            let text = std::fs::read_to_string(&place).ok().filter(|_| !place.is_symlink());
+            let text = std::fs::read_to_string(&full_path).ok().filter(|_| !full_path.is_symlink());
             let text = text.unwrap_or_default();
             files.push(File { path: path.to_owned(), text });
         }

@@ -3,7 +3,7 @@
 use super::Case;
 use crate::load::KEYS;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::stream::{BATCH, TableCopy, decoded};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
@@ -57,7 +57,7 @@ impl Case for Apply {
         let bare = Bare::default();
         // The first pass fills both maps, so that only overwrites are measured.
         for batch in batches(&mut writer, keys, keys, 0) {
-            receiver.take_in(ORIGIN, &batch, &mut Vec::new());
+            receiver.apply_ops(ORIGIN, &batch, &mut Vec::new());
             bare.insert(&batch);
         }
         let mut ours = Duration::ZERO;
@@ -67,7 +67,7 @@ impl Case for Apply {
             // Both get the same encoded ops, so the cost of encoding counts for both.
             let encoding = encode(&batch);
             let start = Instant::now();
-            receiver.take_in(ORIGIN, &batch, &mut Vec::new());
+            receiver.apply_ops(ORIGIN, &batch, &mut Vec::new());
             ours += start.elapsed() + encoding;
             let start = Instant::now();
             bare.insert(&batch);
@@ -75,7 +75,8 @@ impl Case for Apply {
         }
         let of = |subject, took: Duration| {
             let nanos = took.as_nanos() as f64 / OPS as f64;
-            let measured = Measured::of("14", LOAD, subject).with(Metric::PerSecond, 1e9 / nanos);
+            let measured =
+                SampleBuilder::of("14", LOAD, subject).with(Metric::PerSecond, 1e9 / nanos);
             measured.with(Metric::NanosPerOp, nanos).samples()
         };
         Ok([of(OURS, ours), of(BARE, theirs)].concat())

@@ -3,7 +3,7 @@
 use super::Case;
 use crate::load::KEYS;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::servers::{Server, benchmark};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
@@ -64,7 +64,7 @@ impl Case for Daemon {
                 let before = server.cpu_nanos();
                 let found = benchmark(server, test, pipeline, requests, keys)?;
                 let cpu = (server.cpu_nanos() - before) / requests as f64;
-                let measured = Measured::of(ROW, load, *subject)
+                let measured = SampleBuilder::of(ROW, load, *subject)
                     .with(Metric::PerSecond, found.per_second)
                     .with(Metric::P50, found.p50)
                     .with(Metric::P99, found.p99)

@@ -1,11 +1,11 @@
 //! Row 9: an empty node joins a cluster while clients write.
 
 use super::Case;
-use crate::erlang::{CetsJoin, cets_is_here};
+use crate::erlang::{CetsJoin, is_cets_available};
 use crate::load::KEYS;
 use crate::pair::{Node, State, equal, until_equal};
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
 
@@ -16,9 +16,9 @@ const SOURCE: &str = "the node that is read";
 const CETS: &str = "CETS, 2 x 1 M records";
 
 /// Row 9 of the targets.
-pub(super) struct Filling;
+pub(super) struct InitialSync;
 
-impl Case for Filling {
+impl Case for InitialSync {
     fn name(&self) -> &'static str {
         "filling"
     }
@@ -36,7 +36,7 @@ impl Case for Filling {
             value: 5_259.0,
             source: "CETS, 2 x 1 M records, measured on 2026-11-21 on another machine",
         };
-        let cets = if cets_is_here() { Peer::Subject(CETS) } else { elsewhere };
+        let cets = if is_cets_available() { Peer::Subject(CETS) } else { elsewhere };
         // The limit is a fifth of the table's size: room for buffers, but not for a second copy.
         let memory = Rule::AtMostAbsolute(50.0);
         let third = Rule::AtMost(1.0 / 3.0);
@@ -69,17 +69,17 @@ impl Case for Filling {
         let records = bench.records(KEYS);
         bench.show("one node fills another");
         let mut one = Node::start("one", &[])?;
-        one.ask(&format!("fill {records}"))?;
-        let mut samples = fill(&mut one, None, ONE)?;
+        one.request(&format!("fill {records}"))?;
+        let mut samples = measure_initial_sync(&mut one, None, ONE)?;
         // Ends the process, whose memory the next nodes need.
         drop(one);
         bench.show("two nodes fill a third");
         let [mut one, other] = equal(records)?;
-        samples.extend(fill(&mut one, Some(&other), TWO)?);
+        samples.extend(measure_initial_sync(&mut one, Some(&other), TWO)?);
         drop((one, other));
         bench.show("CETS");
         if let Some(join) = CetsJoin::measure("disjoint")? {
-            let of = |load| Measured::of("9", load, CETS);
+            let of = |load| SampleBuilder::of("9", load, CETS);
             samples.extend(join.of(of(ONE)).samples());
             samples.extend(join.of(of(TWO)).samples());
         }
@@ -88,25 +88,25 @@ impl Case for Filling {
 }
 
 /// Fills an empty node from `one`, and from `other` if given, while clients write on `one`.
-fn fill(one: &mut Node, other: Option<&Node>, load: &str) -> Result<Vec<Sample>> {
+fn measure_initial_sync(one: &mut Node, other: Option<&Node>, load: &str) -> Result<Vec<Sample>> {
     // The peak counts only beyond what the node had before the sync.
     let at_rest = one.state()?.get("memory");
-    one.ask("write")?;
+    one.request("write")?;
     let join: Vec<&Node> = std::iter::once(&*one).chain(other).collect();
     let mut new = Node::start("new", &join)?;
     new.until_synced()?;
     // The writer goes on until the node is filled, because its gaps are to show the whole sync.
-    let written = one.ask("rest")?;
+    let written = one.request("rest")?;
     until_equal(one, &mut new)?;
     let source: State = one.state()?;
     let filled: State = new.state()?;
-    let joining = Measured::of("9", load, JOINING)
+    let joining = SampleBuilder::of("9", load, JOINING)
         // The start of the process does not count.
         .with(Metric::Millis, filled.get("synced") - filled.get("linked"))
         .with(Metric::MegaBytes, filled.get("bytes-in") / 1e6)
         .with(Metric::ExtraMegaBytes, filled.extra_memory(filled.get("memory")));
-    let source = Measured::of("9", load, SOURCE)
+    let source = SampleBuilder::of("9", load, SOURCE)
         .with(Metric::LongestGap, written.get("gap"))
         .with(Metric::ExtraMegaBytes, source.extra_memory(at_rest));
-    Ok([joining, source].into_iter().flat_map(Measured::samples).collect())
+    Ok([joining, source].into_iter().flat_map(SampleBuilder::samples).collect())
 }

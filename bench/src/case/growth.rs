@@ -3,7 +3,7 @@
 use super::Case;
 use crate::pair::{Node, State, until};
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::stream::{BATCH, TableCopy};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
@@ -96,7 +96,7 @@ struct Cost {
 impl Cost {
     fn samples(&self, nodes: u64, name: &str, lines: [&str; 2]) -> Vec<Sample> {
         let measured = |load: &str, subject: &str, [cpu, bytes]: [f64; 2]| {
-            let measured = Measured::of("13", load, subject).with(Metric::CpuNanosPerOp, cpu);
+            let measured = SampleBuilder::of("13", load, subject).with(Metric::CpuNanosPerOp, cpu);
             measured.with(Metric::BytesPerOp, bytes).samples()
         };
         let load = format!("{nodes} nodes");
@@ -135,7 +135,7 @@ fn simulated(nodes: u64) -> Cost {
         let written = start.elapsed();
         let start = Instant::now();
         for (peer, (ops, acks)) in peers.iter_mut().zip(&mut links) {
-            peer.take_in(writer.me(), ops, acks);
+            peer.apply_ops(writer.me(), ops, acks);
         }
         let received = start.elapsed();
         let start = Instant::now();
@@ -171,9 +171,9 @@ fn processes(nodes: u64, window: Duration) -> Result<Cost> {
     for node in &mut all {
         until(|| Ok(node.state()?.get("links") == linked))?;
     }
-    all[0].ask(&format!("fill {KEYS}"))?;
+    all[0].request(&format!("fill {KEYS}"))?;
     let before = all.iter_mut().map(Node::state).collect::<Result<Vec<State>>>()?;
-    let writes = all[0].ask(&format!("crowd {WRITERS} {}", window.as_millis()))?.get("writes");
+    let writes = all[0].request(&format!("crowd {WRITERS} {}", window.as_millis()))?.get("writes");
     let after = all.iter_mut().map(Node::state).collect::<Result<Vec<State>>>()?;
     let cost = |at: usize, name: &str| (after[at].get(name) - before[at].get(name)) / writes;
     let mean = |name: &str| (1..all.len()).map(|at| cost(at, name)).sum::<f64>() / linked;

@@ -1,11 +1,11 @@
 //! Row 8: a split heals between two tables that differ in a few records.
 
 use super::Case;
-use crate::erlang::{CetsJoin, cets_is_here};
+use crate::erlang::{CetsJoin, is_cets_available};
 use crate::load::KEYS;
 use crate::pair::{equal, heal};
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
 
@@ -40,7 +40,7 @@ impl Case for Heal {
             rule,
         };
         let elsewhere = |value| Peer::Figure { value, source: SOURCE };
-        let cets = |value| if cets_is_here() { Peer::Subject(CETS) } else { elsewhere(value) };
+        let cets = |value| if is_cets_available() { Peer::Subject(CETS) } else { elsewhere(value) };
         let gap = Rule::AtMostAbsolute(10.0);
         vec![
             target("bytes of a heal", Metric::MegaBytes, QUIET, cets(129.0), Rule::AtMost(0.01)),
@@ -59,10 +59,10 @@ impl Case for Heal {
         let alone = heal(&mut nodes, records, DIFFERENCES, false)?;
         bench.show("a heal beside writers");
         let beside_writers = heal(&mut nodes, records, DIFFERENCES, true)?;
-        let of = |load| Measured::of("8", load, "Tombolo");
+        let of = |load| SampleBuilder::of("8", load, "Tombolo");
         let quiet =
             of(QUIET).with(Metric::MegaBytes, alone.megabytes).with(Metric::Millis, alone.millis);
-        let local = Measured::of("8", WRITING, "Tombolo, until applied on its own node");
+        let local = SampleBuilder::of("8", WRITING, "Tombolo, until applied on its own node");
         let local = local.with(Metric::LongestGap, beside_writers.applied);
         let writing = of(WRITING)
             .with(Metric::LongestGap, beside_writers.gap)
@@ -72,8 +72,8 @@ impl Case for Heal {
         let mut all = vec![quiet, writing, local];
         bench.show("CETS");
         if let Some(join) = CetsJoin::measure("healed")? {
-            all.extend([QUIET, WRITING].map(|load| join.of(Measured::of("8", load, CETS))));
+            all.extend([QUIET, WRITING].map(|load| join.of(SampleBuilder::of("8", load, CETS))));
         }
-        Ok(all.into_iter().flat_map(Measured::samples).collect())
+        Ok(all.into_iter().flat_map(SampleBuilder::samples).collect())
     }
 }

@@ -6,7 +6,7 @@ use crate::erlang;
 use crate::load::KEYS;
 use crate::role::Child;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::target::{Peer, Rule, Target};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ fn load((threads, beside_writer): (u64, bool)) -> String {
     if beside_writer { format!("{threads} beside a writer") } else { threads }
 }
 
-fn place(beside_writer: bool) -> &'static str {
+fn load_name(beside_writer: bool) -> &'static str {
     if beside_writer { "beside_writer" } else { "alone" }
 }
 
@@ -102,21 +102,21 @@ fn ours(found: &BTreeMap<String, f64>) -> Result<Vec<Sample>> {
         let (threads, beside_writer) = each;
         let of = |name: &str| {
             // The child process names its numbers in the same way.
-            let key = format!("{name}.{}.{threads}", place(beside_writer));
+            let key = format!("{name}.{}.{threads}", load_name(beside_writer));
             Ok::<_, anyhow::Error>((*found.get(&key).with_context(|| format!("no {key}"))?, key))
         };
         for (subject, name) in OURS {
             let (rate, key) = of(name)?;
-            let measured = Measured::of(MAP, load(each), subject);
+            let measured = SampleBuilder::of(MAP, load(each), subject);
             samples.extend(measured.with(Metric::PerSecond, rate).samples());
             if let Some(written) = found.get(&format!("{key}.written")) {
-                let writer = Measured::of(MAP, load(each), format!("{subject}: its writer"));
+                let writer = SampleBuilder::of(MAP, load(each), format!("{subject}: its writer"));
                 samples.extend(writer.with(Metric::PerSecond, *written).samples());
             }
         }
         // The same numbers once more, in the row that compares them with ETS.
         for (subject, _, kind) in TABLES {
-            let measured = Measured::of(ETS, load(each), subject);
+            let measured = SampleBuilder::of(ETS, load(each), subject);
             samples.extend(measured.with(Metric::PerSecond, of(kind)?.0).samples());
         }
     }
@@ -128,13 +128,13 @@ fn peers(subject: &str, kind: &str, found: &BTreeMap<String, f64>) -> Result<Vec
     let mut samples = Vec::new();
     for each in loads() {
         let (threads, beside_writer) = each;
-        let rate = number(format!("ets.{kind}.{}.{threads}", place(beside_writer)))?;
-        let measured = Measured::of(ETS, load(each), subject);
+        let rate = number(format!("ets.{kind}.{}.{threads}", load_name(beside_writer)))?;
+        let measured = SampleBuilder::of(ETS, load(each), subject);
         samples.extend(measured.with(Metric::PerSecond, rate).samples());
     }
     // This is the cost of the loop and of making the keys, for readers who want to subtract it.
     let bare = number(format!("ets.{kind}.bare_loop"))?;
-    let measured = Measured::of(ETS, load((1, false)), format!("{subject}: the bare loop"));
+    let measured = SampleBuilder::of(ETS, load((1, false)), format!("{subject}: the bare loop"));
     samples.extend(measured.with(Metric::PerSecond, bare).samples());
     Ok(samples)
 }

@@ -5,7 +5,7 @@ use crate::erlang;
 use crate::load::KEYS;
 use crate::role::Child;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::servers::Server;
 use crate::target::{Peer, Rule, Target};
 use anyhow::{Context, Result};
@@ -45,7 +45,8 @@ impl Case for Memory {
     fn round(&self, bench: &Bench) -> Result<Vec<Sample>> {
         let mut samples = Vec::new();
         let mut note = |subject: &str, bytes: f64| {
-            let measured = Measured::of(ROW, LOAD, subject).with(Metric::BytesPerRecord, bytes);
+            let measured =
+                SampleBuilder::of(ROW, LOAD, subject).with(Metric::BytesPerRecord, bytes);
             samples.extend(measured.samples());
         };
         let records = KEYS.to_string();

@@ -41,7 +41,7 @@ pub fn all() -> Vec<Box<dyn Case>> {
     let lookups: [Box<dyn Case>; 2] = [Box::new(lookups::Lookups), Box::new(memory::Memory)];
     let joins: [Box<dyn Case>; 5] = [
         Box::new(heal::Heal),
-        Box::new(filling::Filling),
+        Box::new(filling::InitialSync),
         Box::new(growth::Growth),
         Box::new(apply::Apply),
         Box::new(sizes::Sizes),

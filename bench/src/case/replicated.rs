@@ -5,7 +5,7 @@ use super::Case;
 use crate::load::KEYS;
 use crate::role::Child;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::servers::Server;
 use crate::target::{Peer, Rule, Target};
 use anyhow::{Result, ensure};
@@ -58,10 +58,10 @@ impl Case for Replicated {
         samples.extend(measure(bench, TOMBOLO, &nodes, 0)?);
         // Some writes may still be on their way when the load ends.
         std::thread::sleep(bench.window());
-        let prints = nodes.iter().map(|node| node.lines("TOMBOLO FINGERPRINT"));
-        let prints = prints.collect::<Result<BTreeSet<String>>>()?;
+        let fingerprints = nodes.iter().map(|node| node.lines("TOMBOLO FINGERPRINT"));
+        let fingerprints = fingerprints.collect::<Result<BTreeSet<String>>>()?;
         // Figures of nodes that hold different data would be worthless.
-        ensure!(prints.len() == 1, "the nodes' tables differ: {prints:?}");
+        ensure!(fingerprints.len() == 1, "the nodes' tables differ: {fingerprints:?}");
         drop(nodes);
         bench.show("filling Redis");
         let servers = Server::redis_replicated()?;
@@ -111,7 +111,7 @@ fn measure(
         let found = Child::spawn(&arguments)?.results()?;
         let cpu = servers.iter().map(Server::cpu_nanos).sum::<f64>() - before;
         let seconds = (bench.warm_up() + bench.window()).as_secs_f64();
-        let measured = Measured::of(ROW, load(connections), subject)
+        let measured = SampleBuilder::of(ROW, load(connections), subject)
             .with(Metric::PerSecond, found["per_second"])
             .with(Metric::P50, found["p50"])
             .with(Metric::P99, found["p99"])

@@ -2,9 +2,9 @@
 
 use super::Case;
 use super::heal::DIFFERENCES;
-use crate::pair::{Healed, Node, equal, heal, until, until_equal};
+use crate::pair::{HealResults, Node, equal, heal, until, until_equal};
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::target::{Peer, Rule, Target};
 use anyhow::Result;
 
@@ -77,11 +77,12 @@ impl Case for Sizes {
 
 /// Adds each number twice: for the line over all sizes, and under the size's name for comparisons.
 fn both(samples: &mut Vec<Sample>, size: u64, name: &str, what: &str, values: &[(Metric, f64)]) {
-    let line = Measured::of("15", format!("{size} records"), what);
-    let named = Measured::of("15", what, name);
+    let line = SampleBuilder::of("15", format!("{size} records"), what);
+    let named = SampleBuilder::of("15", what, name);
     for measured in [line, named] {
-        let with =
-            |measured: Measured, (metric, value): &(Metric, f64)| measured.with(*metric, *value);
+        let with = |measured: SampleBuilder, (metric, value): &(Metric, f64)| {
+            measured.with(*metric, *value)
+        };
         samples.extend(values.iter().fold(measured, with).samples());
     }
 }
@@ -93,7 +94,7 @@ fn measure(size: u64, name: &str) -> Result<Vec<Sample>> {
     let mut third = Node::start("third", &[&nodes[0], &nodes[1]])?;
     until_equal(&mut nodes[0], &mut third)?;
     let mut writes = |what: &str, command: String| -> Result<()> {
-        let took = nodes[0].ask(&command)?;
+        let took = nodes[0].request(&command)?;
         let values =
             [(Metric::P50, took.get("p50") / 1e3), (Metric::CpuNanosPerOp, took.get("cpu"))];
         both(&mut samples, size, name, what, &values);
@@ -111,7 +112,7 @@ fn measure(size: u64, name: &str) -> Result<Vec<Sample>> {
     until_equal(one, other)?;
     // Without differences, only the cost of starting a sync is left.
     for (what, differences) in [(START, 0), (HEAL, DIFFERENCES)] {
-        let Healed { millis, megabytes, cpu_nanos, .. } =
+        let HealResults { millis, megabytes, cpu_nanos, .. } =
             heal(&mut nodes, size, differences, false)?;
         let values = [
             (Metric::Millis, millis),

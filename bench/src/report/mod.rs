@@ -6,12 +6,12 @@ mod table;
 use crate::case::Case;
 use crate::runner::{Failure, Outcome};
 use crate::sample::Sample;
-use crate::target::{Judged, Target};
+use crate::target::{Target, TargetResult};
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::Path;
 
-pub use table::verdicts;
+pub use table::summary_lines;
 
 /// All results, compared with the targets.
 pub struct Report {
@@ -26,7 +26,7 @@ pub struct Report {
 struct Group {
     name: &'static str,
     rows: Vec<&'static str>,
-    targets: Vec<(Target, Judged)>,
+    targets: Vec<(Target, TargetResult)>,
 }
 
 impl Report {
@@ -48,10 +48,10 @@ impl Report {
             let group = &mut groups[at];
             let failed = outcome.failures.iter().any(|failure| failure.case == case.name());
             for target in case.targets() {
-                let mut judged = target.judge(&outcome.samples);
+                let mut result = target.evaluate(&outcome.samples);
                 // Samples of earlier rounds must not hide that the case has failed since.
-                judged.met &= !failed;
-                group.targets.push((target, judged));
+                result.met &= !failed;
+                group.targets.push((target, result));
             }
             for row in group.targets.iter().map(|(target, _)| target.row) {
                 if !group.rows.contains(&row) {
@@ -66,10 +66,10 @@ impl Report {
 
     /// Tests if every target was met and no case failed.
     pub fn is_met(&self) -> bool {
-        self.failures.is_empty() && self.targets().all(|(_, judged)| judged.met)
+        self.failures.is_empty() && self.targets().all(|(_, result)| result.met)
     }
 
-    fn targets(&self) -> impl Iterator<Item = &(Target, Judged)> {
+    fn targets(&self) -> impl Iterator<Item = &(Target, TargetResult)> {
         self.groups.iter().flat_map(|group| &group.targets)
     }
 }
@@ -85,7 +85,7 @@ pub fn write(report: &Report, folder: &Path) -> Result<()> {
 mod tests {
     use super::*;
     use crate::runner::Bench;
-    use crate::sample::{Measured, Metric};
+    use crate::sample::{Metric, SampleBuilder};
     use crate::target::{Peer, Rule};
 
     struct Fixed;
@@ -113,7 +113,9 @@ mod tests {
 
         fn round(&self, _: &Bench) -> Result<Vec<Sample>> {
             let rate = |subject, rate| {
-                Measured::of("4", "on one node", subject).with(Metric::PerSecond, rate).samples()
+                SampleBuilder::of("4", "on one node", subject)
+                    .with(Metric::PerSecond, rate)
+                    .samples()
             };
             Ok([rate("Tombolo", 900_000.0), rate("Mnesia", 50_000.0)].concat())
         }
@@ -142,7 +144,7 @@ mod tests {
         let report = report(vec![failure]);
         assert!(!report.is_met());
         assert!(table::document(&report).contains("**missed**"));
-        assert!(verdicts(&report).contains("FAILED fixed failed in round 1: tables differ"));
+        assert!(summary_lines(&report).contains("FAILED fixed failed in round 1: tables differ"));
     }
 
     #[test]

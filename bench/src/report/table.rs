@@ -4,7 +4,7 @@ use super::Report;
 use super::number::text;
 use crate::floor;
 use crate::sample::{Metric, Sample, Spread, spread};
-use crate::target::{Judged, Peer, Rule, Target};
+use crate::target::{Peer, Rule, Target, TargetResult};
 use std::fmt::Write;
 
 /// Returns the contents of RESULTS.md.
@@ -40,13 +40,13 @@ pub fn document(report: &Report) -> String {
 }
 
 /// Returns a line for each target, for the terminal.
-pub fn verdicts(report: &Report) -> String {
+pub fn summary_lines(report: &Report) -> String {
     let mut text = String::new();
-    for (target, judged) in report.targets() {
-        let word = if judged.met { "met   " } else { "MISSED" };
-        let ours = number(judged.ours);
-        let peer = number(judged.peer);
-        let ratio = judged.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
+    for (target, result) in report.targets() {
+        let word = if result.met { "met   " } else { "MISSED" };
+        let ours = number(result.ours);
+        let peer = number(result.peer);
+        let ratio = result.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
         let Target { row, what, load, metric, .. } = target;
         let _ = writeln!(
             text,
@@ -79,22 +79,22 @@ fn targets(report: &Report) -> String {
         "| row | what | load | measure | Tombolo | beside | | ratio | target | |\n\
          |---|---|---|---|---|---|---|---|---|---|\n",
     );
-    for (target, judged) in report.targets() {
-        text.push_str(&target_line(target, judged));
+    for (target, result) in report.targets() {
+        text.push_str(&target_line(target, result));
     }
     text
 }
 
-fn target_line(target: &Target, judged: &Judged) -> String {
+fn target_line(target: &Target, result: &TargetResult) -> String {
     let Target { row, what, load, metric, peer, .. } = target;
-    let ratio = judged.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
-    let word = if judged.met { "met" } else { "**missed**" };
+    let ratio = result.ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"));
+    let word = if result.met { "met" } else { "**missed**" };
     format!(
         "| {row} | {what} | {load} | {} | {} | {} | {} | {ratio} | {} | {word} |\n",
         metric.title(),
-        number(judged.ours),
+        number(result.ours),
         peer_name(peer),
-        number(judged.peer),
+        number(result.peer),
         limit(target),
     )
 }

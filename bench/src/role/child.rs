@@ -48,7 +48,7 @@ impl Child {
     }
 
     /// Sends a command.
-    pub fn say(&mut self, command: &str) -> Result<()> {
+    pub fn send_line(&mut self, command: &str) -> Result<()> {
         writeln!(self.input, "{command}").context("the child has ended")?;
         self.input.flush().context("the child has ended")
     }
@@ -82,8 +82,8 @@ impl Child {
     }
 
     /// Sends a command, and returns the numbers of the answer.
-    pub fn ask(&mut self, command: &str) -> Result<BTreeMap<String, f64>> {
-        self.say(command)?;
+    pub fn request(&mut self, command: &str) -> Result<BTreeMap<String, f64>> {
+        self.send_line(command)?;
         self.results()
     }
 

@@ -22,8 +22,8 @@ pub fn play(options: &Fill) -> Result<()> {
     let table = runtime.block_on(async {
         let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
         // The table keeps the node running after this block has dropped it.
-        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        Ok::<_, anyhow::Error>(node.as_ref().raw_table_with("table", declaration).await?)
+        let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
+        Ok::<_, anyhow::Error>(node.as_ref().raw_table_with("table", config).await?)
     })?;
     // The memory of the empty node does not count.
     let before = resident()?;

@@ -1,6 +1,6 @@
 //! A child process that looks up keys, in tables of Tombolo and in the bare concurrent map.
 
-use crate::load::{Dice, Key, VALUE, Value, key, value};
+use crate::load::{Key, Rng, VALUE_BYTES, Value, key, value};
 use anyhow::{Result, ensure};
 use clap::Args;
 use foldhash::fast::RandomState;
@@ -26,7 +26,7 @@ pub struct Lookups {
 trait Subject: Sync {
     fn name(&self) -> &'static str;
     /// Returns the first byte of a record's value.
-    fn look(&self, number: u64) -> Option<u8>;
+    fn lookup(&self, number: u64) -> Option<u8>;
     fn write(&self, number: u64, value: &Value) -> Result<()>;
 }
 
@@ -38,7 +38,7 @@ impl Subject for Papaya {
         "papaya"
     }
 
-    fn look(&self, number: u64) -> Option<u8> {
+    fn lookup(&self, number: u64) -> Option<u8> {
         self.0.pin().get(&key(number)[..]).map(|value| value[0])
     }
 
@@ -55,7 +55,7 @@ impl Subject for Raw {
         self.0
     }
 
-    fn look(&self, number: u64) -> Option<u8> {
+    fn lookup(&self, number: u64) -> Option<u8> {
         self.1.read(&key(number), |found| found.map(|record| record.value[0]))
     }
 
@@ -72,13 +72,13 @@ impl Subject for Typed {
         "typed"
     }
 
-    fn look(&self, number: u64) -> Option<u8> {
+    fn lookup(&self, number: u64) -> Option<u8> {
         self.0.get(&key(number)).ok()?.map(|value| value.as_bytes()[0])
     }
 
     fn write(&self, number: u64, _: &Value) -> Result<()> {
         // Text of the same length as the values of the other subjects.
-        let value = format!("v{number:0width$}", width = VALUE - 1);
+        let value = format!("v{number:0width$}", width = VALUE_BYTES - 1);
         self.1.block_on(self.0.insert(&key(number), &value))?;
         Ok(())
     }
@@ -93,8 +93,8 @@ pub fn play(options: &Lookups) -> Result<()> {
         )
     })?;
     let table = |name, kind| {
-        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        runtime.block_on(node.as_ref().raw_table_with(name, declaration))
+        let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
+        runtime.block_on(node.as_ref().raw_table_with(name, config))
     };
     let subjects: [Box<dyn Subject>; 4] = [
         Box::new(Papaya(HashMap::with_hasher(RandomState::default()))),
@@ -107,7 +107,7 @@ pub fn play(options: &Lookups) -> Result<()> {
             subject.write(number, &value(number))?;
         }
         // Lookups of missing keys would be faster, and prove nothing.
-        ensure!(subject.look(options.records - 1).is_some(), "a record is missing");
+        ensure!(subject.lookup(options.records - 1).is_some(), "a record is missing");
     }
     for beside_writer in [false, true] {
         for readers in [1, 2] {
@@ -138,20 +138,20 @@ fn rates(
     let writes = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     let read = |seed| {
-        let mut dice = Dice::new(seed);
+        let mut rng = Rng::new(seed);
         while !stop.load(Relaxed) {
             // One shared addition for a thousand lookups, so that counting costs next to nothing.
             for _ in 0..1_000 {
                 // Otherwise the compiler could leave out lookups without an effect.
-                black_box(subject.look(dice.below(options.records)));
+                black_box(subject.lookup(rng.below(options.records)));
             }
             reads.fetch_add(1_000, Relaxed);
         }
     };
     let write = || {
-        let mut dice = Dice::new(1_000);
+        let mut rng = Rng::new(1_000);
         while !stop.load(Relaxed) {
-            let number = dice.below(options.records);
+            let number = rng.below(options.records);
             subject.write(number, &value(number)).expect("the table takes writes");
             writes.fetch_add(1, Relaxed);
         }

@@ -18,7 +18,7 @@ mod redis_load;
 mod replica;
 
 pub use child::Child;
-pub use member::{Embedding, Way};
+pub use member::{Embedding, WriteKind};
 
 use crate::floor;
 use anyhow::Result;
@@ -70,7 +70,7 @@ pub fn play(role: Role) -> Result<()> {
 }
 
 /// Sends a line to the parent. Errors are ignored, because they mean that the parent has ended.
-pub fn say(line: &str) {
+pub fn send_line(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}");
     let _ = out.flush();
@@ -78,10 +78,10 @@ pub fn say(line: &str) {
 
 /// Sends a number to the parent.
 pub fn result(name: &str, value: f64) {
-    say(&format!("RES {name} {value}"));
+    send_line(&format!("RES {name} {value}"));
 }
 
 /// Marks the end of an answer.
 pub fn end() {
-    say("END");
+    send_line("END");
 }

@@ -29,7 +29,7 @@ pub fn play(port: u16) -> Result<()> {
                     poll.registry().register(&mut stream, last, Interest::READABLE)?;
                     connections.insert(last, stream);
                 }
-            } else if !connections.get_mut(&event.token()).is_some_and(answer) {
+            } else if !connections.get_mut(&event.token()).is_some_and(reply) {
                 connections.remove(&event.token());
             }
         }
@@ -37,7 +37,7 @@ pub fn play(port: u16) -> Result<()> {
 }
 
 /// Answers the pending request. Returns false if the connection has ended.
-fn answer(stream: &mut TcpStream) -> bool {
+fn reply(stream: &mut TcpStream) -> bool {
     // A request of the load is much shorter than this.
     let mut bytes = [0; 1_024];
     match stream.read(&mut bytes) {

@@ -2,8 +2,8 @@
 //! load on every server, so that their results can be compared.
 
 use crate::histogram::Histogram;
-use crate::load::{Dice, VALUE};
-use crate::servers::{key, push_words};
+use crate::load::{Rng, VALUE_BYTES};
+use crate::servers::{key, push_command};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use mio::net::TcpStream;
@@ -36,7 +36,7 @@ struct Connection {
 pub fn play(load: &RedisLoad) -> Result<()> {
     let mut poll = Poll::new()?;
     let mut connections = connect(load, &poll)?;
-    let mut client = Client { load, dice: Dice::new(1), request: Vec::new(), number: 0 };
+    let mut client = Client { load, rng: Rng::new(1), request: Vec::new(), number: 0 };
     for connection in &mut connections {
         client.send(connection)?;
     }
@@ -86,7 +86,7 @@ fn connect(load: &RedisLoad, poll: &Poll) -> Result<Vec<Connection>> {
 
 struct Client<'a> {
     load: &'a RedisLoad,
-    dice: Dice,
+    rng: Rng,
     request: Vec<u8>,
     /// Number of requests so far.
     number: u64,
@@ -96,20 +96,23 @@ impl Client<'_> {
     /// Sends the next request in one piece.
     fn send(&mut self, connection: &mut Connection) -> Result<()> {
         // `Server::fill` has written the same keys.
-        let key = key(self.dice.below(self.load.records));
+        let key = key(self.rng.below(self.load.records));
         self.number += 1;
         let value = crate::load::value(self.number);
         self.request.clear();
-        push_words(&mut self.request, &[b"SET", key.as_bytes(), &value]);
+        push_command(&mut self.request, &[b"SET", key.as_bytes(), &value]);
         if self.load.replicas > 0 {
             let replicas = self.load.replicas.to_string();
-            push_words(&mut self.request, &[b"WAIT", replicas.as_bytes(), b"5000"]);
+            push_command(&mut self.request, &[b"WAIT", replicas.as_bytes(), b"5000"]);
         }
         // Before the write, because the server may answer while the call returns.
         connection.sent = Instant::now();
         let written = connection.stream.write(&self.request).context("sending")?;
         // A request is much smaller than the buffer of a socket, so it is written as a whole.
-        ensure!(written == self.request.len(), "{VALUE} bytes did not fit into a socket's buffer");
+        ensure!(
+            written == self.request.len(),
+            "{VALUE_BYTES} bytes did not fit into a socket's buffer"
+        );
         Ok(())
     }
 

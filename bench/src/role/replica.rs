@@ -1,6 +1,6 @@
 //! A child process with a node that is filled, cut off and healed while clients write.
 
-use super::{end, result, say};
+use super::{end, result, send_line};
 use crate::load::{key, value};
 use crate::usage::Usage;
 use anyhow::{Context, Result, bail};
@@ -14,10 +14,10 @@ use tombolo::{Ack, Node, NodeEvent, Receipt, TableConfig};
 use tombolo_node::RawTable;
 
 /// Largest time to wait for an acknowledgement. The measurement fails after it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of concurrent writes while a table is filled.
-const UNDER_WAY: u64 = 512;
+const MAX_IN_FLIGHT: u64 = 512;
 
 /// First key of the writer that runs beside a sync. No other load uses these keys.
 const WRITER_KEYS: u64 = 1 << 40;
@@ -36,7 +36,7 @@ pub struct Replica {
 
 /// Results of the last sync, from the node's events.
 #[derive(Default)]
-struct Told {
+struct LastSync {
     /// End of the last sync, in microseconds since the epoch, or 0 before the first.
     synced: AtomicU64,
     /// Number of records that the sync brought.
@@ -44,59 +44,61 @@ struct Told {
 }
 
 /// The node with its writer.
-struct Running {
+struct RunningReplica {
     runtime: tokio::runtime::Runtime,
     node: Node,
     table: RawTable,
-    told: Arc<Told>,
-    writer: Option<Writer>,
+    last_sync: Arc<LastSync>,
+    writer: Option<GapWriter>,
 }
 
 /// Runs until the end of the input.
 pub fn run(options: Replica) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let told = Arc::new(Told::default());
-    let hears = Arc::clone(&told);
-    let hear = move |event: &NodeEvent| {
+    let last_sync = Arc::new(LastSync::default());
+    let updated = Arc::clone(&last_sync);
+    let on_event = move |event: &NodeEvent| {
         if let NodeEvent::Synced { brought, .. } = event {
-            hears.synced.store(micros(), Relaxed);
-            hears.brought.fetch_add(*brought, Relaxed);
+            updated.synced.store(micros(), Relaxed);
+            updated.brought.fetch_add(*brought, Relaxed);
         }
     };
     let builder = Node::builder().name(&options.name).listen("127.0.0.1:0".parse()?);
-    let node = runtime.block_on(builder.join(options.join).on_event(hear).start())?;
+    let node = runtime.block_on(builder.join(options.join).on_event(on_event).start())?;
     let table =
         runtime.block_on(node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()))?;
-    say(&format!("READY {}", node.status().address));
-    let mut running = Running { runtime, node, table, told, writer: None };
+    send_line(&format!("READY {}", node.status().address));
+    let mut running = RunningReplica { runtime, node, table, last_sync, writer: None };
     // The node has a thread of its own, so waiting for commands does not stop it.
     for line in std::io::stdin().lock().lines() {
         let line = line?;
-        running.obey(&line).with_context(|| line.clone())?;
+        running.execute(&line).with_context(|| line.clone())?;
         end();
     }
     Ok(())
 }
 
-impl Running {
-    fn obey(&mut self, line: &str) -> Result<()> {
+impl RunningReplica {
+    fn execute(&mut self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         match words[..] {
             ["fill", count] => self.fill(count.parse()?),
-            ["differ", side, count, of] => self.differ(side.parse()?, count.parse()?, of.parse()?),
+            ["differ", side, count, of] => {
+                self.overwrite_spread(side.parse()?, count.parse()?, of.parse()?)
+            }
             ["insert", first, count, ack] => self.each(first.parse()?, count.parse()?, ack, true),
             ["delete", first, count, ack] => self.each(first.parse()?, count.parse()?, ack, false),
-            ["crowd", writers, millis] => self.crowd(writers.parse()?, millis.parse()?),
+            ["crowd", writers, millis] => self.run_writers(writers.parse()?, millis.parse()?),
             ["cut", peer] => Ok(self.node.admin().cut(peer)?),
             ["heal"] => {
                 // Until the next sync, the parent must not take the last one for it.
-                self.told.synced.store(0, Relaxed);
-                self.told.brought.store(0, Relaxed);
+                self.last_sync.synced.store(0, Relaxed);
+                self.last_sync.brought.store(0, Relaxed);
                 self.node.admin().heal();
                 Ok(())
             }
             ["write"] => {
-                self.writer = Some(Writer::start(&self.table));
+                self.writer = Some(GapWriter::start(&self.table));
                 Ok(())
             }
             ["rest"] => self.writer.take().context("nobody writes")?.stop(),
@@ -119,8 +121,8 @@ impl Running {
         for number in 0..count {
             let receipt = self.put(number, 0)?;
             // Without these waits, the queues to the peers would overflow.
-            if number % UNDER_WAY == 0 {
-                self.runtime.block_on(self.table.acknowledged(receipt, Ack::All, PATIENCE))?;
+            if number % MAX_IN_FLIGHT == 0 {
+                self.runtime.block_on(self.table.acknowledged(receipt, Ack::All, ACK_TIMEOUT))?;
             }
         }
         Ok(())
@@ -128,7 +130,7 @@ impl Running {
 
     /// Overwrites `count` of `of` keys, evenly distributed. The two sides, 0 and 1, overwrite
     /// different keys.
-    fn differ(&self, side: u64, count: u64, of: u64) -> Result<()> {
+    fn overwrite_spread(&self, side: u64, count: u64, of: u64) -> Result<()> {
         for number in 0..count {
             self.put((2 * number + side) * of / (2 * count), 1 + side)?;
         }
@@ -147,8 +149,8 @@ impl Running {
                 false => self.table.remove(&key(number))?.context("nothing to delete")?,
             };
             let applied = start.elapsed();
-            if waits || number % UNDER_WAY == 0 {
-                self.runtime.block_on(self.table.acknowledged(receipt, Ack::All, PATIENCE))?;
+            if waits || number % MAX_IN_FLIGHT == 0 {
+                self.runtime.block_on(self.table.acknowledged(receipt, Ack::All, ACK_TIMEOUT))?;
             }
             took.push(if waits { start.elapsed() } else { applied });
         }
@@ -163,7 +165,7 @@ impl Running {
     }
 
     /// Runs several writers for a while, each of which overwrites one key after the other.
-    fn crowd(&self, writers: u64, millis: u64) -> Result<()> {
+    fn run_writers(&self, writers: u64, millis: u64) -> Result<()> {
         let end = Instant::now() + Duration::from_millis(millis);
         let records = self.table.len() as u64;
         let all = tokio::task::LocalSet::new();
@@ -176,7 +178,7 @@ impl Running {
                 while Instant::now() < end {
                     let number = (first + count * 7_919) % records;
                     let receipt = table.insert(&key(number), &value(count), None)?;
-                    table.acknowledged(receipt, Ack::All, PATIENCE).await?;
+                    table.acknowledged(receipt, Ack::All, ACK_TIMEOUT).await?;
                     count += 1;
                 }
                 anyhow::Ok(count)
@@ -195,7 +197,7 @@ impl Running {
 
     /// Returns the end of the last sync, in milliseconds since the epoch.
     fn synced(&self) -> f64 {
-        self.told.synced.load(Relaxed) as f64 / 1_000.0
+        self.last_sync.synced.load(Relaxed) as f64 / 1_000.0
     }
 
     fn state(&self) -> Result<()> {
@@ -211,7 +213,7 @@ impl Running {
         let linked = status.links.iter().map(|link| link.since).max().unwrap_or(UNIX_EPOCH);
         result("linked", linked.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as f64);
         result("synced", self.synced());
-        result("brought", self.told.brought.load(Relaxed) as f64);
+        result("brought", self.last_sync.brought.load(Relaxed) as f64);
         result("cpu", Usage::now().cpu_nanos as f64);
         let memory = memory()?;
         result("memory", memory["VmRSS"]);
@@ -236,14 +238,14 @@ fn memory() -> Result<BTreeMap<String, f64>> {
 }
 
 /// A writer without pauses: each write follows the acknowledgement of the one before.
-struct Writer {
+struct GapWriter {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Written>>,
+    thread: JoinHandle<Result<GapResults>>,
 }
 
 /// Results of a writer.
 #[derive(Default)]
-struct Written {
+struct GapResults {
     count: u64,
     /// Longest time between the ends of two writes.
     gap: Duration,
@@ -251,8 +253,8 @@ struct Written {
     applied: Duration,
 }
 
-impl Writer {
-    fn start(table: &RawTable) -> Writer {
+impl GapWriter {
+    fn start(table: &RawTable) -> GapWriter {
         let stop = Arc::new(AtomicBool::new(false));
         let table = table.clone();
         let stopped = Arc::clone(&stop);
@@ -260,7 +262,7 @@ impl Writer {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(write_on(&table, &stopped))
         });
-        Writer { stop, thread }
+        GapWriter { stop, thread }
     }
 
     fn stop(self) -> Result<()> {
@@ -273,8 +275,8 @@ impl Writer {
     }
 }
 
-async fn write_on(table: &RawTable, stopped: &AtomicBool) -> Result<Written> {
-    let mut written = Written::default();
+async fn write_on(table: &RawTable, stopped: &AtomicBool) -> Result<GapResults> {
+    let mut written = GapResults::default();
     let mut last = Instant::now();
     while !stopped.load(Relaxed) {
         // Each process has keys of its own here, so that its writes cause no conflicts.
@@ -283,7 +285,7 @@ async fn write_on(table: &RawTable, stopped: &AtomicBool) -> Result<Written> {
         let start = Instant::now();
         let receipt = table.insert(&key, &value(written.count), None)?;
         written.applied = written.applied.max(start.elapsed());
-        let acked = table.acknowledged(receipt, Ack::All, PATIENCE).await?;
+        let acked = table.acknowledged(receipt, Ack::All, ACK_TIMEOUT).await?;
         written.gap = written.gap.max(last.elapsed());
         written.count += 1;
         if acked.by.is_empty() {

@@ -62,9 +62,9 @@ fn with_mutants(mut text: String, mutants: &[&Mutant]) -> Result<String> {
     ))
 }
 
-/// Finds the inside of the braces of the outermost function around `place`, in formatted code.
-fn body_around(text: &str, place: &Range<usize>) -> Option<Range<usize>> {
-    text[..place.start].match_indices("fn ").find_map(|(at, _)| {
+/// Finds the inside of the braces of the outermost function around `range`, in formatted code.
+fn body_around(text: &str, range: &Range<usize>) -> Option<Range<usize>> {
+    text[..range.start].match_indices("fn ").find_map(|(at, _)| {
         let before = text[..at].rsplit('\n').next()?;
         let is_modifier =
             |word: &str| ["pub", "crate::", "async"].iter().any(|it| word.starts_with(it));
@@ -72,7 +72,7 @@ fn body_around(text: &str, place: &Range<usize>) -> Option<Range<usize>> {
         let start = at + text[at..].find("{\n")? + 1;
         let end = start + text[start..].find(&format!("\n{indent}}}"))? + 1;
         let has_body = !text[at..start].lines().any(|line| line.ends_with([';', '}']));
-        let is_around = start <= place.start && place.end <= end;
+        let is_around = start <= range.start && range.end <= end;
         (before.split_whitespace().all(is_modifier) && has_body && is_around).then_some(start..end)
     })
 }

@@ -48,7 +48,7 @@ mod tests {
     use crate::tidy::source;
 
     #[test]
-    fn tuple_assignments_are_told_from_other_tuples() {
+    fn other_tuples_are_not_taken_for_assignments() {
         let code = "let (a, b) = (1, f(2, 3));\n\n  (self.a, b) = (b, a);";
         assert_eq!(tuple_assignments(code), [1, 3]);
         for code in ["let (a, b) = f(1, 2);", "let a = (1, 2);", "(a + b) = (c);"] {

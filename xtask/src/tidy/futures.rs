@@ -23,7 +23,7 @@ const INTERNAL: [&str; 8] = [
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 15] = [
+const ON_NODE_RUNTIME: [&str; 15] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -77,7 +77,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
                 report(at, "the method is not tried without Tokio", &format!("Call it in {TEST}"));
             }
         }
-        if OF_THE_NODE.iter().any(|start| path.starts_with(start)) {
+        if ON_NODE_RUNTIME.iter().any(|start| path.starts_with(start)) {
             continue;
         }
         let shipped = code.split("mod tests {").next().unwrap_or_default();

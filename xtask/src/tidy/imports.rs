@@ -12,7 +12,7 @@ use crate::tidy::{File, source};
 const DEFINITIONS: [&str; 7] = ["struct", "enum", "trait", "type", "fn", "const", "static"];
 
 /// Limit of the re-exports that are followed, because globs may lead in a circle.
-const HOPS: usize = 8;
+const MAX_REEXPORT_HOPS: usize = 8;
 
 /// A module by the names that lead to it from the root of its crate.
 pub type ModulePath = Vec<String>;
@@ -70,7 +70,9 @@ impl<'a> Modules<'a> {
         let mut imports = Vec::new();
         for (at, module) in &self.0 {
             for (line, path) in &module.mentions {
-                let Some(Target::Item(home)) = self.resolve(at, path, HOPS) else { continue };
+                let Some(Target::Item(home)) = self.resolve(at, path, MAX_REEXPORT_HOPS) else {
+                    continue;
+                };
                 let from = module.outer.clone();
                 let to = self.0[&home].outer.clone();
                 if from != to {

@@ -15,7 +15,7 @@ use crate::tidy::imports::{Import, ModulePath, Modules};
 use crate::tidy::{File, Violation};
 
 /// Limit of the files in a circle.
-const CIRCLE: usize = 3;
+const MAX_CYCLE_FILES: usize = 3;
 
 /// Crates that only check the others.
 const NOT_SHIPPED: [&str; 3] =
@@ -57,14 +57,14 @@ pub fn check(files: &[File]) -> Vec<Violation> {
                 of_neighbours.entry(pair).or_default().push(import);
             }
         }
-        for circle in circles(&of_files).into_iter().filter(|circle| circle.len() > CIRCLE) {
-            violations.extend(report(&of_files, circle, "files"));
+        for cycle in cycles(&of_files).into_iter().filter(|cycle| cycle.len() > MAX_CYCLE_FILES) {
+            violations.extend(report(&of_files, cycle, "files"));
         }
-        for circle in circles(&of_neighbours) {
-            let files: usize = circle.iter().map(|module| modules.files_within(module)).sum();
+        for cycle in cycles(&of_neighbours) {
+            let files: usize = cycle.iter().map(|module| modules.files_within(module)).sum();
             // A circle without a folder is a circle of files.
-            if files > CIRCLE && files > circle.len() {
-                violations.extend(report(&of_neighbours, circle, "modules"));
+            if files > MAX_CYCLE_FILES && files > cycle.len() {
+                violations.extend(report(&of_neighbours, cycle, "modules"));
             }
         }
     }
@@ -100,23 +100,23 @@ fn neighbours<'i>(
 }
 
 /// The largest sets of modules in which each one reaches every other.
-fn circles<'i>(edges: &Edges<'i, '_>) -> BTreeSet<Vec<&'i [String]>> {
-    let mut reach: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
+fn cycles<'i>(edges: &Edges<'i, '_>) -> BTreeSet<Vec<&'i [String]>> {
+    let mut reachable: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
     for (from, to) in edges.keys() {
-        reach.entry(from).or_default().insert(to);
+        reachable.entry(from).or_default().insert(to);
     }
     // Warshall's algorithm.
-    for via in reach.keys().copied().collect::<Vec<_>>() {
-        let beyond = reach[via].clone();
-        for reached in reach.values_mut().filter(|reached| reached.contains(via)) {
+    for via in reachable.keys().copied().collect::<Vec<_>>() {
+        let beyond = reachable[via].clone();
+        for reached in reachable.values_mut().filter(|reached| reached.contains(via)) {
             reached.extend(&beyond);
         }
     }
-    let leads = |from, to| reach.get(from).is_some_and(|reached| reached.contains(to));
-    let circle = |(module, reached): (&&'i [String], &BTreeSet<&'i [String]>)| {
+    let leads = |from, to| reachable.get(from).is_some_and(|reached| reached.contains(to));
+    let cycle = |(module, reached): (&&'i [String], &BTreeSet<&'i [String]>)| {
         reached.iter().copied().filter(|other| leads(*other, *module)).collect::<Vec<_>>()
     };
-    reach.iter().map(circle).filter(|circle| !circle.is_empty()).collect()
+    reachable.iter().map(cycle).filter(|cycle| !cycle.is_empty()).collect()
 }
 
 /// Orders a circle so that few imports point upwards, and reports those.
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_of_four_files_is_refused_and_one_of_three_is_not() {
+    fn a_cycle_of_four_files_is_refused_and_one_of_three_is_not() {
         assert_eq!(with_lowest(""), [""; 0]);
         assert_eq!(with_lowest("use crate::c::C;"), [""; 0]);
         assert_eq!(

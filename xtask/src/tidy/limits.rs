@@ -6,7 +6,7 @@
 use crate::tidy::{File, Violation};
 
 /// Limit of characters in a line. rustfmt enforces it for code, but not for comments and strings.
-const LINE: usize = 100;
+const MAX_LINE_WIDTH: usize = 100;
 
 /// Checks the lines of a Rust file.
 pub fn check(file: &File) -> Vec<Violation> {
@@ -15,8 +15,8 @@ pub fn check(file: &File) -> Vec<Violation> {
         // Characters, as rustfmt counts them, and not bytes.
         let width = line.chars().count();
         // A URL cannot be broken over two lines.
-        if width > LINE && !line.contains("://") {
-            let message = format!("the line has {width} characters, the limit is {LINE}");
+        if width > MAX_LINE_WIDTH && !line.contains("://") {
+            let message = format!("the line has {width} characters, the limit is {MAX_LINE_WIDTH}");
             violations.push(Violation::new(&file.path, index + 1, message, "Break it"));
         }
     }

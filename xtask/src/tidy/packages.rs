@@ -4,7 +4,7 @@ use crate::tidy::references::resolve;
 use crate::tidy::{File, Violation, line_at};
 
 /// The files that every package has.
-const NEEDED: [&str; 3] = ["README.md", "LICENSE-APACHE", "LICENSE-MIT"];
+const REQUIRED_FILES: [&str; 3] = ["README.md", "LICENSE-APACHE", "LICENSE-MIT"];
 
 /// The ways in which code names a file for the compiler.
 const INCLUDES: [&str; 4] = ["include!(\"", "include_str!(\"", "include_bytes!(\"", "#[path = \""];
@@ -38,7 +38,7 @@ fn check_crate(manifest: &File, folder: &str, files: &[File]) -> Vec<Violation> 
     let own: Vec<(&str, &File)> =
         files.iter().filter_map(|file| Some((file.path.strip_prefix(folder)?, file))).collect();
     let mut violations = Vec::new();
-    for needed in NEEDED {
+    for needed in REQUIRED_FILES {
         if !own.iter().any(|(name, _)| *name == needed) {
             let message = format!("the package has no {needed}");
             let remedy = "Add it as in the other crates, or set `publish = false`";
@@ -88,7 +88,7 @@ mod tests {
     /// Counts the violations of a complete crate `a`, with one file more.
     fn count_with(path: &str, text: &str) -> usize {
         let empty = |name: &str| File { path: format!("crates/a/{name}"), text: String::new() };
-        let mut files = Vec::from(NEEDED.map(empty));
+        let mut files = Vec::from(REQUIRED_FILES.map(empty));
         files.push(empty("Cargo.toml"));
         files.push(File { path: path.to_owned(), text: text.to_owned() });
         check(&files).len()

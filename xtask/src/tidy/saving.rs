@@ -6,7 +6,7 @@
 use crate::tidy::{File, Violation};
 
 /// The calls that make a file, a directory or a name.
-const CALLS: [&str; 8] = [
+const WRITE_CALLS: [&str; 8] = [
     "fs::write",
     "fs::copy",
     "fs::rename",
@@ -32,7 +32,8 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
     if !ships || EXEMPT.iter().any(|exempt| path.starts_with(exempt)) {
         return Vec::new();
     }
-    let writes = |line: &str| CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
+    let writes =
+        |line: &str| WRITE_CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
     let lines = (1..).zip(code.lines().take_while(|line| *line != "mod tests {"));
     let violation = |(number, _)| {
         Violation::new(

@@ -7,7 +7,7 @@ use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
 /// Limit of the exported names.
-const NAMES: usize = 90;
+const MAX_EXPORTED_NAMES: usize = 90;
 
 const FOLDER: &str = "crates/tombolo/src/";
 
@@ -16,8 +16,9 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     let mut violations = Vec::new();
     let root = format!("{FOLDER}lib.rs");
     let count = names(&root, files);
-    if count > NAMES {
-        let message = format!("the crate exports {count} names, and the limit is {NAMES}");
+    if count > MAX_EXPORTED_NAMES {
+        let message =
+            format!("the crate exports {count} names, and the limit is {MAX_EXPORTED_NAMES}");
         violations.push(Violation::new(&root, 1, message, "Merge types, or export fewer"));
     }
     let is_source = |file: &&File| file.path.starts_with("crates/") && file.path.ends_with(".rs");
@@ -41,7 +42,7 @@ fn names(path: &str, files: &[File]) -> usize {
         let statement = item.split(';').next().unwrap_or_default();
         count += match statement.split_once(' ') {
             // A glob could export any number of names.
-            Some(("use", list)) if list.contains('*') => NAMES + 1,
+            Some(("use", list)) if list.contains('*') => MAX_EXPORTED_NAMES + 1,
             Some(("use", list)) => {
                 list.split(',').filter(|name| name.contains(char::is_alphabetic)).count()
             }
@@ -79,7 +80,7 @@ mod tests {
     #[test]
     fn one_name_too_many_is_refused() {
         let with = |count| check(&[file("lib.rs", &"pub use a::B;\n".repeat(count))]).len();
-        assert_eq!([with(NAMES), with(NAMES + 1)], [0, 1]);
+        assert_eq!([with(MAX_EXPORTED_NAMES), with(MAX_EXPORTED_NAMES + 1)], [0, 1]);
         assert_eq!(check(&[file("lib.rs", "pub use a::*;")]).len(), 1);
     }
 

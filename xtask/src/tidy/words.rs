@@ -6,19 +6,19 @@ use crate::tidy::{File, Violation, line_at, source};
 
 /// Reminders, which are not allowed in comments either. Split in two, so that this file does not
 /// contain them.
-const NOTES: [&str; 2] = [concat!("FIX", "ME"), concat!("XX", "X")];
+const REMINDERS: [&str; 2] = [concat!("FIX", "ME"), concat!("XX", "X")];
 
 /// The attribute that disables a test. Comments and strings may mention it. Clippy's lint for it
 /// would accept any ignored test that gives a reason.
 const IGNORE: &str = "#[ignore";
 
-/// Places of private files. Split in two, like [`NOTES`].
+/// Places of private files. Split in two, like [`REMINDERS`].
 const MACHINE_PATHS: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
 
 /// Checks a Rust file. `code` is the text without comments and literals.
 pub fn check_rust(file: &File, code: &str) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for note in NOTES {
+    for note in REMINDERS {
         // In the whole text, because reminders stand in comments.
         for at in source::words(&file.text, note) {
             let message = format!("`{note}` is left in the text");
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn reminders_are_found_in_comments_too() {
-        for note in NOTES {
+        for note in REMINDERS {
             assert_eq!(
                 check_code(&format!("\n// {note}: later")),
                 [format!("a.rs:2: `{note}` is left in the text. Do it now, or open an issue.")]

@@ -6,11 +6,11 @@
 //! `sync_dirty` with 64 writers on one node, which was measured on both machines.
 
 use super::peers::Peers;
-use super::{OURS, Write};
+use super::{OURS, WriteCase};
 use crate::case::Case;
 use crate::cluster::Load;
-use crate::erlang::cets_is_here;
-use crate::role::Way;
+use crate::erlang::is_cets_available;
+use crate::role::WriteKind;
 use crate::sample::Metric;
 use crate::target::{Peer, Rule, Target};
 
@@ -36,7 +36,7 @@ const TRANSACTION: &str = "Mnesia transaction";
 pub fn all() -> Vec<Box<dyn Case>> {
     let peers = Peers::new();
     vec![
-        // The first of them measures the peers for all, see `Program`.
+        // The first of them measures the peers for all, see `PeerProgram`.
         Box::new(sequential(&peers)),
         Box::new(concurrent(&peers)),
         Box::new(everywhere(&peers)),
@@ -46,14 +46,14 @@ pub fn all() -> Vec<Box<dyn Case>> {
     ]
 }
 
-fn sequential(peers: &Peers) -> Write {
-    Write {
+fn sequential(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "sequential",
         row: "3",
         title: ONE,
-        load: Load { way: Way::Insert, writers: 1, on: &[0] },
+        load: Load { kind: WriteKind::Insert, writers: 1, on: &[0] },
         // A table of bytes leaves out the encoding of Rust values.
-        raw: Some(Load { way: Way::Put, writers: 1, on: &[0] }),
+        raw: Some(Load { kind: WriteKind::Put, writers: 1, on: &[0] }),
         mnesia: &[("sync_dirty:1", "Mnesia sync_dirty")],
         cets: &[],
         peers: peers.clone(),
@@ -71,13 +71,13 @@ fn sequential(peers: &Peers) -> Write {
     }
 }
 
-fn concurrent(peers: &Peers) -> Write {
-    Write {
+fn concurrent(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "concurrent",
         row: "4",
         title: SIXTY_FOUR,
-        load: Load { way: Way::Insert, writers: 64, on: &[0] },
-        raw: Some(Load { way: Way::Put, writers: 64, on: &[0] }),
+        load: Load { kind: WriteKind::Insert, writers: 64, on: &[0] },
+        raw: Some(Load { kind: WriteKind::Put, writers: 64, on: &[0] }),
         mnesia: &[(SYNC_DIRTY, YARDSTICK)],
         cets: &[("insert:64", "CETS insert")],
         peers: peers.clone(),
@@ -93,12 +93,12 @@ fn concurrent(peers: &Peers) -> Write {
     }
 }
 
-fn everywhere(peers: &Peers) -> Write {
-    Write {
+fn everywhere(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "everywhere",
         row: "5",
         title: THREE_TIMES,
-        load: Load { way: Way::Insert, writers: 64, on: &[0, 1, 2] },
+        load: Load { kind: WriteKind::Insert, writers: 64, on: &[0, 1, 2] },
         raw: None,
         // Each row measures the yardstick anew, because figures are scaled only within their row.
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("sync_dirty:3x64", THREE_TIMES_MNESIA)],
@@ -114,12 +114,12 @@ fn everywhere(peers: &Peers) -> Write {
     }
 }
 
-fn local(peers: &Peers) -> Write {
-    Write {
+fn local(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "local",
         row: "5b",
         title: SIXTY_FOUR,
-        load: Load { way: Way::Local, writers: 64, on: &[0] },
+        load: Load { kind: WriteKind::Local, writers: 64, on: &[0] },
         raw: None,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("dirty:64", DIRTY)],
         cets: &[],
@@ -141,12 +141,12 @@ fn local(peers: &Peers) -> Write {
     }
 }
 
-fn many(peers: &Peers) -> Write {
-    Write {
+fn many(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "many",
         row: "6",
         title: MANY,
-        load: Load { way: Way::Many, writers: 64, on: &[0] },
+        load: Load { kind: WriteKind::Many, writers: 64, on: &[0] },
         raw: None,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("sync_dirty100:64", MANY_MNESIA)],
         cets: &[("insert_many:64", "CETS insert_many")],
@@ -161,13 +161,13 @@ fn many(peers: &Peers) -> Write {
     }
 }
 
-fn new(peers: &Peers) -> Write {
-    Write {
+fn new(peers: &Peers) -> WriteCase {
+    WriteCase {
         name: "new",
         row: "7",
         title: FOLLOWER,
         // Node 0 leads, so each of these requests crosses the network.
-        load: Load { way: Way::New, writers: 64, on: &[2] },
+        load: Load { kind: WriteKind::New, writers: 64, on: &[2] },
         raw: None,
         mnesia: &[(SYNC_DIRTY, YARDSTICK), ("transaction:64", TRANSACTION)],
         cets: &[("insert_new:64", "CETS insert_new")],
@@ -214,7 +214,7 @@ fn p99(value: f64, source: &'static str) -> Peer {
 /// Returns the measured CETS as the peer if it is available, else the published figure.
 fn cets(published: Peer) -> Peer {
     match published {
-        Peer::Scaled { source, .. } if cets_is_here() => Peer::Subject(source),
+        Peer::Scaled { source, .. } if is_cets_available() => Peer::Subject(source),
         other => other,
     }
 }

@@ -4,11 +4,11 @@ mod loads;
 mod peers;
 
 use crate::case::Case;
-use crate::cluster::{Cluster, Load, Loaded};
-use crate::erlang::cets_is_here;
+use crate::cluster::{Cluster, Load, LoadResults};
+use crate::erlang::is_cets_available;
 use crate::role::Embedding;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use crate::syscalls::Calls;
 use crate::target::Target;
 use anyhow::Result;
@@ -25,7 +25,7 @@ const SHARED: &str = "Tombolo, on the application's runtime";
 const RAW: &str = "Tombolo, table of bytes";
 
 /// One load on three nodes, with the corresponding loads of the peers.
-pub struct Write {
+pub struct WriteCase {
     name: &'static str,
     row: &'static str,
     /// Name of the load in the report.
@@ -42,7 +42,7 @@ pub struct Write {
     targets: fn() -> Vec<Target>,
 }
 
-impl Case for Write {
+impl Case for WriteCase {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -71,14 +71,14 @@ impl Case for Write {
         let title = self.title;
         let peers = &self.peers;
         samples.extend(peers.mnesia.samples(bench, row, title, self.mnesia)?);
-        if cets_is_here() && !self.cets.is_empty() {
+        if is_cets_available() && !self.cets.is_empty() {
             samples.extend(peers.cets.samples(bench, row, title, self.cets)?);
         }
         Ok(samples)
     }
 }
 
-impl Write {
+impl WriteCase {
     fn measure(
         &self,
         bench: &Bench,
@@ -86,29 +86,29 @@ impl Write {
         load: &Load,
         subject: &str,
     ) -> Result<Vec<Sample>> {
-        let loaded = cluster.load(bench, load)?;
+        let results = cluster.load(bench, load)?;
         // Counts do not vary with the machine's speed, so one round is enough.
         let calls = if bench.round == 0 { cluster.count_calls(bench, load)? } else { None };
-        Ok(self.samples(bench, subject, &loaded, calls))
+        Ok(self.samples(bench, subject, &results, calls))
     }
 
     fn samples(
         &self,
         bench: &Bench,
         subject: &str,
-        loaded: &Loaded,
+        results: &LoadResults,
         calls: Option<Calls>,
     ) -> Vec<Sample> {
-        let mut measured = Measured::of(self.row, self.title, subject)
-            .with(Metric::PerSecond, loaded.per_second)
-            .with(Metric::P50, loaded.p50)
-            .with(Metric::P99, loaded.p99)
-            .with(Metric::P999, loaded.p999)
-            .with(Metric::Max, loaded.max)
-            .with(Metric::Floors, loaded.p50 / bench.floor.p50)
-            .with(Metric::CpuNanosPerOp, loaded.cpu_nanos)
-            .with(Metric::AllocationsPerOp, loaded.allocations)
-            .with(Metric::InvoluntarySwitchesPerOp, loaded.switches);
+        let mut measured = SampleBuilder::of(self.row, self.title, subject)
+            .with(Metric::PerSecond, results.per_second)
+            .with(Metric::P50, results.p50)
+            .with(Metric::P99, results.p99)
+            .with(Metric::P999, results.p999)
+            .with(Metric::Max, results.max)
+            .with(Metric::Floors, results.p50 / bench.floor.p50)
+            .with(Metric::CpuNanosPerOp, results.cpu_nanos)
+            .with(Metric::AllocationsPerOp, results.allocations)
+            .with(Metric::InvoluntarySwitchesPerOp, results.switches);
         if let Some(calls) = calls {
             measured = measured
                 .with(Metric::SendsPerOp, calls.sends)

@@ -2,7 +2,7 @@
 
 use crate::erlang;
 use crate::runner::Bench;
-use crate::sample::{Measured, Metric, Sample};
+use crate::sample::{Metric, Sample, SampleBuilder};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The peers of all cases of writes.
 #[derive(Clone)]
 pub struct Peers {
-    pub mnesia: Arc<Program>,
-    pub cets: Arc<Program>,
+    pub mnesia: Arc<PeerProgram>,
+    pub cets: Arc<PeerProgram>,
 }
 
 impl Peers {
@@ -27,24 +27,24 @@ impl Peers {
         ];
         let cets = ["insert:64", "insert:3x64", "insert_many:64", "insert_new:64"];
         Peers {
-            mnesia: Arc::new(Program::new("mnesia", &mnesia)),
-            cets: Arc::new(Program::new("cets", &cets)),
+            mnesia: Arc::new(PeerProgram::new("mnesia", &mnesia)),
+            cets: Arc::new(PeerProgram::new("cets", &cets)),
         }
     }
 }
 
 /// A peer, with its results of the last round in which a case asked for them. Starting and filling
 /// its nodes takes most of the time, so the first case of a round measures the loads of all cases.
-pub struct Program {
+pub struct PeerProgram {
     name: &'static str,
     /// The loads: kind of write and number of writers.
     loads: Vec<&'static str>,
     last: Mutex<Option<(usize, BTreeMap<String, f64>)>>,
 }
 
-impl Program {
-    fn new(name: &'static str, loads: &[&'static str]) -> Program {
-        Program { name, loads: loads.into(), last: Mutex::default() }
+impl PeerProgram {
+    fn new(name: &'static str, loads: &[&'static str]) -> PeerProgram {
+        PeerProgram { name, loads: loads.into(), last: Mutex::default() }
     }
 
     /// Returns the results of some loads, each as a subject of a case.
@@ -90,7 +90,7 @@ fn read(
         let name = format!("{item}.{name}");
         numbers.get(&name).copied().with_context(|| format!("no number {name} was told"))
     };
-    let measured = Measured::of(row, title, subject)
+    let measured = SampleBuilder::of(row, title, subject)
         .with(Metric::PerSecond, value("per_second")?)
         .with(Metric::P50, value("p50_us")?)
         .with(Metric::P99, value("p99_us")?)
@@ -104,16 +104,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_measured_once_serves_every_case_of_the_round() {
+    fn one_measurement_serves_every_case_of_the_round() {
         let names = ["per_second", "p50_us", "p99_us", "p999_us", "max_us"];
         let number = |name| (format!("mnesia.sync_dirty.64.{name}"), 2.0);
         let numbers = BTreeMap::from(names.map(number));
-        let mnesia = Program::new("mnesia", &[]);
+        let mnesia = PeerProgram::new("mnesia", &[]);
         *mnesia.last.lock().unwrap() = Some((0, numbers));
         let bench = Bench::for_tests();
-        let ask = |load| mnesia.samples(&bench, "4", "64 writers", &[(load, "Mnesia")]);
-        let samples = ask("sync_dirty:64").unwrap();
+        let request = |load| mnesia.samples(&bench, "4", "64 writers", &[(load, "Mnesia")]);
+        let samples = request("sync_dirty:64").unwrap();
         assert_eq!((samples.len(), samples[0].value), (5, 2.0));
-        assert!(ask("dirty:64").is_err(), "what was not told is missed");
+        assert!(request("dirty:64").is_err(), "what was not told is missed");
     }
 }

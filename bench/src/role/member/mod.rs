@@ -7,9 +7,9 @@
 
 mod writers;
 
-pub use writers::Way;
+pub use writers::WriteKind;
 
-use super::{end, result, say};
+use super::{end, result, send_line};
 use crate::load::Record;
 use crate::usage::Usage;
 use anyhow::{Context, Result, bail};
@@ -22,7 +22,7 @@ use tombolo::Node;
 use writers::{Tables, Writers};
 
 /// Number of records that one call writes while the table is filled.
-const FILL: u64 = 1_000;
+const FILL_BATCH: u64 = 1_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of the node.
@@ -70,7 +70,7 @@ async fn serve(options: Member) -> Result<()> {
         builder = builder.on_current_runtime();
     }
     let node = builder.join(options.join).start().await?;
-    say(&format!("READY {}", node.status().address));
+    send_line(&format!("READY {}", node.status().address));
     let tables = Tables::open(&node).await?;
     let mut process = Process { node, tables, writers: None, begun: None };
     let mut lines = commands();
@@ -79,7 +79,7 @@ async fn serve(options: Member) -> Result<()> {
         if words == ["leave"] {
             break;
         }
-        process.obey(&words).await.with_context(|| format!("{}: {line}", options.name))?;
+        process.execute(&words).await.with_context(|| format!("{}: {line}", options.name))?;
         end();
     }
     process.node.leave().await;
@@ -107,7 +107,7 @@ struct Process {
 }
 
 impl Process {
-    async fn obey(&mut self, words: &[&str]) -> Result<()> {
+    async fn execute(&mut self, words: &[&str]) -> Result<()> {
         match words {
             ["members", count] => {
                 self.node.wait_for_nodes(count.parse()?, TIMEOUT).await?;
@@ -117,11 +117,11 @@ impl Process {
                 self.tables.typed.as_ref().writable().await?;
             }
             ["fill", count] => self.fill(count.parse()?).await?,
-            ["load", way, writers, seed] => {
-                let way = Way::parse(way)?;
+            ["load", kind, writers, seed] => {
+                let kind = WriteKind::parse(kind)?;
                 let writers = writers.parse()?;
                 let seed = seed.parse()?;
-                self.writers = Some(Writers::start(&self.tables, way, writers, seed));
+                self.writers = Some(Writers::start(&self.tables, kind, writers, seed));
             }
             ["begin"] => {
                 if let Some(writers) = &self.writers {
@@ -145,8 +145,8 @@ impl Process {
 
     async fn fill(&self, count: u64) -> Result<()> {
         let mut records: Vec<Record> = Vec::new();
-        for first in (0..count).step_by(FILL as usize) {
-            let numbers = first..(first + FILL).min(count);
+        for first in (0..count).step_by(FILL_BATCH as usize) {
+            let numbers = first..(first + FILL_BATCH).min(count);
             records.clear();
             records.extend(numbers.map(|number| Record::new(number, number)));
             self.tables.typed.insert_many(records.iter().map(|one| (&one.key, &one.value))).await?;
@@ -158,15 +158,15 @@ impl Process {
     async fn end(&mut self) -> Result<()> {
         let (start, before) = self.begun.take().context("no window was begun")?;
         if let Some(writers) = self.writers.take() {
-            let wrote = writers.stop().await?;
+            let results = writers.stop().await?;
             // Some writes are still only on this node. One more write that all nodes acknowledge
             // follows them, so its end is the end of them all.
-            if wrote.only_local {
+            if results.only_local {
                 let Record { key, value } = Record::new(0, 0);
                 self.tables.typed.insert(&key, &value).await?;
             }
-            let latencies = &wrote.latencies;
-            result("records", wrote.records as f64);
+            let latencies = &results.latencies;
+            result("records", results.records as f64);
             for (name, share) in [("p50", 0.5), ("p99", 0.99), ("p999", 0.999)] {
                 result(name, latencies.quantile(share));
             }

@@ -1,7 +1,7 @@
 //! Tasks that write, one write after the other.
 
 use crate::histogram::Histogram;
-use crate::load::{Dice, KEYS, Record};
+use crate::load::{KEYS, Record, Rng};
 use anyhow::{Result, bail, ensure};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -11,12 +11,12 @@ use tombolo::{Ack, Node, Table, TableConfig};
 use tombolo_node::RawTable;
 
 /// Number of records that a call of `insert_many` writes.
-const MANY: usize = 100;
+const BATCH_RECORDS: usize = 100;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Kind of writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Way {
+pub enum WriteKind {
     /// `insert` into the typed table, acknowledged by all nodes.
     Insert,
     /// `put` into the table of bytes, then `acknowledged`.
@@ -29,33 +29,33 @@ pub enum Way {
     New,
 }
 
-impl Way {
-    const NAMES: [(&'static str, Way); 5] = [
-        ("insert", Way::Insert),
-        ("put", Way::Put),
-        ("local", Way::Local),
-        ("many", Way::Many),
-        ("new", Way::New),
+impl WriteKind {
+    const NAMES: [(&'static str, WriteKind); 5] = [
+        ("insert", WriteKind::Insert),
+        ("put", WriteKind::Put),
+        ("local", WriteKind::Local),
+        ("many", WriteKind::Many),
+        ("new", WriteKind::New),
     ];
 
     /// Parses the name in a command.
-    pub fn parse(name: &str) -> Result<Way> {
-        match Way::NAMES.iter().find(|(known, _)| *known == name) {
-            Some((_, way)) => Ok(*way),
+    pub fn parse(name: &str) -> Result<WriteKind> {
+        match WriteKind::NAMES.iter().find(|(known, _)| *known == name) {
+            Some((_, kind)) => Ok(*kind),
             None => bail!("there is no way to write called {name:?}"),
         }
     }
 
     /// Returns the name in a command.
     pub fn name(self) -> &'static str {
-        Way::NAMES.iter().find(|(_, way)| *way == self).map_or("", |(name, _)| name)
+        WriteKind::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
     }
 }
 
 /// The tables that writers write to.
 #[derive(Clone)]
 pub struct Tables {
-    /// The table of all ways but [`Way::Put`].
+    /// The table of all ways but [`WriteKind::Put`].
     pub typed: Table<String, String>,
     /// The table of bytes.
     pub raw: RawTable,
@@ -73,9 +73,9 @@ impl Tables {
 
 /// Running writers.
 pub struct Writers {
-    tasks: JoinSet<Result<Wrote>>,
+    tasks: JoinSet<Result<WriterResults>>,
     control: Arc<Control>,
-    way: Way,
+    kind: WriteKind,
 }
 
 #[derive(Default)]
@@ -86,7 +86,7 @@ struct Control {
 
 /// Results of the writers in the measured window.
 #[derive(Default)]
-pub struct Wrote {
+pub struct WriterResults {
     /// Number of records.
     pub records: u64,
     /// Duration of each call.
@@ -97,14 +97,14 @@ pub struct Wrote {
 
 impl Writers {
     /// Starts writers. Each `seed` gives other records.
-    pub fn start(tables: &Tables, way: Way, count: u64, seed: u64) -> Writers {
+    pub fn start(tables: &Tables, kind: WriteKind, count: u64, seed: u64) -> Writers {
         let control = Arc::new(Control::default());
         let mut tasks = JoinSet::new();
         for number in 0..count {
-            let writer = Writer::new(tables.clone(), way, seed * count + number);
+            let writer = Writer::new(tables.clone(), kind, seed * count + number);
             tasks.spawn(writer.run(Arc::clone(&control)));
         }
-        Writers { tasks, control, way }
+        Writers { tasks, control, kind }
     }
 
     /// Starts the measured window. It counts calls that end in it.
@@ -113,14 +113,14 @@ impl Writers {
     }
 
     /// Stops each writer after its present call.
-    pub async fn stop(mut self) -> Result<Wrote> {
+    pub async fn stop(mut self) -> Result<WriterResults> {
         self.control.stopping.store(true, Relaxed);
-        let only_local = self.way == Way::Local;
-        let mut all = Wrote { only_local, ..Wrote::default() };
-        while let Some(wrote) = self.tasks.join_next().await {
-            let wrote = wrote??;
-            all.records += wrote.records;
-            all.latencies.add(&wrote.latencies);
+        let only_local = self.kind == WriteKind::Local;
+        let mut all = WriterResults { only_local, ..WriterResults::default() };
+        while let Some(results) = self.tasks.join_next().await {
+            let results = results??;
+            all.records += results.records;
+            all.latencies.add(&results.latencies);
         }
         Ok(all)
     }
@@ -128,8 +128,8 @@ impl Writers {
 
 struct Writer {
     tables: Tables,
-    way: Way,
-    dice: Dice,
+    kind: WriteKind,
+    rng: Rng,
     /// Number of the next unused key.
     fresh: u64,
     /// Reused for each call, so that the load itself allocates no memory.
@@ -137,34 +137,35 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(tables: Tables, way: Way, number: u64) -> Writer {
+    fn new(tables: Tables, kind: WriteKind, number: u64) -> Writer {
         // All other ways write one record in a call.
-        let count = if way == Way::Many { MANY } else { 1 };
+        let count = if kind == WriteKind::Many { BATCH_RECORDS } else { 1 };
         let records = vec![Record::new(0, 0); count];
         // The unused keys of each writer lie far from those of all others.
-        Writer { tables, way, dice: Dice::new(number), fresh: KEYS + (number << 32), records }
+        Writer { tables, kind, rng: Rng::new(number), fresh: KEYS + (number << 32), records }
     }
 
-    async fn run(mut self, control: Arc<Control>) -> Result<Wrote> {
-        let mut wrote = Wrote::default();
+    async fn run(mut self, control: Arc<Control>) -> Result<WriterResults> {
+        let mut results = WriterResults::default();
         let mut before = Instant::now();
         while !control.stopping.load(Relaxed) {
             self.prepare();
             self.write().await?;
             let now = Instant::now();
             if control.measuring.load(Relaxed) {
-                wrote.records += self.records.len() as u64;
-                wrote.latencies.record((now - before).as_nanos() as u64);
+                results.records += self.records.len() as u64;
+                results.latencies.record((now - before).as_nanos() as u64);
             }
             // The next call is timed from here, so that no pause between two calls is left out.
             before = now;
         }
-        Ok(wrote)
+        Ok(results)
     }
 
     fn prepare(&mut self) {
         for record in &mut self.records {
-            let number = if self.way == Way::New { self.fresh } else { self.dice.below(KEYS) };
+            let number =
+                if self.kind == WriteKind::New { self.fresh } else { self.rng.below(KEYS) };
             // The counter also numbers the values, so that every write changes its record.
             self.fresh += 1;
             record.set(number, self.fresh);
@@ -174,18 +175,18 @@ impl Writer {
     async fn write(&self) -> Result<()> {
         let Writer { tables: Tables { typed: table, raw }, records, .. } = self;
         let Record { key, value } = &records[0];
-        match self.way {
-            Way::Insert => drop(table.insert(key, value).await?),
-            Way::Put => {
+        match self.kind {
+            WriteKind::Insert => drop(table.insert(key, value).await?),
+            WriteKind::Put => {
                 let receipt = raw.insert(key.as_bytes(), value.as_bytes(), None)?;
                 raw.acknowledged(receipt, Ack::All, TIMEOUT).await?;
             }
-            Way::Local => drop(table.insert(key, value).ack(Ack::Local).await?),
-            Way::Many => {
+            WriteKind::Local => drop(table.insert(key, value).ack(Ack::Local).await?),
+            WriteKind::Many => {
                 let records = records.iter().map(|one| (&one.key, &one.value));
                 table.insert_many(records).await?;
             }
-            Way::New => {
+            WriteKind::New => {
                 let is_new = table.insert_new(key, value).await?;
                 // A refused insert is cheaper, and would make the figures better than they are.
                 ensure!(is_new, "{key} was there already");
@@ -200,28 +201,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ways_are_found_by_their_names() {
-        for (name, way) in Way::NAMES {
-            assert_eq!((way.name(), Way::parse(name).unwrap()), (name, way));
+    fn write_kinds_are_found_by_their_names() {
+        for (name, kind) in WriteKind::NAMES {
+            assert_eq!((kind.name(), WriteKind::parse(name).unwrap()), (name, kind));
         }
-        assert!(Way::parse("").is_err());
+        assert!(WriteKind::parse("").is_err());
     }
 
     #[tokio::test]
-    async fn every_way_writes_and_only_the_window_counts() {
+    async fn every_kind_writes_and_only_the_window_counts() {
         let listen = "127.0.0.1:0".parse().unwrap();
         let node = tombolo::Node::builder().name("a").listen(listen).start().await.unwrap();
         let tables = Tables::open(&node).await.unwrap();
-        for (_, way) in Way::NAMES {
-            let writers = Writers::start(&tables, way, 2, 1);
+        for (_, kind) in WriteKind::NAMES {
+            let writers = Writers::start(&tables, kind, 2, 1);
             tokio::time::sleep(Duration::from_millis(5)).await;
             writers.measure();
             tokio::time::sleep(Duration::from_millis(5)).await;
-            let wrote = writers.stop().await.unwrap();
-            assert!(wrote.records > 0, "{way:?}");
-            let calls = wrote.records / if way == Way::Many { MANY as u64 } else { 1 };
-            assert_eq!(wrote.latencies.count(), calls, "{way:?}");
-            assert_eq!(wrote.only_local, way == Way::Local);
+            let results = writers.stop().await.unwrap();
+            assert!(results.records > 0, "{kind:?}");
+            let calls =
+                results.records / if kind == WriteKind::Many { BATCH_RECORDS as u64 } else { 1 };
+            assert_eq!(results.latencies.count(), calls, "{kind:?}");
+            assert_eq!(results.only_local, kind == WriteKind::Local);
         }
         node.leave().await;
     }

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 22] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
@@ -119,9 +119,10 @@ fn check_manifest(
     table: &Table,
     packages: &BTreeSet<&str>,
 ) -> Vec<Violation> {
-    let Some((_, allowed)) = ARROWS.iter().find(|(package, _)| *package == name) else {
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(package, _)| *package == name)
+    else {
         let message = format!("the package `{name}` has no place among the arrows");
-        let remedy = "Say in xtask/src/tidy/arrows.rs what it may depend on";
+        let remedy = "Say in xtask/src/tidy/dependencies.rs what it may depend on";
         return vec![Violation::new(&file.path, 1, message, remedy)];
     };
     let mut violations = Vec::new();
@@ -151,9 +152,9 @@ fn dependencies(table: &Table) -> Vec<(&'static str, String)> {
     let targets = table.get("target").and_then(Value::as_table);
     let targets = targets.into_iter().flat_map(Table::values).filter_map(Value::as_table);
     let mut dependencies = Vec::new();
-    for place in targets.chain([table]) {
+    for parent in targets.chain([table]) {
         for section in ["dependencies", "dev-dependencies", "build-dependencies"] {
-            let entries = place.get(section).and_then(Value::as_table);
+            let entries = parent.get(section).and_then(Value::as_table);
             for (key, entry) in entries.into_iter().flatten() {
                 // A renamed dependency has its real name in `package`.
                 let renamed = entry.get("package").and_then(Value::as_str);
@@ -188,27 +189,27 @@ mod tests {
             path: format!("crates/{name}/Cargo.toml"),
             text: format!("[package]\nname = \"{name}\"\n{rest}"),
         };
-        let others = ARROWS.iter().filter(|(other, _)| *other != name);
+        let others = ALLOWED_DEPENDENCIES.iter().filter(|(other, _)| *other != name);
         let mut files: Vec<File> = others.map(|(other, _)| manifest(other, "")).collect();
         files.push(manifest(name, rest));
         check(&files).unwrap().iter().map(Violation::to_string).collect()
     }
 
     #[test]
-    fn the_arrows_form_no_circle_and_name_known_packages() {
+    fn the_allowed_dependencies_form_no_cycle_and_name_known_packages() {
         let mut known: Vec<&str> = Vec::new();
-        for _ in ARROWS {
-            for (package, allowed) in ARROWS {
+        for _ in ALLOWED_DEPENDENCIES {
+            for (package, allowed) in ALLOWED_DEPENDENCIES {
                 if !known.contains(&package) && allowed.iter().all(|to| known.contains(to)) {
                     known.push(package);
                 }
             }
         }
-        assert_eq!(known.len(), ARROWS.len());
+        assert_eq!(known.len(), ALLOWED_DEPENDENCIES.len());
     }
 
     #[test]
-    fn allowed_arrows_and_packages_from_outside_pass() {
+    fn allowed_and_external_dependencies_pass() {
         let rest = "[dependencies]\ntombolo-core.workspace = true\nserde = \"1\"\n\
                     [dev-dependencies]\ntombolo-sim.workspace = true\n\
                     tombolo-wire = { path = \".\" }\n";
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn other_arrows_are_refused() {
+    fn other_dependencies_are_refused() {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
@@ -253,11 +254,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_package_needs_a_place() {
+    fn a_new_package_must_be_listed() {
         assert_eq!(
             check_with("tombolo-new", ""),
             ["crates/tombolo-new/Cargo.toml:1: the package `tombolo-new` has no place among the \
-              arrows. Say in xtask/src/tidy/arrows.rs what it may depend on."]
+              arrows. Say in xtask/src/tidy/dependencies.rs what it may depend on."]
         );
     }
 }
