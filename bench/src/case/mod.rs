@@ -2,9 +2,9 @@
 
 mod apply;
 mod daemon;
-mod filling;
 mod growth;
 mod heal;
+mod initial_sync;
 mod lookups;
 mod memory;
 mod replicated;
@@ -41,7 +41,7 @@ pub fn all() -> Vec<Box<dyn Case>> {
     let lookups: [Box<dyn Case>; 2] = [Box::new(lookups::Lookups), Box::new(memory::Memory)];
     let joins: [Box<dyn Case>; 5] = [
         Box::new(heal::Heal),
-        Box::new(filling::InitialSync),
+        Box::new(initial_sync::InitialSync),
         Box::new(growth::Growth),
         Box::new(apply::Apply),
         Box::new(sizes::Sizes),

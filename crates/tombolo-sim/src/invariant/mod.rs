@@ -13,26 +13,25 @@
 //! has settled. Most checks read a [`ReplicaView`] of one replica.
 
 mod acks;
+mod blackout_state;
 pub(crate) mod blocked_merge;
 mod bookkeeping;
 mod bootstrap;
 mod causal;
+mod causal_siblings;
 mod conflict_log;
 mod convergence;
 mod dropped;
-mod existed;
-mod fresh;
+mod final_resolutions;
 mod hide;
 mod idle_tables;
+mod initial_sync;
 mod loss;
 mod membership;
 mod memory;
 mod newest_wins;
-mod once;
-mod overtaken;
 mod paused;
 mod pending_removals;
-mod resolved;
 mod same_view;
 mod small_keys;
 mod stays_removed;
@@ -41,6 +40,7 @@ mod survival;
 pub(crate) mod sync_memory;
 mod tombstones;
 mod transactions;
+mod ttl_update_deletes;
 mod watch;
 mod zombie;
 
@@ -193,11 +193,11 @@ pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Ch
     let empty = WriteLog::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = ReplicaView::of(world, process, table, log);
-    world.filter.apply(fresh::check(&view))?;
+    world.filter.apply(initial_sync::check(&view))?;
     world.filter.apply(causal::check(&view, op))?;
-    world.filter.apply(once::check(&view, op))?;
-    world.filter.apply(overtaken::check(&view, op))?;
-    world.filter.apply(resolved::check(world, &view, op))
+    world.filter.apply(final_resolutions::check(&view, op))?;
+    world.filter.apply(ttl_update_deletes::check(&view, op))?;
+    world.filter.apply(causal_siblings::check(world, &view, op))
 }
 
 /// Checks the invariants that hold only after everything has settled.
@@ -206,7 +206,7 @@ pub fn check_end(world: &World) -> Checked {
     world.filter.apply(dropped::check_end(world))?;
     world.filter.apply(convergence::check(world))?;
     world.filter.apply(transactions::check_end(world))?;
-    world.filter.apply(existed::check(world))?;
+    world.filter.apply(blackout_state::check(world))?;
     world.filter.apply(stores::check(world))?;
     world.filter.apply(same_view::check(world))?;
     world.filter.apply(survival::check(world))?;
