@@ -161,7 +161,7 @@ type Reply = BTreeMap<String, f64>;
 fn summary(load: &Load, replies: &[Reply]) -> Result<LoadResults> {
     let get = |node: usize, name: &str| {
         let value = replies[node].get(name).copied();
-        value.with_context(|| format!("node {} told no {name}", NAMES[node]))
+        value.with_context(|| format!("node {} reported no {name}", NAMES[node]))
     };
     let mut results = LoadResults::default();
     let mut records = 0.0;

@@ -43,7 +43,7 @@ impl CetsJoin {
         let found = run("peer_cets_join", &[shape])?;
         let number = |metric: &str| {
             let name = format!("cets.join.{shape}.{metric}");
-            found.get(&name).copied().with_context(|| format!("no number {name} was told"))
+            found.get(&name).copied().with_context(|| format!("no number {name} was reported"))
         };
         let millis = number("ms")?;
         let megabytes = number("mb")?;

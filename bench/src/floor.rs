@@ -52,7 +52,7 @@ fn ping_pong(time: Duration, one_cpu: bool) -> Result<(f64, f64)> {
     let millis = time.as_millis().to_string();
     let mut ping = Child::spawn_with(prefix, &["ping", &address, &millis])?;
     let results = ping.results()?;
-    let get = |name| results.get(name).copied().with_context(|| format!("ping said no {name}"));
+    let get = |name| results.get(name).copied().with_context(|| format!("ping reported no {name}"));
     Ok((get("p50")?, get("p99")?))
 }
 

@@ -75,7 +75,7 @@ pub fn until(mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let start = Instant::now();
     while !holds()? {
         // A condition that never holds must not block the run.
-        ensure!(start.elapsed() < WAIT_TIMEOUT, "it did not come to rest");
+        ensure!(start.elapsed() < WAIT_TIMEOUT, "timed out waiting for the nodes");
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(())

@@ -88,7 +88,7 @@ impl Server {
         command.stdout(log.try_clone()?).stderr(log);
         let process = command.spawn().with_context(|| format!("starting {command:?}"))?;
         let server = Server { process, port, peers, folder };
-        server.wait_for("it answers", || Ok(server.command("PING")? == "+PONG"))?;
+        server.wait_for("it replies", || Ok(server.command("PING")? == "+PONG"))?;
         Ok(server)
     }
 
@@ -239,10 +239,10 @@ pub fn benchmark(
 /// Parses the results. The columns are test, requests per second, and the latencies in
 /// milliseconds: average, lowest, p50, p95, p99, highest.
 fn parse(csv: &str) -> Result<BenchmarkResults> {
-    let line = csv.lines().last().context("redis-benchmark said nothing")?;
+    let line = csv.lines().last().context("redis-benchmark printed nothing")?;
     let field = |index: usize| {
         let text = line.split(',').nth(index).unwrap_or_default().trim_matches('"');
-        text.parse::<f64>().with_context(|| format!("redis-benchmark said {line}"))
+        text.parse::<f64>().with_context(|| format!("redis-benchmark printed {line}"))
     };
     Ok(BenchmarkResults { per_second: field(1)?, p50: field(4)? * 1e3, p99: field(6)? * 1e3 })
 }

@@ -10,13 +10,13 @@ use anyhow::{Context, Result};
 const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
-  tidy       check function lengths, links, dependencies between crates, and the order of modules
+  tidy       check line widths, links, dependencies between crates, and the order of modules
   simulate   run the core through random faults, or replay one seed with its trace
-             with --nodes: the same for whole nodes, with their sockets and disks
+             with --nodes: the same for entire nodes, with their sockets and disks
   mutants    check that each oracle of the simulator detects a deliberate bug
              NAME...: only these mutants or oracles
-             with --nodes: the same for the simulator of whole nodes
-             with --seeds N: give up on a mutant after N seeds
+             with --nodes: the same for the simulator of entire nodes
+             with --seeds N: search at most N seeds for each mutant
              with --list: check that the mutants match the source, and print their names";
 
 fn main() -> ExitCode {

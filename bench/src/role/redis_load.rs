@@ -48,7 +48,7 @@ pub fn play(load: &RedisLoad) -> Result<()> {
     let mut now = Instant::now();
     while now < end {
         poll.poll(&mut events, Some(Duration::from_secs(10)))?;
-        ensure!(!events.is_empty(), "the server has not answered for 10 s");
+        ensure!(!events.is_empty(), "the server has not replied for 10 s");
         for event in &events {
             let connection = &mut connections[event.token().0];
             if client.receive(connection)? {
@@ -137,7 +137,11 @@ impl Client<'_> {
             replicas => format!("+OK\r\n:{replicas}\r\n"),
         };
         let reply = &connection.reply;
-        ensure!(*reply == expected.as_bytes(), "answered {}", String::from_utf8_lossy(reply));
+        ensure!(
+            *reply == expected.as_bytes(),
+            "the server replied {}",
+            String::from_utf8_lossy(reply)
+        );
         connection.reply.clear();
         Ok(true)
     }

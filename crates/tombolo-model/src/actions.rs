@@ -217,7 +217,7 @@ impl State {
     pub fn name(&self, node_index: usize) -> String {
         match self.nodes[node_index].process {
             Some(process) => process_name(usize::from(process)).to_string(),
-            None => format!("place {node_index}"),
+            None => format!("node {node_index}"),
         }
     }
 
@@ -247,13 +247,13 @@ impl fmt::Display for Description<'_> {
                 write!(out, "{} walks key {key} for {}", name(at), name(requester))
             }
             Action::EndScan { at, requester } => {
-                write!(out, "{} ends its answer to {}", name(at), name(requester))
+                write!(out, "{} ends its response to {}", name(at), name(requester))
             }
             Action::AdvanceSeen { at, from } => {
                 write!(out, "{} moves `seen`, as the sync from {} ends", name(at), name(from))
             }
             Action::RequestSync { at, peer } => {
-                write!(out, "{} asks {} for a sync", name(at), name(peer))
+                write!(out, "{} sends {} a sync request", name(at), name(peer))
             }
             Action::Cut { requester, responder } => {
                 write!(out, "the sync of {} from {} is cut off", name(requester), name(responder))
@@ -263,7 +263,7 @@ impl fmt::Display for Description<'_> {
             }
             Action::Link { pair } => {
                 let (one, other) = PAIRS[pair];
-                write!(out, "{} and {} link and ask each other", name(one), name(other))
+                write!(out, "{} and {} link and request syncs", name(one), name(other))
             }
             Action::Break { pair } => {
                 let (one, other) = PAIRS[pair];
@@ -272,7 +272,7 @@ impl fmt::Display for Description<'_> {
             Action::Crash { node_index } => write!(out, "{} dies", name(node_index)),
             Action::Restart { node_index } => {
                 let process = process_name(usize::from(self.state.processes));
-                write!(out, "{process} starts at place {node_index} with empty memory")
+                write!(out, "{process} starts on node {node_index} with empty memory")
             }
             Action::Report { from, to } => write!(out, "{} reports to {}", name(from), name(to)),
             Action::DropTombstone { at, .. } => {
@@ -290,12 +290,12 @@ impl Description<'_> {
         let Some(dot) = written.into_iter().next() else { return Ok(()) };
         let record = after.record(dot);
         let what = if record.kind == Kind::Delete { "deletes" } else { "writes" };
-        let suffix = if record.is_resolution { " as the outcome of a conflict" } else { "" };
+        let suffix = if record.is_resolution { " as the resolution of a conflict" } else { "" };
         let name = self.state.name(at);
         let key = record.key;
         write!(out, "{name} {what} key {key}{suffix}: {dot}, replaces {}", record.replaces)?;
         if self.bounds.rules.is_lww() {
-            write!(out, ", stamp {}", record.timestamp)
+            write!(out, ", timestamp {}", record.timestamp)
         } else {
             Ok(())
         }
@@ -308,7 +308,7 @@ impl fmt::Display for Message {
             Self::Op(dot) => write!(out, "op {dot}"),
             Self::Resume => write!(out, "ops were dropped"),
             Self::RequestSync { seen, live } => {
-                write!(out, "Ask, seen {seen}, live above it {live}")
+                write!(out, "RequestSync, seen {seen}, live above it {live}")
             }
             Self::Begin { seen, clock } => write!(out, "Begin, seen {seen}, clock {clock}"),
             Self::Chunk { key, now, list, entries } => {
@@ -316,7 +316,7 @@ impl fmt::Display for Message {
             }
             Self::Done(end) => write!(
                 out,
-                "Done, seen {}, live {}, removed ahead {}",
+                "Done, seen {}, live {}, pending removals {}",
                 end.seen, end.alive, end.pending_removals
             ),
         }

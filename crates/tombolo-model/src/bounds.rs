@@ -189,7 +189,7 @@ impl Bounds {
         let flags = [
             (!self.prelude.is_empty(), "behind a prelude"),
             (self.unlinked.contains(&true), "some parted"),
-            (self.knows_only_peers, "strangers"),
+            (self.knows_only_peers, "nodes know only their peers"),
             (self.fast_clocks, "any clocks"),
             (self.alone, "writes alone"),
             (self.rules.done_in_steps, "end of a sync in steps"),

@@ -191,7 +191,7 @@ fn large_lww() -> Vec<Bounds> {
         },
         Bounds {
             // C knows only B, and must not treat the delete as stable before it learns of A.
-            name: "lww, 3 nodes, strangers meet",
+            name: "lww, 3 nodes, first contact",
             rules: LWW,
             budget: Budget { operations: 1, links: 1, ..NOTHING },
             prelude: DELETED_AT_C,

@@ -312,12 +312,12 @@ impl fmt::Display for Explanation<'_> {
                 write!(out, "last writer wins: {} shows {dot}, older than {than}", name(at))
             }
             Violation::TwoVersions { at, key } => {
-                write!(out, "last writer wins: {} keeps two events of key {key}", name(at))
+                write!(out, "last writer wins: {} keeps two versions of key {key}", name(at))
             }
             Violation::Returned { at, dot } => {
                 write!(out, "dead for ever: {dot} was dead at {} and lives again", name(at))
             }
-            Violation::Forgotten { at } => write!(out, "{} forgot what it had taken in", name(at)),
+            Violation::Forgotten { at } => write!(out, "{} forgot what it had applied", name(at)),
             Violation::InconsistentSets { at } => {
                 write!(out, "the sets of {} contradict", name(at))
             }
@@ -334,7 +334,7 @@ impl fmt::Display for Explanation<'_> {
                 write!(out, "C, divergence: {} and {} differ after a heal", name(one), name(other))
             }
             Violation::PendingRemovalLeft { at, dot } => {
-                write!(out, "C: {dot} stays removed ahead at {} after a heal", name(at))
+                write!(out, "C: {dot} stays a pending removal at {} after a heal", name(at))
             }
         }
     }

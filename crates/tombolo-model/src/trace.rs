@@ -80,7 +80,7 @@ fn replica(state: &State, node_index: usize, bounds: &Bounds) -> String {
         let _ = write!(line, " | applied {}", node.applied);
     }
     if !node.pending_removals.is_empty() {
-        let _ = write!(line, " | removed ahead {}", node.pending_removals);
+        let _ = write!(line, " | pending removals {}", node.pending_removals);
     }
     if bounds.rules.uses_stability() {
         let _ = write!(line, " | stable {}", state.stable(node_index, &bounds.rules));

@@ -26,7 +26,8 @@ fn each_wrong_variant_of_reclaiming_is_refuted() {
 fn each_excuse_of_reclaiming_is_needed() {
     for limits in configurations::EXCUSED {
         let excuse = limits.denied;
-        let found = explore(limits).counterexample.unwrap_or_else(|| panic!("{excuse:?} is spare"));
+        let found =
+            explore(limits).counterexample.unwrap_or_else(|| panic!("{excuse:?} is never needed"));
         println!("{excuse:?}: {found:?}");
     }
 }

@@ -135,7 +135,7 @@ impl Cluster {
     }
 
     pub fn any_node(&self) -> &'static Node {
-        chance::pick(self.nodes()).expect("a cluster has a member")
+        chance::pick(self.nodes()).expect("a cluster has a node")
     }
 
     /// Returns the time from which on writers wait for all nodes, if the cluster is healthy.
@@ -147,7 +147,7 @@ impl Cluster {
     /// on. See [`Cluster::healthy_since`].
     pub fn begin_healthy(&self, since: Duration) {
         if self.healthy.get().is_none() {
-            log_step("the cluster is whole");
+            log_step("the cluster is healthy");
             self.lost_follower.set(None);
             let ordered = self.databases.borrow()[1].as_one_redis(since);
             self.databases.borrow_mut().push(ordered);

@@ -101,7 +101,7 @@ fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
         director::play(kind, is_control)
     };
-    thread::Builder::new().stack_size(STACK_BYTES).spawn(run).expect("there is room for a thread");
+    thread::Builder::new().stack_size(STACK_BYTES).spawn(run).expect("a thread can be started");
     loop {
         let before = tombolo_world::now();
         thread::sleep(STALL_TIMEOUT);

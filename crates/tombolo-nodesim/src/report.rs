@@ -72,7 +72,7 @@ impl Promise {
             Promise::LocalSpeed => "no site waits for another",
             Promise::SiteOrder => "a site is one Redis",
             Promise::CrossesOnce => "bytes reach another site once",
-            Promise::SiteLag => "the status tells the lag of each site",
+            Promise::SiteLag => "the status shows the lag of each site",
             Promise::StrictAcrossSites => "strict tables need no tuning for distance",
             Promise::OneLockHolder => "a lock has one holder",
             Promise::JobsOnce => "each job goes to one worker",

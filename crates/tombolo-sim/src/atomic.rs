@@ -124,7 +124,7 @@ impl World {
         if let Err(violation) = self.check_served(process, table, id, dots[0]) {
             self.violation.get_or_insert(violation);
         }
-        let request_state = self.requests.get_mut(&id).expect("a client has asked");
+        let request_state = self.requests.get_mut(&id).expect("a client has sent a request");
         request_state.executed_by.extend(dots.iter().map(|dot| (*dot, process)));
         self.cover(Situation::RequestExecuted);
     }
@@ -223,14 +223,14 @@ impl World {
             // of that execution.
             if !executed_by || !is_payload_lost && payload.as_ref() != payloads.next() {
                 let involved = vec![self.procs[process].node_index];
-                let text = format!("{id:?} is said to be done by {dot:?}, which did not");
+                let text = format!("{id:?} names {dot:?} as its write, which it is not");
                 let invariant = Invariant::HonestReplies;
                 self.violation.get_or_insert(Violation { invariant, involved, text });
             }
         }
         if request_state.process == process && request_state.reply.replace(reply).is_some() {
             let involved = vec![self.procs[process].node_index];
-            let text = format!("{id:?} on {table:?} was answered twice");
+            let text = format!("{id:?} on {table:?} got two replies");
             let invariant = Invariant::HonestReplies;
             self.violation.get_or_insert(Violation { invariant, involved, text });
         }
@@ -278,8 +278,10 @@ impl World {
         let may_be_done =
             |reply: &Reply| reply.has_written() || has_ended && *reply == Reply::Uncertain;
         if is_fully_linked && !request_state.reply.as_ref().is_none_or(may_be_done) {
-            let text =
-                format!("{id:?} was answered {:?} and is done by {by:?}", request_state.reply);
+            let text = format!(
+                "{id:?} got the reply {:?}, and was executed as {by:?}",
+                request_state.reply
+            );
             return Err(Violation {
                 invariant,
                 involved: vec![self.procs[process].node_index],
@@ -343,7 +345,7 @@ impl World {
                 invariant: Invariant::RequestsGetReplies,
                 involved: vec![self.procs[request_state.process].node_index],
                 text: format!(
-                    "{id:?} of n{} has no answer",
+                    "{id:?} of n{} has no reply",
                     self.procs[request_state.process].node_index
                 ),
             }),

@@ -99,7 +99,8 @@ impl World {
                 if !packets.is_empty() =>
             {
                 self.note_executed(process, request.id, &packets[packets.len() - 1]);
-                let request_state = self.requests.get_mut(&request.id).expect("a client has asked");
+                let request_state =
+                    self.requests.get_mut(&request.id).expect("a client has sent a request");
                 request_state.payloads.insert(*dot, output.clone());
                 AttemptResult::Executed { output, has_written: true }
             }

@@ -123,12 +123,12 @@ impl fmt::Display for LawBroken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let must = match self.law {
             Law::Total => "must not panic",
-            Law::Deterministic => "must say the same of the same siblings",
+            Law::Deterministic => "must return the same result for the same siblings",
             Law::Commutative => "depends on which value was written later",
-            Law::Idempotent => "must come to an end when outcomes are resolved again",
+            Law::Idempotent => "must reach a fixed point when its results are resolved again",
             Law::Associative => "must not depend on which conflict is resolved first",
             Law::Bounded => "must not let values grow without bound",
-            Law::Converges => "must let all nodes end with the same",
+            Law::Converges => "must let all nodes converge",
         };
         write!(f, "the resolver {must}: {}", self.text)?;
         self.seed.map_or(Ok(()), |seed| write!(f, " (seed {seed})"))

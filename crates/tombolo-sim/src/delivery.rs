@@ -109,7 +109,7 @@ impl World {
 
     fn arrive(&mut self, channel: Channel, bytes: &[u8]) -> Delivered {
         let from = self.procs[channel.from].incarnation;
-        let (packet, used) = split_packet(bytes).expect("a packet of ours").expect("whole");
+        let (packet, used) = split_packet(bytes).expect("a valid packet").expect("all its bytes");
         assert_eq!(used, bytes.len(), "one packet at a time");
         let mut found = Vec::new();
         frames(packet, |frame| found.push(frame)).expect("frames of ours");

@@ -90,6 +90,6 @@ fn of_panic(panic: &(dyn std::any::Any + Send)) -> Violation {
     Violation {
         invariant: Invariant::NoPanic,
         involved: Vec::new(),
-        text: text.unwrap_or_else(|| "something without words".to_string()),
+        text: text.unwrap_or_else(|| "a panic without a message".to_string()),
     }
 }

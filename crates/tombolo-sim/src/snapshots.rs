@@ -134,7 +134,7 @@ impl World {
         if let Err(CreateTableError::Dropped(_)) = restored {
             return;
         }
-        let (_, effects) = restored.expect("the snapshot has a valid declaration");
+        let (_, effects) = restored.expect("the snapshot has a valid table config");
         self.procs[process].has_restored = true;
         self.procs[process].has_zonal_snapshot |= is_zonal;
         self.carry_out(process, effects);

@@ -260,7 +260,7 @@ impl World {
                 let mut text = format!("holds at {now:?}, {id:?}:");
                 me.with_table(id, |t| {
                     let ahead = t.origins().pending_removals();
-                    text += &format!(" seen {:?} removed ahead {ahead:?}", t.seen());
+                    text += &format!(" seen {:?} pending removals {ahead:?}", t.seen());
                     // The store's order is the same in every run of a seed, so the trace is
                     // reproducible.
                     t.store().each(&mut |key, entry| {

@@ -32,7 +32,7 @@ unsafe impl Send for Thread {}
 
 impl Thread {
     pub fn new(work: Work) -> Thread {
-        let stack = DefaultStack::new(STACK_BYTES).expect("there is room for a stack");
+        let stack = DefaultStack::new(STACK_BYTES).expect("a stack can be allocated");
         Thread(Coroutine::with_stack(stack, |yielder, ()| {
             RUNNING.set(Some(yielder.into()));
             work()

@@ -121,7 +121,7 @@ fn check_manifest(
 ) -> Vec<Violation> {
     let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(package, _)| *package == name)
     else {
-        let message = format!("the package `{name}` has no place among the arrows");
+        let message = format!("the package `{name}` is missing from `ALLOWED_DEPENDENCIES`");
         let remedy = "Say in xtask/src/tidy/dependencies.rs what it may depend on";
         return vec![Violation::new(&file.path, 1, message, remedy)];
     };
@@ -257,8 +257,9 @@ mod tests {
     fn a_new_package_must_be_listed() {
         assert_eq!(
             check_with("tombolo-new", ""),
-            ["crates/tombolo-new/Cargo.toml:1: the package `tombolo-new` has no place among the \
-              arrows. Say in xtask/src/tidy/dependencies.rs what it may depend on."]
+            ["crates/tombolo-new/Cargo.toml:1: the package `tombolo-new` is missing from \
+              `ALLOWED_DEPENDENCIES`. \
+              Say in xtask/src/tidy/dependencies.rs what it may depend on."]
         );
     }
 }

@@ -136,7 +136,7 @@ fn report<'i>(edges: &Edges<'i, '_>, mut rest: Vec<&'i [String]>, kind: &str) ->
             let Some(imports) = edges.get(&(lowest, *higher)) else { continue };
             let Import { file, line, name, .. } = imports[0];
             let higher = if higher.is_empty() { "lib.rs".to_owned() } else { higher.join("::") };
-            let message = format!("`{name}` from `{higher}` closes a circle of {size} {kind}");
+            let message = format!("`{name}` from `{higher}` closes a cycle of {size} {kind}");
             let remedy = "Move what both need into a lower module, or pass it in";
             violations.push(Violation::new(&file.path, *line, message, remedy));
         }
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(with_lowest("use crate::c::C;"), [""; 0]);
         assert_eq!(
             with_lowest("use crate::d::D;"),
-            ["`crate::d::D` from `d` closes a circle of 4 files"]
+            ["`crate::d::D` from `d` closes a cycle of 4 files"]
         );
     }
 
@@ -244,9 +244,6 @@ mod tests {
             ("deep/middle.rs", "pub struct Middle(super::folder::Low);"),
             ("deep/folder/high.rs", "use crate::deep::middle::Middle; struct High(Middle);"),
         ]);
-        assert_eq!(
-            found,
-            ["`super::folder::Low` from `deep::folder` closes a circle of 2 modules"]
-        );
+        assert_eq!(found, ["`super::folder::Low` from `deep::folder` closes a cycle of 2 modules"]);
     }
 }

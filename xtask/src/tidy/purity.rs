@@ -62,7 +62,7 @@ const BANS: [Ban; 7] = [
             "crates/tombolo-core/src/table/",
         ],
         words: &["membership::"],
-        remedy: "Let `node` translate between the members and a table",
+        remedy: "Let `node` translate between the membership and a table",
     },
 ];
 

@@ -88,7 +88,7 @@ fn read(
 ) -> Result<Vec<Sample>> {
     let value = |name: &str| {
         let name = format!("{item}.{name}");
-        numbers.get(&name).copied().with_context(|| format!("no number {name} was told"))
+        numbers.get(&name).copied().with_context(|| format!("no number {name} was reported"))
     };
     let measured = SampleBuilder::of(row, title, subject)
         .with(Metric::PerSecond, value("per_second")?)
@@ -114,6 +114,6 @@ mod tests {
         let request = |load| mnesia.samples(&bench, "4", "64 writers", &[(load, "Mnesia")]);
         let samples = request("sync_dirty:64").unwrap();
         assert_eq!((samples.len(), samples[0].value), (5, 2.0));
-        assert!(request("dirty:64").is_err(), "what was not told is missed");
+        assert!(request("dirty:64").is_err(), "a missing number is an error");
     }
 }

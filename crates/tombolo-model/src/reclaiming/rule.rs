@@ -103,7 +103,7 @@ impl<'a> History<'a> {
 
     pub fn ttl_record(&self, dot: usize) -> TtlRecord {
         let Kind::TtlRecord(ttl_record) = self.writes[dot].kind else {
-            unreachable!("no lifetime")
+            unreachable!("not a TTL record")
         };
         ttl_record
     }

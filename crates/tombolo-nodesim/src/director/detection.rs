@@ -83,7 +83,7 @@ impl Director {
         for listener in &mut listeners {
             let events = events(listener).await?;
             if events != expected {
-                let text = format!("{} tells {events:?}, not {expected:?}", listener.node.name());
+                let text = format!("{} reports {events:?}, not {expected:?}", listener.node.name());
                 fail(Promise::FailureDetection, text);
             }
         }

@@ -122,7 +122,7 @@ impl Director {
     /// node if it names none.
     async fn leader(&self) -> &'static Node {
         let nodes = self.cluster.nodes();
-        let any = *chance::pick(&nodes).expect("a cluster has a member");
+        let any = *chance::pick(&nodes).expect("a cluster has a node");
         if !any.runs() {
             return any;
         }
@@ -146,7 +146,7 @@ impl Director {
         sleep(chance::millis(0..50)).await;
         match fault {
             Fault::Cut(number, text) => {
-                log_step(format_args!("mended: {text}"));
+                log_step(format_args!("repaired: {text}"));
                 network::repair(number);
             }
             Fault::Slow(one, other) => {

@@ -112,7 +112,7 @@ fn distrusts_its_disk(node: &Node, served: &Outcome<()>) -> bool {
 
 fn not_serving(node: &Node) -> impl FnOnce(RequestError) -> UnmetPromise {
     move |error| {
-        UnmetPromise(Promise::MajorityServes, format!("{} answers {:?}", node.name(), error.text()))
+        UnmetPromise(Promise::MajorityServes, format!("{} replies {:?}", node.name(), error.text()))
     }
 }
 
@@ -172,7 +172,7 @@ impl Director {
                     && client::master(self.cluster, node).await.is_none()
             {
                 let promise = if is_healthy { Promise::Sentinel } else { Promise::Convergence };
-                let text = format!("{} is not whole, or names no master: {summary}", node.name());
+                let text = format!("{} is not healthy, or names no master: {summary}", node.name());
                 return Err(UnmetPromise(promise, text));
             }
         }
@@ -244,7 +244,7 @@ impl Director {
             && let Err(error) = &served
             && !self.is_starting(node, &served)
         {
-            fail(Promise::SidesServe, format!("{} answers {:?}", node.name(), error.text()));
+            fail(Promise::SidesServe, format!("{} replies {:?}", node.name(), error.text()));
         }
     }
 

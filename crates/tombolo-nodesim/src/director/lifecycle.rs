@@ -125,7 +125,7 @@ impl Director {
     pub(super) async fn remove_node(&mut self) -> bool {
         self.repair_and_wait().await;
         let nodes = self.cluster.nodes();
-        let node = *chance::pick(&nodes).expect("a cluster has a member");
+        let node = *chance::pick(&nodes).expect("a cluster has a node");
         let disks = nodes.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
         if disks == 0 {
             return false;

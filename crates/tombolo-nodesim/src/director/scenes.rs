@@ -77,7 +77,7 @@ impl Director {
         let plan = &self.cluster.plan;
         let ways = MAX_HOPS * (1 + u32::from(creates));
         if set.is_err() || now() - began > seconds(1) + ways * plan.delay.max(plan.tick) {
-            let text = format!("{} answers {set:?} after {:?}", other.name(), now() - began);
+            let text = format!("{} replies {set:?} after {:?}", other.name(), now() - began);
             fail(Promise::FrozenFollowerHarmless, text);
         }
         drop(no_ballast);
@@ -171,14 +171,14 @@ impl Director {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        let slow = self.faults.pop().expect("the disk was sound");
+        let slow = self.faults.pop().expect("the slow disk is the latest fault");
         self.repair(slow).await;
         self.check_during_faults().await;
         if let Some(learner) = learner
             && let Err(error) = self.client_of(learner, name).await
             && error.text().contains("there is no table")
         {
-            fail(Promise::TablesStay, format!("{} answers {error:?}", learner.name()));
+            fail(Promise::TablesStay, format!("{} replies {error:?}", learner.name()));
         }
     }
 

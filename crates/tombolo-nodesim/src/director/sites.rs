@@ -97,7 +97,7 @@ impl SitesRun {
     async fn call(&self, node: &'static Node, line: &str) -> Reply {
         let calling = async { self.director.client_of(node, DATABASE).await?.call(line).await };
         let text = |error: client::RequestError| {
-            format!("{} answers {line:.40} with {error:?}", node.name())
+            format!("{} replies to {line:.40} with {error:?}", node.name())
         };
         calling.await.unwrap_or_else(|error| fail(Promise::MajorityServes, text(error)))
     }
@@ -174,7 +174,7 @@ impl SitesRun {
             let began = now();
             let taken = client.call(&format!("SET lock:{} me NX", node.name())).await;
             if taken.is_err() || now() - began > 2 * longest {
-                let text = format!("{} answers {taken:?} after {:?}", node.name(), now() - began);
+                let text = format!("{} replies {taken:?} after {:?}", node.name(), now() - began);
                 fail(Promise::StrictAcrossSites, text);
             }
             leaders.insert(self.status(node).await["strict"]["leader"].to_string());
@@ -202,7 +202,7 @@ impl SitesRun {
                 let began = now();
                 let taken = client.call(&format!("SET lock:{name}:{number} me NX")).await;
                 if taken.is_err() || now() - began > limit {
-                    let text = format!("{name} answers {taken:?} after {:?}", now() - began);
+                    let text = format!("{name} replies {taken:?} after {:?}", now() - began);
                     fail(Promise::StrictAcrossSites, text);
                 }
             }
@@ -217,7 +217,7 @@ impl SitesRun {
         self.director.repair_all().await;
         self.director.wait_until_serving().await;
         sleep(seconds(6)).await;
-        log_step("the sites are calm");
+        log_step("the sites have no faults");
         self.set_condition(SiteCondition::NoFault);
         let mut before = Vec::new();
         for node in self.director.cluster.nodes() {

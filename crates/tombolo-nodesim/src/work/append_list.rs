@@ -136,7 +136,7 @@ impl AppendList {
             return Err(RequestError::Refused("a watched key has changed".to_owned()));
         };
         if others.iter().any(|other| other != first) {
-            let text = format!("a transaction is torn: {:?} answer {replies:?}", self.keys);
+            let text = format!("a transaction is torn: {:?} returned {replies:?}", self.keys);
             database.broken(Promise::OneOrder, text);
         }
         Ok(first.clone())
@@ -285,7 +285,7 @@ impl AppendList {
         } else {
             return;
         };
-        let text = format!("{} with {value} in place {position}, {wrong}", evidence.text);
+        let text = format!("{} with {value} at position {position}, {wrong}", evidence.text);
         database.broken(Promise::OneOrder, text);
     }
 }

@@ -171,7 +171,7 @@ impl ExtensionRun {
         let line = chance::pick(tries).expect("there are three");
         match other_user.call(&format!("TOMBOLO {line}")).await {
             Ok(reply) if !line.contains("REVOKE") || number(&reply) == 1 => {
-                fail(Promise::LeaseOwnerOnly, format!("a stranger gets {reply:?} for {line}"))
+                fail(Promise::LeaseOwnerOnly, format!("another user gets {reply:?} for {line}"))
             }
             Err(error) if !error.text().starts_with("NOLEASE") => {}
             _ => cover(Situation::OtherUserRefused),

@@ -65,7 +65,9 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
                 let node = listener.node.name();
                 fail(
                     Promise::NoMessageLost,
-                    format!("{node} has {name} as {state:?}, and told {is_up_by_events:?}"),
+                    format!(
+                        "{node} has {name} as {state:?}, but its events say {is_up_by_events:?}"
+                    ),
                 );
             }
         }
@@ -74,7 +76,7 @@ async fn observe(cluster: &'static Cluster) -> Outcome<()> {
             fail(
                 Promise::NoMessageLost,
                 format!(
-                    "{} has {after:?}, and told {is_up_by_events:?}",
+                    "{} has {after:?}, but its events say {is_up_by_events:?}",
                     status_client.node.name()
                 ),
             );
@@ -177,7 +179,8 @@ async fn cache(cluster: &'static Cluster) -> Outcome<()> {
     } else if run_token.is_some() && run_token == listener.process.run_token() {
         reader.call("PING").await?;
         let node = listener.node.name();
-        let text = format!("{node} has changed {key} of database {database}, and tells no cache");
+        let text =
+            format!("{node} has changed {key} of database {database}, and sent no invalidation");
         fail(Promise::NoMessageLost, text);
     }
     Ok(())

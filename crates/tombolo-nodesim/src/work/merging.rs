@@ -115,7 +115,8 @@ impl MergingWorkload {
             cover(Situation::ReadElsewhere);
             if found == 0 && cluster.healthy_since() == since {
                 let [writer, reader] = [writer.node.name(), reader.node.name()];
-                let text = format!("{writer} said OK to fresh:{value}, and then {reader} lacks it");
+                let text =
+                    format!("{writer} acknowledged fresh:{value}, and then {reader} lacks it");
                 database.broken(Promise::NothingLost, text);
             }
         }

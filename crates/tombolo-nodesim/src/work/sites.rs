@@ -72,7 +72,7 @@ impl Site {
     fn condition_since(&self, time: Duration) -> SiteCondition {
         let all = self.condition.borrow();
         let first = all.partition_point(|(since, _)| *since < time).saturating_sub(1);
-        all[first..].iter().map(|(_, condition)| *condition).min().expect("there is weather")
+        all[first..].iter().map(|(_, condition)| *condition).min().expect("a condition is recorded")
     }
 
     async fn connect(&self, cluster: &'static Cluster) -> Outcome<Client> {
@@ -88,7 +88,7 @@ impl Site {
             if let Err(error) = self.visit(cluster, round_trip).await
                 && self.condition_since(began) > SiteCondition::LocalFault
             {
-                fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, error.text()));
+                fail(Promise::LocalSpeed, format!("{} replies {:?}", self.name, error.text()));
             }
             sleep(chance::millis(10..200)).await;
         }

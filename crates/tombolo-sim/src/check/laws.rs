@@ -88,7 +88,8 @@ fn pair(
         [resolved.clone(), TestSibling { timestamp: resolved.timestamp + 1, ..resolved.clone() }];
     let resolution = call_function(function, &twice)?;
     if matches!(&resolution, Resolution::Value(value) if *value != resolved.value) {
-        let text = format!("an outcome with itself, {}, gave {resolution:?}", shown(&twice));
+        let text =
+            format!("resolving a result with itself, {}, gave {resolution:?}", shown(&twice));
         return Err(broken(Law::Idempotent, text));
     }
     Ok(())

@@ -361,7 +361,8 @@ impl World {
             let history = &self.clients.history;
             let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
             if is_element && !may_expire && !is_noted(op) {
-                let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
+                let text =
+                    format!("{:?} of {key} was dropped, and is in no conflict log", op.replaces);
                 return Err(self.broken(process, Invariant::ConflictLogComplete, text));
             }
         }

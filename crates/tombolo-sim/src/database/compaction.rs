@@ -121,7 +121,8 @@ impl World {
         for (number, shards) in shards {
             let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = shards.into_iter().unzip();
             if records.len() > 1 && expiries.len() == 1 {
-                let text = format!("{number} has {} sums of ended processes", records.len());
+                let text =
+                    format!("{number} has {} counter shards of ended processes", records.len());
                 return Err(self.broken(process, Invariant::ShardsAreCompacted, text));
             }
         }

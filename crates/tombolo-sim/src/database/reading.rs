@@ -41,7 +41,7 @@ impl World {
                 continue;
             };
             let (elements, length) = elements(key, key_type, &read);
-            assert!(!elements.is_empty(), "{key} exists without members at {time}");
+            assert!(!elements.is_empty(), "{key} exists without elements at {time}");
             assert_eq!(length, Reply::count(elements.len()), "{key} is {elements:?} at {time}");
             let item = KeyContent {
                 key_type,

@@ -261,7 +261,7 @@ impl World {
             self.procs[process].first_gc_at.get_or_insert(now);
         }
         for step in 0..steps {
-            assert!(step < MAX_GC_STEPS, "the upkeep never ends");
+            assert!(step < MAX_GC_STEPS, "garbage collection never ends");
             let done = self.with_writer(process, table, (Cause::GarbageCollection, None), |it| {
                 it.collect_garbage()
             });

@@ -48,7 +48,8 @@ pub(super) fn check(world: &World, process: &Process, id: TableId) -> Result<New
         let holder = world.by_incarnation[peer];
         if !world.procs[holder].has(id, *dot) {
             let node_index = world.procs[holder].node_index;
-            let text = format!("{dot:?} counts as held by n{node_index}, which never took it in");
+            let text =
+                format!("{dot:?} counts as acknowledged by n{node_index}, which never applied it");
             let involved = vec![process.node_index, node_index];
             return Err(Violation { invariant: Invariant::HonestAcks, involved, text });
         }

@@ -68,7 +68,7 @@ pub(crate) fn after(
             let table = before.table;
             let involved = vec![world.procs[process].node_index, world.procs[peer].node_index];
             let text = format!(
-                "n{} keeps {table:?} apart from n{}, which changed it all the same",
+                "n{} blocks the merge of {table:?} with n{}, yet got its changes",
                 involved[0], involved[1]
             );
             return Err(Violation { invariant: Invariant::BlockedMergeIsolates, involved, text });

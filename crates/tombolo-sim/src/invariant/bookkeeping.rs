@@ -74,7 +74,7 @@ fn compare(view: &ReplicaView<'_>, table: &SimTable) -> Option<String> {
             return Some(format!("live of {origin:?}: {known:?}, but {walked:?}"));
         }
         if table.origins().checksum(origin) != checksums.get(&origin).copied().unwrap_or(0) {
-            return Some(format!("the sum of {origin:?}"));
+            return Some(format!("the checksum of {origin:?}"));
         }
     }
     if !live.is_empty() {
@@ -82,7 +82,7 @@ fn compare(view: &ReplicaView<'_>, table: &SimTable) -> Option<String> {
     }
     let pending: Vec<Dot> = Dot::each(&table.origins().pending_removals()).collect();
     if let Some(dot) = pending.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
-        return Some(format!("{dot:?} is covered and still removed ahead"));
+        return Some(format!("{dot:?} is covered, and still a pending removal"));
     }
     (pending.len() != table.origins().pending_removals_len())
         .then(|| "removed_ahead_len".to_string())
@@ -103,7 +103,7 @@ fn integrity(view: &ReplicaView<'_>) -> Checked {
             return Err(view.violation(Invariant::CountersMatchStore, text));
         }
         if view.log.is_always_lww() && view.entries[..at].iter().any(|(other, _)| other == key) {
-            let text = format!("{key:?} holds more than one event");
+            let text = format!("{key:?} has more than one version");
             return Err(view.violation(Invariant::CountersMatchStore, text));
         }
     }

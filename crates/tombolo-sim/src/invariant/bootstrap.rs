@@ -21,7 +21,7 @@ use tombolo_core::{DialResult, TableId};
 pub fn check_bootstrap(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let violation = |text: String| {
-        let text = format!("n{} began a cluster {text}", me.node_index);
+        let text = format!("n{} bootstrapped a cluster {text}", me.node_index);
         Err(Violation {
             invariant: Invariant::NoSecondCluster,
             involved: vec![me.node_index],
@@ -29,7 +29,7 @@ pub fn check_bootstrap(world: &World, process: usize) -> Checked {
         })
     };
     if !me.discovered {
-        return violation("before discovery had answered".to_string());
+        return violation("before discovery had a result".to_string());
     }
     if let Some(peer) = me.joined_peers.keys().next() {
         let peer = world.procs[*peer].node_index;
@@ -43,7 +43,7 @@ pub fn check_bootstrap(world: &World, process: usize) -> Checked {
     // not linked may belong to a cluster.
     match unlinked_node(world, process, &[DialResult::Process, DialResult::Refusal]) {
         Some(node_index) => {
-            violation(format!("though a process answered at the address of n{node_index}"))
+            violation(format!("though a process replied at the address of n{node_index}"))
         }
         None => Ok(()),
     }

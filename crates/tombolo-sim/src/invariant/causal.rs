@@ -16,7 +16,7 @@ pub(super) fn check(view: &ReplicaView<'_>, op: &Op) -> Checked {
     for other in view.log.newest_first(&op.key) {
         if order(other) > order(op) && view.has(other.dot) {
             let text = format!(
-                "the write {:?} of {:?} has a lower stamp than {:?}, which the writer has seen",
+                "the write {:?} of {:?} has a lower timestamp than {:?}, which the writer has seen",
                 op.dot, op.key, other.dot
             );
             return Err(view.violation(Invariant::CausalTimestamps, text));

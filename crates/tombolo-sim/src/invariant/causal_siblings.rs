@@ -28,7 +28,7 @@ pub(super) fn check(world: &World, view: &ReplicaView<'_>, op: &Op) -> Checked {
             let was_kept = keeps_copies && view.log.find(*older).is_some_and(is_copy);
             if newer.knew.contains(older) && !was_kept && counts(world, view, *older) {
                 let text = format!(
-                    "{:?} takes the place of {older:?} and of {:?}, whose writer had seen it",
+                    "{:?} replaces both {older:?} and {:?}, whose writer had seen it",
                     op.dot, newer.dot
                 );
                 return Err(view.violation(Invariant::CausalSiblings, text));

@@ -24,7 +24,7 @@ pub(super) fn check(world: &World) -> Checked {
         for op in log.iter().filter(|op| op.value.is_some() && op.expires.is_none()) {
             if was_lost(world, *table, log, op) && !noted.contains(&op.dot) {
                 let node_index = world.procs[world.by_incarnation[&op.dot.origin]].node_index;
-                let text = format!("{op:?} was discarded, and no ledger says so");
+                let text = format!("{op:?} was discarded, and is in no conflict log");
                 let involved = vec![node_index];
                 return Err(Violation {
                     invariant: Invariant::ConflictLogComplete,

@@ -16,7 +16,7 @@ pub(super) fn check(view: &ReplicaView<'_>, op: &Op) -> Checked {
         view.entries.iter().filter(|(key, it)| *key == op.key && it.as_ref().is_visible(now));
     let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.meta.is_resolution);
     if is_resolution(op) && !keeps_a_write && replaced.all(|op| op.meta.is_resolution) {
-        let text = format!("{:?} takes the place of outcomes alone: {:?}", op.dot, op.replaces);
+        let text = format!("{:?} replaces only resolutions: {:?}", op.dot, op.replaces);
         return Err(view.violation(Invariant::ResolutionsAreFinal, text));
     }
     Ok(())

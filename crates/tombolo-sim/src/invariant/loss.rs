@@ -29,7 +29,7 @@ pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
     for op in view.log.iter().filter(|op| op.value.is_some() && view.has(op.dot)) {
         let over = world.oracle.may_be_over(op.expires) || is_removed_with_owner(world, view, op);
         if !over && !view.is_live(op.dot) && !is_accounted_for(world, view, op) {
-            let text = format!("{:?} of {:?} was taken in and is gone", op.dot, op.key);
+            let text = format!("{:?} of {:?} was applied and is gone", op.dot, op.key);
             return Err(view.violation(Invariant::NoLoss, text));
         }
     }

@@ -22,6 +22,6 @@ pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
     if now.seen == before.seen && now.live == before.live {
         return Ok(());
     }
-    let text = format!("{:?} is paused, held {before:?} and holds {now:?}", view.table);
+    let text = format!("{:?} is paused, but changed from {before:?} to {now:?}", view.table);
     Err(view.violation(Invariant::PausedTableUnchanged, text))
 }

@@ -33,6 +33,6 @@ pub(super) fn check(view: &ReplicaView<'_>) -> Checked {
     let Some(dot) = admitted.flatten() else { return Ok(()) };
     Err(view.violation(
         Invariant::PendingRemovalsComplete,
-        format!("{dot:?} is reclaimed, and is not kept out"),
+        format!("{dot:?} is reclaimed, but could be applied again"),
     ))
 }

@@ -25,7 +25,7 @@ pub(super) fn check(world: &World) -> Checked {
             let pending =
                 me.with_table(table, |t| t.origins().pending_removals()).unwrap_or_default();
             if let Some(dot) = Dot::each(&pending).find(lives) {
-                let text = format!("{dot:?} of a live origin is still removed ahead");
+                let text = format!("{dot:?} of a live origin is still a pending removal");
                 return Err(left(me.node_index, text));
             }
             // `seen` never covers a dot whose origin ended before any node had all earlier dots.

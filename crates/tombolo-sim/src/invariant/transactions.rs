@@ -35,14 +35,15 @@ pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
         Some((true, _)) => {}
         Some((false, true)) => return Ok(()),
         _ => {
-            return Err(view.violation(NO_PARTIAL, "is not whole, and does not say so".to_string()));
+            return Err(view.violation(
+                NO_PARTIAL,
+                "may expose part of a transaction, but is not catching up".to_string(),
+            ));
         }
     }
     let counts = |dot: Dot| view.seen.covers(dot) || view.log.lost.covers(dot);
     if let Some((_, entry)) = view.entries.iter().find(|(_, entry)| !counts(entry.dot)) {
-        return Err(
-            view.violation(NO_PARTIAL, format!("{:?} is shown ahead of its turn", entry.dot))
-        );
+        return Err(view.violation(NO_PARTIAL, format!("{:?} is shown out of order", entry.dot)));
     }
     for op in view.log.iter().filter(|op| view.seen.covers(op.dot)) {
         let next = Dot { seq: op.dot.seq + 1, ..op.dot };
@@ -50,7 +51,7 @@ pub(super) fn check(world: &World, view: &ReplicaView<'_>) -> Checked {
             format!("{:?} is shown without the rest of its transaction", op.dot)
         } else if is_gone(world, view, op) && !loss::replacements(view, op).any(|by| counts(by.dot))
         {
-            format!("{:?} was removed by a write ahead of its turn", op.dot)
+            format!("{:?} was removed by a write that was applied out of order", op.dot)
         } else if let Some(earlier) = followed(world, view, op).find(|dot| !counts(*dot)) {
             format!("{:?} is shown without {earlier:?}, which its leader had", op.dot)
         } else {
@@ -141,7 +142,7 @@ pub(crate) fn check_lost(
         return Ok(());
     };
     let involved = vec![world.procs[process].node_index, origin.node_index];
-    let text = format!("n{} gave up on writes of its peer n{}", involved[0], involved[1]);
+    let text = format!("n{} stopped waiting for writes of its peer n{}", involved[0], involved[1]);
     Err(Violation { invariant: NO_PARTIAL, involved, text })
 }
 

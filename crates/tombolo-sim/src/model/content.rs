@@ -103,7 +103,7 @@ impl KeyContent {
 
     /// Sorts a sorted set by score and name, and a hash or a set by name.
     pub(crate) fn sort(&mut self) {
-        let score = |element: &Element| element.value.parse::<i64>().expect("a whole score");
+        let score = |element: &Element| element.value.parse::<i64>().expect("an integer score");
         match self.key_type {
             Type::SortedSet => self.elements.sort_by_key(|one| (score(one), one.name.clone())),
             Type::Hash | Type::Set => self.elements.sort_by(|one, two| one.name.cmp(&two.name)),
@@ -166,7 +166,7 @@ impl Content {
 
     /// Removes the element at a position. The key ends with its last element.
     pub(super) fn remove(&mut self, key: &str, at: usize) -> Element {
-        let item = self.keys.get_mut(key).expect("the key has a member");
+        let item = self.keys.get_mut(key).expect("the key has an element");
         let element = item.elements.remove(at);
         let is_empty = item.elements.is_empty();
         let effect = KeyEffect::Remove(item.key_type, element.name.clone());

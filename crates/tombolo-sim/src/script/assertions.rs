@@ -165,7 +165,7 @@ fn check_resolutions(world: &World, key: &str, expected: usize) -> Checked {
     if found == expected {
         return Ok(());
     }
-    let text = format!("{found} outcomes were written");
+    let text = format!("{found} resolutions were written");
     Err(Violation { invariant: SCRIPT, involved: Vec::new(), text })
 }
 

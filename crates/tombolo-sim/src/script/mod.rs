@@ -233,7 +233,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let value = words[3].as_bytes().into();
             let edit = Edit::Put { value, expiry: Expiry::Default };
             let was_sent = world.request(process, TableId::of("t0"), key, Expect::Absent, edit);
-            return require(world, process, was_sent, || "nothing was asked for".to_string());
+            return require(world, process, was_sent, || "no request was sent".to_string());
         }
         "respond" => {
             let peer = peer();
@@ -334,7 +334,7 @@ fn parse_class(word: &str) -> FrameClass {
         "ops" => FrameClass::Ops,
         "control" => FrameClass::Control,
         "pieces" => FrameClass::Pieces,
-        other => panic!("{other} is no lane"),
+        other => panic!("{other} is no frame class"),
     }
 }
 
@@ -398,9 +398,9 @@ fn parse_config(words: &[&str]) -> TableConfig {
             "consistency" => value.parse().map(|choice| table_config.consistency = choice),
             "merge" => value.parse().map(|choice| table_config.merge = choice),
             "evict" => value.parse().map(|policy| table_config.evict = policy),
-            other => panic!("{other} is no part of a declaration"),
+            other => panic!("{other} is no setting of a table config"),
         };
-        read.expect("a word of a declaration");
+        read.expect("a setting of a table config");
     }
     table_config
 }
