@@ -35,8 +35,8 @@ pub fn count() -> u64 {
 }
 
 fn note() {
-    // The initial value of `COUNTER_INDEX` is constant, so nothing is allocated here. Otherwise this
-    // function would call itself.
+    // The initial value of `COUNTER_INDEX` is constant, so nothing is allocated here. Otherwise
+    // this function would call itself.
     let mine = COUNTER_INDEX.get().unwrap_or_else(|| {
         let mine = THREADS_SO_FAR.fetch_add(1, Ordering::Relaxed).min(MAX_THREADS);
         COUNTER_INDEX.set(Some(mine));

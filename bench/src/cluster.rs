@@ -1,4 +1,4 @@
-//! A cluster of three processes, linked over loopback TCP, with a filled table.
+//! A cluster of three processes, linked over loopback TCP, with a populated table.
 
 use crate::load::KEYS;
 use crate::role::{Child, Embedding, WriteKind};
@@ -17,14 +17,14 @@ pub struct Cluster {
     loads: usize,
 }
 
-/// A load.
+/// A write load: the kind of writes, and where they run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Load {
     /// Kind of writes.
     pub kind: WriteKind,
-    /// Number of writers on each node that is written on.
+    /// Number of writers on each node in `on`.
     pub writers: u64,
-    /// Nodes that are written on. Node 0 executes the atomic operations.
+    /// Indexes of the nodes that have writers. Node 0 executes the atomic operations.
     pub on: &'static [usize],
 }
 
@@ -132,7 +132,7 @@ impl Cluster {
     /// applied belongs to the load.
     fn end(&mut self, load: &Load) -> Result<Vec<Reply>> {
         let mut replies = vec![Reply::new(); self.nodes.len()];
-        // All writers are told to stop before any result is awaited.
+        // Stop all writers before waiting for any result.
         for &node in load.on {
             self.nodes[node].send_line("end")?;
         }
@@ -148,7 +148,8 @@ impl Cluster {
     }
 
     fn all(&mut self, command: &str) -> Result<Vec<Reply>> {
-        // The command goes to all before any answer is read, so that the nodes work in parallel.
+        // Send the command to all nodes before reading any reply, so that the nodes work in
+        // parallel.
         for child in &mut self.nodes {
             child.send_line(command)?;
         }

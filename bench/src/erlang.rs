@@ -1,4 +1,4 @@
-//! Programs in Erlang that measure peers. They are in `bench/peers`.
+//! Runs the Erlang programs that measure ETS, Mnesia and CETS. They are in `bench/peers`.
 
 use crate::sample::{Metric, SampleBuilder};
 use anyhow::{Context, Result, bail};

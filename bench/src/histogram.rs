@@ -2,7 +2,7 @@
 
 /// Number of buckets for each doubling of the value. A bucket is at most 1/32 of its value wide.
 const BUCKETS_PER_DOUBLING: u64 = 32;
-// Values below `BUCKETS_PER_DOUBLING` have a bucket each, and every further doubling has `BUCKETS_PER_DOUBLING` buckets.
+// Total number of buckets. Each value below `BUCKETS_PER_DOUBLING` has its own bucket.
 const BUCKETS: usize =
     ((64 - BUCKETS_PER_DOUBLING.ilog2() + 1) as u64 * BUCKETS_PER_DOUBLING) as usize;
 
@@ -69,7 +69,7 @@ fn bucket(nanos: u64) -> usize {
         return nanos as usize;
     }
     let doubling = u64::from(nanos.ilog2() - BUCKETS_PER_DOUBLING.ilog2());
-    // All values of a doubling have the same highest bit, which `- PARTS` removes.
+    // All values of a doubling have the same highest bit, which the subtraction removes.
     ((doubling + 1) * BUCKETS_PER_DOUBLING + (nanos >> doubling) - BUCKETS_PER_DOUBLING) as usize
 }
 

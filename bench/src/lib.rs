@@ -1,4 +1,8 @@
-//! Benchmarks of Tombolo and its peers on one machine, with targets.
+//! Benchmarks that compare Tombolo with other stores on one machine, and check performance targets.
+//!
+//! In this crate, a *peer* is usually such a store: ETS, Mnesia, CETS or Redis. A *subject* is
+//! anything that is measured, Tombolo included. A *load* is a workload, such as "64 writers on one
+//! node". The targets are numbered, and a target's number is its *row* in the report.
 //!
 //! A [`case::Case`] is one comparison. The [`runner`] plays several rounds, and all cases in each
 //! of them. The speed of a machine drifts, so numbers that are compared must be measured within

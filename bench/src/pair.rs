@@ -1,4 +1,8 @@
-//! Nodes in processes of their own, which can be joined, cut apart and healed.
+//! Controls nodes in child processes, to measure initial syncs and heals.
+//!
+//! Each [`Node`] is a child process in the role `replica`. For example, [`heal`] cuts the link
+//! between two nodes with equal tables, and overwrites 500 different keys on each. It then restores
+//! the link, and measures time, bytes and CPU time until the tables are equal again.
 
 use crate::role::Child;
 use anyhow::{Context, Result, ensure};
@@ -34,7 +38,7 @@ impl State {
 }
 
 impl Node {
-    /// Starts a node that joins others, and waits until its table is filled and open.
+    /// Starts a node that joins others, and waits until its table is open after the initial sync.
     pub fn start(name: &str, join: &[&Node]) -> Result<Node> {
         let mut arguments = vec!["replica", name];
         arguments.extend(join.iter().map(|node| node.address.as_str()));
@@ -43,13 +47,13 @@ impl Node {
         Ok(Node { child, name: name.to_owned(), address })
     }
 
-    /// Sends a command, and returns the numbers of the answer.
+    /// Sends a command, and returns the numbers of the reply.
     pub fn request(&mut self, command: &str) -> Result<State> {
         Ok(State(self.child.request(command).with_context(|| command.to_owned())?))
     }
 
-    /// Waits until a sync has completed since the start or the last heal. The repeated question
-    /// costs the node very little.
+    /// Waits until a sync has completed since the start or the last heal. Polling costs the node
+    /// very little.
     pub fn until_synced(&mut self) -> Result<()> {
         until(|| Ok(self.request("synced")?.get("synced") > 0.0))
     }
@@ -105,7 +109,7 @@ pub struct HealResults {
     pub applied: f64,
 }
 
-/// Cuts two nodes apart, overwrites half of the `differences` on each, and lets them link again.
+/// Partitions two nodes, overwrites half of the `differences` on each, and lets them link again.
 /// With `write`, each node has a writer meanwhile.
 pub fn heal(
     nodes: &mut [Node; 2],
@@ -138,7 +142,7 @@ pub fn heal(
     for node in nodes.iter_mut() {
         node.until_synced()?;
     }
-    // `state` costs a node more than `synced`, so it is asked only after both syncs.
+    // `state` costs a node more than `synced`, so it is requested only after both syncs.
     for node in nodes.iter_mut() {
         let state = node.state()?;
         linked = linked.min(state.get("linked"));

@@ -93,7 +93,7 @@ impl Metric {
 /// A number that was measured in a round.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Sample {
-    /// Row of the targets that the number belongs to.
+    /// Number of the target that the sample belongs to, such as "11".
     pub row: &'static str,
     /// Name of the load, such as "64 writers on one node".
     pub load: String,

@@ -73,7 +73,7 @@ impl Server {
         Server::start(command, folder, port, peers)
     }
 
-    /// Starts the server that only answers.
+    /// Starts the server that does no work (`role/nothing.rs`).
     pub fn nothing() -> Result<Server> {
         let port = free_port()?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -113,7 +113,7 @@ impl Server {
         Ok([primary].into_iter().chain(replicas).collect())
     }
 
-    /// Returns the first line of the answer to a command.
+    /// Returns the first line of the reply to a command.
     fn command(&self, command: &str) -> Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
         stream.write_all(format!("{command}\r\n").as_bytes())?;
@@ -122,10 +122,10 @@ impl Server {
         Ok(line.trim_end().to_owned())
     }
 
-    /// Returns all lines of the answer to a command.
+    /// Returns all lines of the reply to a command.
     pub fn lines(&self, command: &str) -> Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
-        // QUIT makes the server close the connection, which marks the end of the answer.
+        // QUIT makes the server close the connection, which marks the end of the reply.
         stream.write_all(format!("{command}\r\nQUIT\r\n").as_bytes())?;
         let mut printed = Vec::new();
         stream.read_to_end(&mut printed)?;
@@ -170,7 +170,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns a number from the answer to INFO.
+    /// Returns a number from the reply to INFO.
     pub fn info(&self, section: &str, field: &str) -> Result<f64> {
         let printed = self.lines(&format!("INFO {section}"))?;
         let value = printed.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));

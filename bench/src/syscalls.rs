@@ -26,7 +26,7 @@ impl Calls {
 }
 
 /// Returns the system calls per second of all `processes` together. Returns `None` if `perf` or its
-/// tracepoints are not available: they need the package linux-perf and sufficient rights.
+/// tracepoints are not available: they need the package linux-perf and sufficient permissions.
 pub fn count(processes: &[u32], time: Duration) -> Option<Calls> {
     let names = SENDS.iter().chain(&RECEIVES);
     let mut events: Vec<String> = names.map(|name| format!("syscalls:sys_enter_{name}")).collect();

@@ -5,7 +5,7 @@ use crate::sample::{Metric, Sample, spread};
 /// A line in the table of targets: a number of Tombolo, a number of a peer, and the required ratio.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Row of the targets.
+    /// Number of the target in the report, such as "11".
     pub row: &'static str,
     /// Short description of the comparison.
     pub what: &'static str,

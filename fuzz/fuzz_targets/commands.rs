@@ -1,4 +1,4 @@
-//! Commands of a Redis client that may do everything.
+//! Commands of a Redis client that has all permissions.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

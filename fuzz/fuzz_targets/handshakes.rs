@@ -1,4 +1,4 @@
-//! Handshakes with strangers, from both sides of a connection.
+//! Handshakes with unauthenticated nodes, from both sides of a connection.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

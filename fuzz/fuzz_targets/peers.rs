@@ -1,4 +1,7 @@
-//! Messages and ops of a linked member, as a node and its open table take them in.
+//! Feeds arbitrary messages and ops from a linked peer to a node with an open table.
+//!
+//! The input is a sequence of frames, each after its length. The node must not panic, and its own
+//! writes must still work afterwards.
 #![no_main]
 
 #[allow(dead_code, reason = "tests use the rest")]
@@ -31,7 +34,7 @@ fuzz_target!(|input: &[u8]| {
     target.check_own_write();
 });
 
-/// A node that shares a table with the member.
+/// A node that shares a table with the simulated peer.
 struct TargetNode {
     node: Node<Memory>,
     table: TableId,

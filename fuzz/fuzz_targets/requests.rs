@@ -14,7 +14,7 @@ fuzz_target!(|input: (usize, Vec<u8>)| {
 
 const LIMITS: Limits = Limits { bulk: 1 << 20, argument: 64, command: 256 };
 
-/// The words of every command, and the error that ends the connection.
+/// Returns the arguments of every command, and the error that ends the connection.
 fn parse(
     bytes: &[u8],
     piece: usize,

@@ -26,7 +26,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
 
-/// A violation: its place, what is wrong, and what to do.
+/// A violation: its file and line, what is wrong, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Violation {
     path: String,
@@ -81,7 +81,7 @@ pub fn run() -> Result<ExitCode> {
             violations.extend(boundary::check(file, &code));
         }
     }
-    // Sorted by place, because the checks run one after the other over all files.
+    // Sort by file and line, because the checks run one after the other over all files.
     violations.sort();
     for violation in &violations {
         println!("{violation}");

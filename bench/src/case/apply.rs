@@ -1,4 +1,4 @@
-//! Speed of applying a stream of remote writes, compared with a bare map (row 14).
+//! Speed of applying a stream of remote writes, compared with a bare map.
 
 use super::Case;
 use crate::load::KEYS;
@@ -62,7 +62,7 @@ impl Case for Apply {
         }
         let mut ours = Duration::ZERO;
         let mut theirs = Duration::ZERO;
-        // Both take turns, so that a change of the machine's speed concerns both.
+        // Both take turns, so that a drift of the machine's speed affects both.
         for batch in batches(&mut writer, OPS, keys, 1) {
             // Both get the same encoded ops, so the cost of encoding counts for both.
             let encoding = encode(&batch);

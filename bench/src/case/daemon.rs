@@ -1,4 +1,4 @@
-//! Row 11: a single node of the daemon, compared with a Redis server without persistence.
+//! A single node of the Tombolo server, compared with a Redis server without persistence.
 
 use super::Case;
 use crate::load::KEYS;

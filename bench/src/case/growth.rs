@@ -1,4 +1,4 @@
-//! Row 13: the cost of a write by cluster size.
+//! The cost of a write by cluster size.
 
 use super::Case;
 use crate::pair::{Node, State, until};
@@ -26,7 +26,7 @@ const WRITES: u64 = 32_000;
 /// Number of keys in the table, for clusters of processes.
 const KEYS: u64 = 20_000;
 
-/// Number of concurrent writers on the one node that is written on.
+/// Number of concurrent writers on the only node that takes writes.
 const WRITERS: u64 = 64;
 
 const WRITER: &str = "writer, links of memory";
@@ -123,7 +123,7 @@ fn simulated(nodes: u64) -> Cost {
     let mut bytes = 0;
     let mut op = Vec::new();
     let keys = RECORDS / nodes;
-    // One batch at a time is written, taken in by every peer, and acknowledged.
+    // One batch at a time is written, applied by every peer, and acknowledged.
     for first in (0..keys + WRITES).step_by(BATCH) {
         let start = Instant::now();
         // Every peer gets a copy of the same encoded op, as in production.

@@ -1,4 +1,4 @@
-//! Row 8: a split heals between two tables that differ in a few records.
+//! A network partition heals between two nodes whose tables differ in a few records.
 
 use super::Case;
 use crate::erlang::{CetsJoin, is_cets_available};

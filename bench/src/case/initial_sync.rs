@@ -1,4 +1,4 @@
-//! Row 9: an empty node joins a cluster while clients write.
+//! The initial sync: an empty node joins a cluster while clients write.
 
 use super::Case;
 use crate::erlang::{CetsJoin, is_cets_available};
@@ -37,7 +37,7 @@ impl Case for InitialSync {
             source: "CETS, 2 x 1 M records, measured on 2026-11-21 on another machine",
         };
         let cets = if is_cets_available() { Peer::Subject(CETS) } else { elsewhere };
-        // The limit is a fifth of the table's size: room for buffers, but not for a second copy.
+        // The limit is a fifth of the table's size: enough for buffers, but not for a second copy.
         let memory = Rule::AtMostAbsolute(50.0);
         let third = Rule::AtMost(1.0 / 3.0);
         vec![
@@ -87,7 +87,8 @@ impl Case for InitialSync {
     }
 }
 
-/// Fills an empty node from `one`, and from `other` if given, while clients write on `one`.
+/// Runs the initial sync of an empty node from `one`, and from `other` if given, while clients
+/// write on `one`.
 fn measure_initial_sync(one: &mut Node, other: Option<&Node>, load: &str) -> Result<Vec<Sample>> {
     // The peak counts only beyond what the node had before the sync.
     let at_rest = one.state()?.get("memory");
@@ -95,7 +96,7 @@ fn measure_initial_sync(one: &mut Node, other: Option<&Node>, load: &str) -> Res
     let join: Vec<&Node> = std::iter::once(&*one).chain(other).collect();
     let mut new = Node::start("new", &join)?;
     new.until_synced()?;
-    // The writer goes on until the node is filled, because its gaps are to show the whole sync.
+    // Stop the writer only now, so that its longest stall covers the entire sync.
     let written = one.request("rest")?;
     until_equal(one, &mut new)?;
     let source: State = one.state()?;

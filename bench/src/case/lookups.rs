@@ -1,4 +1,4 @@
-//! Rows 1 and 2: lookups of random existing keys, compared with the bare concurrent map and with
+//! Lookups of random existing keys, compared with the bare concurrent map and with
 //! ETS.
 
 use super::Case;
@@ -87,7 +87,7 @@ impl Case for Lookups {
         let mut samples = ours(&found)?;
         for (_, subject, kind) in TABLES {
             bench.show(subject);
-            // With both switches on, a writer disturbs the readers least.
+            // With both ETS options on, a writer disturbs the readers least.
             let switches = ["read_concurrency", "write_concurrency"];
             let found = erlang::run("peer_ets", &[&["lookups", kind], &switches[..]].concat())?;
             samples.extend(peers(subject, kind, &found)?);

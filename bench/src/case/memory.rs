@@ -1,4 +1,4 @@
-//! Row 10: memory for each record, in a table with a million records of 16 and 100 bytes.
+//! Memory for each record, in a table with a million records of 16 and 100 bytes.
 
 use super::Case;
 use crate::erlang;

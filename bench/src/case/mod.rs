@@ -1,4 +1,4 @@
-//! The cases. Each compares Tombolo with its peers under some loads.
+//! The cases. Each compares Tombolo with other stores under some loads.
 
 mod apply;
 mod daemon;

@@ -1,5 +1,6 @@
-//! Row 12: a SET on three nodes of the daemon that all of them acknowledge, compared with a Redis
-//! server with two replicas and a WAIT after each SET. The same client of our own loads both.
+//! A SET that all three nodes of a Tombolo cluster acknowledge, compared with a Redis
+//! server with two replicas and a WAIT after each SET. The client in `role/redis_load.rs` loads
+//! both.
 
 use super::Case;
 use crate::load::KEYS;
@@ -68,8 +69,8 @@ impl Case for Replicated {
         servers[0].fill(bench.records(KEYS))?;
         samples.extend(measure(bench, REDIS, &servers, 2)?);
         drop(servers);
-        // For comparison: one node without replication, and a server that only answers. No server
-        // that gets one request at a time can be faster than the latter.
+        // For comparison: one node without replication, and a server that replies without doing any
+        // work. The latter is an upper bound for any server that gets one request at a time.
         for (subject, server) in [
             ("Tombolo, one node", Server::tombolo(&[])?),
             ("Redis, no replica", Server::redis(None)?),
@@ -83,8 +84,8 @@ impl Case for Replicated {
     }
 }
 
-/// Loads the first of some servers. After each SET, a WAIT for `replicas` follows, unless that is
-/// 0.
+/// Sends the load to the first of `servers`. After each SET, a WAIT for `replicas` follows, unless
+/// that is 0.
 fn measure(
     bench: &Bench,
     subject: &'static str,

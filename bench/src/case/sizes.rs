@@ -1,4 +1,4 @@
-//! Row 15: the cost of operations by table size.
+//! The cost of operations by table size.
 
 use super::Case;
 use super::heal::DIFFERENCES;
@@ -13,8 +13,8 @@ use anyhow::Result;
 const SIZES: [(u64, &str); 4] =
     [(10_000, "10 k"), (100_000, "100 k"), (1_000_000, "1 M"), (10_000_000, "10 M")];
 
-/// Largest time for each record of a heal, in nanoseconds. It holds for a table of ten million
-/// records of which a thousand differ; the others only have to be looked at.
+/// Largest time for each record of a heal, in nanoseconds. It applies to a table of ten million
+/// records, of which a thousand differ and the others are only scanned.
 const HEAL_NANOS: f64 = 400.0;
 
 /// Number of timed writes with acknowledgement, and of those without.

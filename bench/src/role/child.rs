@@ -64,7 +64,7 @@ impl Child {
         }
     }
 
-    /// Reads the numbers of an answer, by name.
+    /// Reads the numbers of a reply, by name.
     pub fn results(&mut self) -> Result<BTreeMap<String, f64>> {
         let mut results = BTreeMap::new();
         loop {
@@ -81,7 +81,7 @@ impl Child {
         }
     }
 
-    /// Sends a command, and returns the numbers of the answer.
+    /// Sends a command, and returns the numbers of the reply.
     pub fn request(&mut self, command: &str) -> Result<BTreeMap<String, f64>> {
         self.send_line(command)?;
         self.results()

@@ -15,7 +15,7 @@ pub struct Fill {
     ordered: bool,
 }
 
-/// Fills a table of a node, with the same settings as a user's program.
+/// Fills a table of a node, with the same settings as an application.
 pub fn play(options: &Fill) -> Result<()> {
     let kind = if options.ordered { Kind::OrderedSet } else { Kind::Set };
     let runtime = tokio::runtime::Runtime::new()?;

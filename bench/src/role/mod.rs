@@ -4,7 +4,7 @@
 //! lines to its standard output:
 //!
 //! - `READY TEXT` once, when it can be used;
-//! - `RES NAME VALUE` for each number, and `END` after the last number of an answer;
+//! - `RES NAME VALUE` for each number, and `END` after the last number of a reply;
 //! - any other line is for people, and the parent copies it to its error output.
 //!
 //! A child ends at the end of its input, so it never outlives its parent.
@@ -35,7 +35,7 @@ pub enum Role {
     Lookups(lookups::Lookups),
     /// Fill a table, and report its memory.
     Fill(fill::Fill),
-    /// Answer Redis clients without doing anything.
+    /// Reply to Redis clients without doing anything.
     Nothing {
         /// Port to listen on.
         port: u16,
@@ -51,7 +51,7 @@ pub enum Role {
     },
     /// Run a node with writers.
     Member(member::Member),
-    /// Run a node that is filled, cut off and healed.
+    /// Run a node for measuring initial syncs and heals.
     Replica(replica::Replica),
 }
 
@@ -81,7 +81,7 @@ pub fn result(name: &str, value: f64) {
     send_line(&format!("RES {name} {value}"));
 }
 
-/// Marks the end of an answer.
+/// Marks the end of a reply.
 pub fn end() {
     send_line("END");
 }

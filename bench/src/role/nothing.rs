@@ -1,5 +1,5 @@
-//! A server that only answers. It takes each read from a connection for one request and sends "OK".
-//! No server that gets one request at a time can be faster.
+//! A server that does no work. It treats each read from a connection as one request, and replies
+//! "OK". No server that gets one request at a time can be faster.
 
 use anyhow::Result;
 use mio::net::{TcpListener, TcpStream};
@@ -36,7 +36,7 @@ pub fn play(port: u16) -> Result<()> {
     }
 }
 
-/// Answers the pending request. Returns false if the connection has ended.
+/// Replies to the pending request. Returns false if the connection has ended.
 fn reply(stream: &mut TcpStream) -> bool {
     // A request of the load is much shorter than this.
     let mut bytes = [0; 1_024];

@@ -105,7 +105,7 @@ impl Client<'_> {
             let replicas = self.load.replicas.to_string();
             push_command(&mut self.request, &[b"WAIT", replicas.as_bytes(), b"5000"]);
         }
-        // Before the write, because the server may answer while the call returns.
+        // Before the write, because the server may reply while the call returns.
         connection.sent = Instant::now();
         let written = connection.stream.write(&self.request).context("sending")?;
         // A request is much smaller than the buffer of a socket, so it is written as a whole.
@@ -116,7 +116,7 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// Reads from a connection. Returns true if the answer is complete. One read is enough, because
+    /// Reads from a connection. Returns true if the reply is complete. One read is enough, because
     /// further bytes cause another event.
     fn receive(&self, connection: &mut Connection) -> Result<bool> {
         let mut bytes = [0; 256];

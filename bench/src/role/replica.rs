@@ -1,4 +1,16 @@
-//! A child process with a node that is filled, cut off and healed while clients write.
+//! A child process with one node, for measuring syncs and table sizes. `pair.rs` controls it.
+//!
+//! | command | effect |
+//! |---|---|
+//! | `fill COUNT` | writes the first `COUNT` keys |
+//! | `differ SIDE COUNT OF` | overwrites `COUNT` of the first `OF` keys, for side 0 or 1 |
+//! | `insert FIRST COUNT ACK` | times single writes; if `ACK` is `all`, each waits for all nodes |
+//! | `delete FIRST COUNT ACK` | the same for deletes |
+//! | `crowd WRITERS MILLIS` | runs concurrent writers for some milliseconds |
+//! | `cut PEER`, `heal` | cuts the link to a peer; ends all cuts |
+//! | `write`, `rest` | starts a background writer; stops it and returns its longest stall |
+//! | `synced` | returns the time at which the last sync ended |
+//! | `state` | returns the figures of the node, such as its fingerprint and CPU time |
 
 use super::{end, result, send_line};
 use crate::load::{key, value};
@@ -91,7 +103,8 @@ impl RunningReplica {
             ["crowd", writers, millis] => self.run_writers(writers.parse()?, millis.parse()?),
             ["cut", peer] => Ok(self.node.admin().cut(peer)?),
             ["heal"] => {
-                // Until the next sync, the parent must not take the last one for it.
+                // Reset the results, so that the parent does not mistake them for those of the next
+                // sync.
                 self.last_sync.synced.store(0, Relaxed);
                 self.last_sync.brought.store(0, Relaxed);
                 self.node.admin().heal();

@@ -1,7 +1,6 @@
 //! The steps of the model, as values.
 
-/// One step of the model. Each node is identified by its index, which the code calls its `node_index`.
-/// The index survives restarts.
+/// One step of the model. Each node is identified by its index, which survives restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// A node writes or deletes a key.

@@ -1,4 +1,12 @@
-//! The steps that a state allows, and their effects.
+//! The transition relation: the steps that a state allows, and their effects.
+//!
+//! [`State::actions`] lists the steps, and the search follows each of them. For example, if node A
+//! has an op queued for B, then B may receive the op, the link may break, or A may write again
+//! first.
+//!
+//! Writes and faults use up a counter of the state's budget, so the search ends. Delivering a
+//! message is free. This file also formats steps for traces; `rules.rs` and `sync.rs` have the
+//! replication rules that the steps apply.
 
 use std::fmt;
 

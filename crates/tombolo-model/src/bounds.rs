@@ -1,5 +1,9 @@
-//! Parameters of a configuration: the family of tables, the limits of the search, and the variant
-//! of the rules.
+//! Parameters of a *configuration*, which is one exhaustive search.
+//!
+//! The number of states grows exponentially, so each search is bounded. For example, a
+//! configuration may have three nodes, one key, three writes and one broken link. [`Bounds`] has
+//! all parameters. Among them, [`Budget`] limits each kind of event, and [`Rules`] selects the
+//! family of tables and optionally a deliberately wrong [`Variant`] of the rules.
 
 use crate::action::Action;
 

@@ -1,5 +1,12 @@
-//! The configurations to explore: those in which the rules must hold, and for each wrong variant
-//! one that refutes it.
+//! The configurations to explore.
+//!
+//! No single search can combine all faults, so each configuration allows a few. The rules must hold
+//! in all of [`small`] and [`large`]. Each configuration of [`wrong`] runs a wrong variant of the
+//! rules, and the search must find a violation.
+//!
+//! Some bugs need more steps than a search can reach. A configuration may therefore have a
+//! *prelude*: fixed steps that lead to the first state, such as "A writes, and only C receives the
+//! op".
 
 use crate::action::{Action, Kind};
 use crate::bounds::{Bounds, Budget, Family, Rules, Variant};

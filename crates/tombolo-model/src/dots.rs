@@ -1,8 +1,8 @@
 //! Dots and sets of dots.
 //!
-//! A run has at most [`MAX_ORIGINS`] processes with at most [`MAX_WRITES`] writes each, so that a set of
-//! dots fits into one machine word. `seen` is such a set, too. A version vector is then a set
-//! without gaps, the union of two vectors is their maximum, and a dot is covered if it is an
+//! A run has at most [`MAX_ORIGINS`] processes with at most [`MAX_WRITES`] writes each, so that a
+//! set of dots fits into one machine word. `seen` is such a set, too. A version vector is then a
+//! set without gaps, the union of two vectors is their maximum, and a dot is covered if it is an
 //! element. [`Dots::is_prefix`] is asserted wherever `seen` changes.
 
 use std::fmt;

@@ -1,5 +1,11 @@
-//! Invariants: conditions on every state, on every step, and on the state after all links are
-//! healed.
+//! Checks the invariants that the crate's overview lists, such as A (no zombie) and B (no loss).
+//!
+//! For example, if node B has acknowledged a delete of `x` and still stores the deleted value, that
+//! value is a zombie. The checks compare each process with the global record of all writes, which a
+//! real node does not have.
+//!
+//! There are three kinds of check: on every state, on every step, and on the state that results
+//! when all links are healed and all pairs have synced. The last kind checks convergence.
 
 use std::fmt;
 

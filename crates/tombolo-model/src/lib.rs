@@ -15,7 +15,7 @@
 //!
 //! - `seen`, its version vector;
 //! - the *live* dots, which are the versions that it stores;
-//! - the *pending removals* (`pending_removals`), which are dots that were replaced before they
+//! - the *pending removals*, which are dots that were replaced before they
 //!   arrived;
 //! - the ops that it has applied beyond a gap: one interval per link, dropped with the link.
 //!

@@ -1,4 +1,11 @@
 //! The state of the model: processes, links, pending messages, and the content of all writes.
+//!
+//! The search visits millions of states, so a state is small and quick to hash. A write is stored
+//! once, as a [`Record`] that is found by its dot. Processes and messages contain only sets of
+//! dots. For example, after node A has written `x` as dot A.1, A's `seen` and live dots contain
+//! A.1, and the queue from A to B contains `Op(A.1)`.
+//!
+//! Invariant: a record never changes after its dot was written.
 
 use std::hash::{Hash, Hasher};
 
@@ -6,8 +13,7 @@ use crate::action::Kind;
 use crate::bounds::{Bounds, Budget};
 use crate::dots::{Dot, Dots, MAX_DOTS, MAX_ORIGINS};
 
-/// Largest number of nodes. A `node_index` is the index of a node, and is shared by the node's
-/// successive processes.
+/// Largest number of nodes. The successive processes of a node share its index.
 pub const MAX_NODES: usize = 3;
 
 /// The pairs of nodes, indexed by [`pair_of`].
@@ -30,7 +36,7 @@ pub struct Record {
     pub key: u8,
     /// Timestamp of the writer, compared together with the origin. Always 0 in sibling tables.
     pub timestamp: u8,
-    /// True for the resolution of a resolved conflict.
+    /// True for the resolution of a conflict.
     pub is_resolution: bool,
     /// True if the writer bootstrapped without a peer, and so without an initial sync.
     pub alone: bool,

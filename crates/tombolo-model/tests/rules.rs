@@ -37,7 +37,8 @@ fn each_wrong_variant_is_refuted() {
 /// Checks the same configurations with the right rules. Otherwise a violation could come from the
 /// configuration rather than from the wrong variant.
 ///
-/// One configuration is left out: it has ten million states. The binary explores it as "first contact".
+/// One configuration is left out: it has ten million states. The binary explores it as "first
+/// contact".
 #[test]
 fn the_right_rules_hold_where_a_wrong_variant_is_refuted() {
     let is_large = |bounds: &Bounds| bounds.rules.has(Variant::ReportsWithoutMembership);

@@ -1,8 +1,8 @@
 //! The *story* of a run: the log that explains a failure.
 //!
 //! It has each step of the director, such as "n1: power cut", and the last warnings of the nodes.
-//! [`fail`] adds it to the report and ends the process. With `--seed` the run is *loud*, and also
-//! prints every request and log line at once.
+//! [`fail`] adds it to the report and ends the process. With `--seed` the run is *verbose*, and
+//! also prints every request and log line at once.
 
 use crate::report::{Action, Failure, Promise, Report, Situation};
 use parking_lot::Mutex;
@@ -49,7 +49,8 @@ struct Story {
 
 static STORY: LazyLock<Mutex<Story>> = LazyLock::new(Mutex::default);
 
-/// Begins to collect the logs of the nodes. `log` chooses those of a loud run, as `--log` does.
+/// Begins to collect the logs of the nodes. `log` selects the logs that a verbose run prints, as
+/// `--log` does.
 pub fn begin(log: Option<Targets>) {
     STORY.lock().is_verbose = log.is_some();
     let usual = Targets::new().with_target("tombolo", LevelFilter::INFO);
@@ -79,7 +80,7 @@ pub fn log_step(text: impl Display) {
     line(true, text);
 }
 
-/// Prints a detail if the run is loud. It does not become part of the story.
+/// Prints a detail if the run is verbose. It does not become part of the story.
 pub fn log_detail(text: fmt::Arguments<'_>) {
     if STORY.lock().is_verbose {
         println!("{:>10}      {text}", at(now()));

@@ -9,7 +9,8 @@ use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Consistency, TableId};
 
-/// The facts about a blackout that `invariant/blackout_state.rs` compares the restarted cluster with.
+/// The facts about a blackout that `invariant/blackout_state.rs` compares the restarted cluster
+/// with.
 #[derive(Debug)]
 pub(crate) struct Blackout {
     /// Number of the first process that started after the crash.

@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// Encodes a message, and queues it on its lane.
+    /// Encodes a message, and adds it to the queue of its frame class.
     pub fn send(&mut self, process: usize, to: Incarnation, message: &Message) {
         let Some(peer) = self.by_incarnation.get(&to).copied() else {
             return;

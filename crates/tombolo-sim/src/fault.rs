@@ -21,11 +21,11 @@ listed! {
     Heal,
     /// One end of a link found the link broken while the other end still used it.
     HalfOpen,
-    /// One lane of a link was blocked for a while.
+    /// One queue of a link was blocked for a while.
     Delay,
     /// Writers stopped waiting for a linked peer, because it was unresponsive.
     UnresponsivePeer,
-    /// A message overtook an older one that used another lane or link to the same node.
+    /// A message overtook an older one that used another queue or link to the same node.
     Reorder,
     /// A process crashed, without a goodbye message.
     Crash,

@@ -12,7 +12,7 @@
 //!
 //! - A *schedule* is one run: a configuration and a sequence of random steps, both drawn from a
 //!   seed. A *step* is one event, such as a write, the delivery of a frame, or a crash.
-//! - A *node* has a name, a clock and a disk. The code calls its number a `node_index`. A *process* is
+//! - A *node* has a name, a clock and a disk. Its number is its `node_index`. A *process* is
 //!   one incarnation of a node, and a restart gives the node a new process. Process numbers are
 //!   indexes into [`World::procs`].
 //! - A *round* is ten simulated milliseconds in which every node gets a tick and all frames that

@@ -1,39 +1,38 @@
 //! The simulated network: links between processes, and cuts between nodes.
 //!
 //! A real link has several connections, and gives some frames priority over others. The simulator
-//! models this by *lanes*: each direction of a link has four first-in first-out queues of encoded
-//! frames. The schedule chooses which queue delivers next. For example, node A may receive B's
-//! version vector before an op that B had sent earlier.
+//! models this by [`FrameClass`]: each direction of a link has one first-in first-out queue of
+//! encoded frames for each of the four classes. The schedule chooses which queue delivers next. For
+//! example, node A may receive B's version vector before an op that B had sent earlier.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{Message, SyncBody};
 
-/// A lane of a link.
+/// A class of frames, which has its own queue in each direction of a link.
 ///
-/// The lanes for messages, ops and pieces share a connection, on which messages are sent first. So
+/// The queues for messages, ops and pieces share a connection, on which messages are sent first. So
 /// a message may overtake ops and pieces, but nothing overtakes a message. Ops and pieces overtake
-/// each other. The control lane has its own connection, unordered relative to the others.
+/// each other. Control frames have their own connection, unordered relative to the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FrameClass {
-    /// The lane for table configs, attachments, acknowledgements and sync requests, which are never
-    /// dropped.
+    /// Table configs, attachments, acknowledgements and sync requests. They are never dropped.
     Messages = 0,
-    /// The lane for ops, which are dropped when the queue overflows.
+    /// Ops, which are dropped when the queue overflows.
     Ops = 1,
-    /// The lane for membership lists, version vector gossip, sync offers and clock readings.
+    /// Membership lists, version vector gossip, sync offers and clock readings.
     Control = 2,
-    /// The lane for the chunks and the end of a sync response. Unless a schedule has
+    /// The chunks and the end of a sync response. Unless a schedule has
     /// `Config::separate_pieces`, they keep their place among the messages instead.
     Pieces = 3,
 }
 
-/// All lanes.
+/// All classes.
 pub const FRAME_CLASSES: [FrameClass; 4] =
     [FrameClass::Messages, FrameClass::Ops, FrameClass::Control, FrameClass::Pieces];
 
 impl FrameClass {
-    /// Returns the lane of a message.
+    /// Returns the class of a message.
     pub fn of(message: &Message) -> FrameClass {
         match message {
             Message::Membership(_)
@@ -58,7 +57,7 @@ pub struct Packet {
     pub bytes: Rc<[u8]>,
 }
 
-/// One direction of one lane.
+/// The frames of one class in one direction.
 #[derive(Default, Debug)]
 pub struct Queue {
     /// Frames that were sent and have not arrived.
@@ -76,7 +75,7 @@ pub struct Link {
     pub ends: [usize; 2],
     /// State of each end: true while it is open.
     pub up: [bool; 2],
-    /// The queues by direction (0 is from the lower index) and lane.
+    /// The queues by direction (0 is from the lower index) and frame class.
     pub queues: [[Queue; 4]; 2],
     /// For each direction: true from an overflow of the op queue until the queue has drained.
     pub suspended: [bool; 2],
@@ -103,14 +102,14 @@ impl Link {
     }
 }
 
-/// One direction of one lane between two processes.
+/// One queue in one direction between two processes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Channel {
     /// The sending process.
     pub from: usize,
     /// The receiving process.
     pub to: usize,
-    /// The lane.
+    /// The class of the frames in the queue.
     pub class: FrameClass,
 }
 
@@ -184,7 +183,7 @@ impl Network {
 
     /// Queues a frame if the sender's end is open.
     pub fn push(&mut self, channel: Channel, bytes: Rc<[u8]>) {
-        // All lanes share one counter, so that the send order of their frames can be compared.
+        // All queues share one counter, so that the send order of their frames can be compared.
         self.orders += 1;
         let order = self.orders;
         if let Some(link) = self.link_mut(channel.from, channel.to) {

@@ -202,8 +202,8 @@ impl WriteLog {
         self.ops.push(op);
     }
 
-    /// Records that the op `range_tombstone` is a range tombstone, which deletes an entire collection. `has`
-    /// tests if its writer had applied a write.
+    /// Records that the op `range_tombstone` is a range tombstone, which deletes an entire
+    /// collection. `has` tests if its writer had applied a write.
     pub fn note_range_tombstone(&mut self, range_tombstone: Dot, has: impl Fn(Dot) -> bool) {
         let key = Subject::of(&self.ops[self.index[&range_tombstone]].key).key;
         let of_key = self.ops.iter().filter(|op| Subject::of(&op.key).key == key && has(op.dot));

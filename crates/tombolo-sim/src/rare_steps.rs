@@ -30,8 +30,8 @@ impl World {
             5..7 => {
                 let bound = self.config.clock_bound();
                 let node_index = self.procs[process].node_index;
-                // Stay within the error bound of a correct clock. `toggle_wrong_clock` simulates wrong
-                // clocks.
+                // Stay within the error bound of a correct clock. `toggle_wrong_clock` simulates
+                // wrong clocks.
                 self.clocks[node_index].offset = self.rng.between(-bound, bound);
                 self.fault(Fault::ClockJump, &[node_index]);
             }
@@ -128,10 +128,10 @@ impl World {
         }
     }
 
-    /// Blocks a lane to a random peer for a while.
+    /// Blocks one queue to a random peer for a while.
     pub(crate) fn random_delay(&mut self, process: usize) {
         let Some(peer) = self.rng.pick(&self.network.peers(process)) else { return };
-        // The lane for pieces is the last one.
+        // `Pieces` is the last frame class.
         let class = FRAME_CLASSES
             [self.rng.below(FRAME_CLASSES.len() - usize::from(!self.config.separate_pieces))];
         let until = self.now + self.rng.below(60) as u64;

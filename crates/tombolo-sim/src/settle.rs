@@ -3,8 +3,8 @@
 //!
 //! The simulator heals the network, resumes paused tables, corrects the clocks, and in most
 //! schedules restarts the nodes that are down. It then plays rounds until nothing changes any more,
-//! and checks the final invariants. If the cluster does not settle within `SETTLE_ROUNDS`, those checks
-//! fail, and so report the liveness bug.
+//! and checks the final invariants. If the cluster does not settle within `SETTLE_ROUNDS`, those
+//! checks fail, and so report the liveness bug.
 
 use crate::coverage::Situation;
 use crate::invariant::{check, check_end, is_settled};

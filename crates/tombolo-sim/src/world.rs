@@ -2,9 +2,10 @@
 //!
 //! Most other modules add methods to [`World`], one module for each topic.
 //!
-//! There are four kinds of time. `now` is the true time. `monotonic` is the same as a monotonic clock.
-//! `wall` is the clock of one machine, which may be wrong. `refresh_time` is the cluster time that a node
-//! works out from the clocks of all nodes, and by which its records expire.
+//! There are four kinds of time. `now` is the true time, and `monotonic` returns it as the reading
+//! of a monotonic clock. `wall` reads the clock of one machine, which may be wrong. `refresh_time`
+//! returns the cluster time, which a node computes from the clocks of all nodes, and by which its
+//! records expire.
 
 use crate::clients::Clients;
 use crate::config::Config;

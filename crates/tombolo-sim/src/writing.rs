@@ -21,8 +21,8 @@ const MAX_BATCH_WRITES: usize = 4;
 
 impl World {
     /// Calls `work` with the writer of a table, as a thread that has the table's lock. Returns the
-    /// result of `work`, and the dots of each packet that was sent. `requester` is the expected owner
-    /// of the new values, if that is not the writer itself.
+    /// result of `work`, and the dots of each packet that was sent. `requester` is the expected
+    /// owner of the new values, if that is not the writer itself.
     pub(crate) fn with_writer<R>(
         &mut self,
         process: usize,

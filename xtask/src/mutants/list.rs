@@ -18,7 +18,7 @@ pub(super) struct Simulator {
     /// Name of its package and of its binary.
     pub(super) package: &'static str,
     pub(super) features: &'static str,
-    /// The number of seeds after which a search gives up.
+    /// Largest number of seeds that a search plays.
     pub(super) max_seeds: u64,
     /// True if the flag `--only ORACLE` makes the simulator ignore its other oracles.
     pub(super) can_isolate_oracle: bool,

@@ -1,4 +1,9 @@
-//! Dependencies between the packages of the workspace.
+//! Checks the dependencies between the packages of the workspace.
+//!
+//! Cargo allows any dependency that forms no cycle, so one line in a manifest could undo the
+//! architecture. For example, `tombolo-wire` must not depend on `tombolo-data`. Each package may
+//! therefore use only the packages that [`ALLOWED_DEPENDENCIES`] lists for it, and its tests a few
+//! more. A new package must be added to that list.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +93,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ),
 ];
 
-/// The packages that the tests of every other one may use in addition.
+/// The packages that any package may use in its tests.
 const FOR_TESTS: [&str; 3] = ["tombolo-sim", "tombolo-store", "tombolo-world"];
 
 /// The packages whose tests may also use the typed API, which the packages themselves must not.
@@ -148,7 +153,7 @@ fn check_manifest(
 
 /// Every dependency with its section, including those for single targets.
 fn dependencies(table: &Table) -> Vec<(&'static str, String)> {
-    // Dependencies for one platform stand in tables of their own.
+    // Dependencies for one platform have their own tables.
     let targets = table.get("target").and_then(Value::as_table);
     let targets = targets.into_iter().flat_map(Table::values).filter_map(Value::as_table);
     let mut dependencies = Vec::new();

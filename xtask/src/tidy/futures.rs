@@ -1,5 +1,8 @@
-//! The futures of `tombolo` and `tombolo-node`: a program may drop them, and may poll them without
-//! Tokio.
+//! Checks the futures of `tombolo` and `tombolo-node`.
+//!
+//! An application may drop such a future, and may poll it outside of a Tokio runtime. So each async
+//! method must document its cancel safety and have a test, and must not call a function such as
+//! `tokio::spawn`, which panics without a runtime.
 
 use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
@@ -22,7 +25,7 @@ const INTERNAL: [&str; 8] = [
 /// The test that makes every call without Tokio, and drops it.
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
-/// Beginnings of the paths whose timers and tasks run only on the node's runtime.
+/// Path prefixes of the files whose timers and tasks run only on the node's runtime.
 const ON_NODE_RUNTIME: [&str; 15] = [
     "callback/",
     "engine/",

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tidy::{File, source};
 
-/// Keywords that stand before the name of a new item.
+/// Keywords that introduce an item.
 const DEFINITIONS: [&str; 7] = ["struct", "enum", "trait", "type", "fn", "const", "static"];
 
-/// Limit of the re-exports that are followed, because globs may lead in a circle.
+/// Limit of the re-exports that are followed, because globs may form a cycle.
 const MAX_REEXPORT_HOPS: usize = 8;
 
-/// A module by the names that lead to it from the root of its crate.
+/// The path of a module from the root of its crate, such as `["engine", "reader"]`.
 pub type ModulePath = Vec<String>;
 
 /// One mention of an item of another file.
@@ -127,7 +127,7 @@ impl<'a> Modules<'a> {
         self.0.insert(at.to_vec(), module);
     }
 
-    /// Follows a path that stands in the module `from`. `None` if it leaves the crate.
+    /// Follows a path that is written in the module `from`. `None` if it leaves the crate.
     fn resolve(&self, from: &[String], path: &[String], hops: usize) -> Option<Target> {
         let mut at = from.to_vec();
         for (index, name) in path.iter().enumerate() {

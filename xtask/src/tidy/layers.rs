@@ -1,8 +1,9 @@
-//! The order of the modules of every shipped crate, at every depth.
+//! Rejects import cycles between the modules of every shipped crate, at every depth.
 //!
-//! Most modules need no list of layers: they are in order if their imports form no circle. Up to
-//! three files may use each other. A circle between the modules of one folder counts all files of
-//! these modules, so that a folder lies wholly above or below each of its neighbours.
+//! For example, if `a` uses `b`, `b` uses `c`, `c` uses `d`, and `d` uses `a`, none of the four can
+//! be understood without the others. A cycle may have at most three files. A cycle between the
+//! modules of one folder counts all files of these modules, so that a folder lies wholly above or
+//! below each of its neighbours.
 //!
 //! Only the components of the engine have a list, [`COMPONENTS`]. It keeps them from using the
 //! engine, and fixes the order in which they may use each other.
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::tidy::imports::{Import, ModulePath, Modules};
 use crate::tidy::{File, Violation};
 
-/// Limit of the files in a circle.
+/// Largest number of files in a cycle.
 const MAX_CYCLE_FILES: usize = 3;
 
 /// Crates that only check the others.
@@ -62,7 +63,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
         }
         for cycle in cycles(&of_neighbours) {
             let files: usize = cycle.iter().map(|module| modules.files_within(module)).sum();
-            // A circle without a folder is a circle of files.
+            // A cycle without a folder is a cycle of files.
             if files > MAX_CYCLE_FILES && files > cycle.len() {
                 violations.extend(report(&of_neighbours, cycle, "modules"));
             }
@@ -119,7 +120,7 @@ fn cycles<'i>(edges: &Edges<'i, '_>) -> BTreeSet<Vec<&'i [String]>> {
     reachable.iter().map(cycle).filter(|cycle| !cycle.is_empty()).collect()
 }
 
-/// Orders a circle so that few imports point upwards, and reports those.
+/// Orders a cycle so that few imports point upwards, and reports those.
 fn report<'i>(edges: &Edges<'i, '_>, mut rest: Vec<&'i [String]>, kind: &str) -> Vec<Violation> {
     let size = rest.len();
     let weight = |from, to| edges.get(&(from, to)).map_or(0, Vec::len);

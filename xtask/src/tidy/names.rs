@@ -1,5 +1,9 @@
-//! The names that the tables in `docs/how-to/from/` give for Tombolo: each is public in the
-//! library.
+//! Checks that the migration guides in `docs/how-to/from/` name only items that exist.
+//!
+//! Their tables map the functions of another store to those of Tombolo. Unlike examples, table
+//! cells are not compiled, so a renaming would leave them wrong. For a cell such as
+//! `table.insert(…)`, this check finds the type of `table` in [`RECEIVERS`], and requires a public
+//! method `insert` of that type.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The published crates: each package stands alone, and requires the others at their exact version.
+//! Checks that each published crate builds from its own package, and requires the other crates at
+//! their exact version.
 
 use crate::tidy::references::resolve;
 use crate::tidy::{File, Violation, line_at};

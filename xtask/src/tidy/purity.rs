@@ -1,4 +1,8 @@
-//! Words that a crate must not use: they show that it knows what belongs to another crate.
+//! Keeps each crate from using what belongs to another crate or layer.
+//!
+//! Dependencies cannot express every boundary. For example, the core must not use a hash table,
+//! whose order would keep a seed from reproducing a run. Each [`Ban`] therefore lists words that
+//! the code in some folders must not contain. Comments and literals do not count.
 
 use crate::tidy::{File, Violation, line_at, source};
 

@@ -1,4 +1,4 @@
-//! Files are written through `tombolo-platform`, so that no flush can be forgotten.
+//! Checks that files are written through `tombolo-platform`, so that no flush can be forgotten.
 //!
 //! Clippy's `disallowed_methods` cannot do this check. It has one list for all crates, and that
 //! list also forbids clocks, threads and sockets, which the command line needs.
@@ -17,7 +17,7 @@ const WRITE_CALLS: [&str; 8] = [
     "OpenOptions",
 ];
 
-/// Beginnings of the paths that may use them.
+/// Path prefixes of the files that may make these calls.
 const EXEMPT: [&str; 3] = [
     "crates/tombolo-platform/",
     // These files are thrown away, or are part of a build.

@@ -1,4 +1,4 @@
-//! The public surface of the crate `tombolo`: few names, and none hidden from the docs.
+//! Checks that the crate `tombolo` exports few names, and hides none from the docs.
 //!
 //! Every name is exported in `lib.rs` or in the `mod.rs` of a public module. A module counts as one
 //! name more than its content. A crate that is exported as a module counts as one name.
@@ -6,7 +6,7 @@
 use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
-/// Limit of the exported names.
+/// Largest number of exported names.
 const MAX_EXPORTED_NAMES: usize = 90;
 
 const FOLDER: &str = "crates/tombolo/src/";

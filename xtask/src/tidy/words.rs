@@ -1,4 +1,4 @@
-//! Text that must not be committed: reminders, ignored tests, and paths of one machine.
+//! Rejects text that must not be committed: reminders, ignored tests, and paths of one machine.
 //!
 //! Clippy finds the unfinished code: `dbg!`, `todo!` and `unimplemented!`.
 
@@ -12,7 +12,7 @@ const REMINDERS: [&str; 2] = [concat!("FIX", "ME"), concat!("XX", "X")];
 /// would accept any ignored test that gives a reason.
 const IGNORE: &str = "#[ignore";
 
-/// Places of private files. Split in two, like [`REMINDERS`].
+/// Directories that exist only on one machine. Split in two, like [`REMINDERS`].
 const MACHINE_PATHS: [&str; 2] = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
 
 /// Checks a Rust file. `code` is the text without comments and literals.

@@ -1,9 +1,10 @@
-//! The loads of rows 3 to 7, and their targets.
+//! The write loads, and their targets.
 //!
-//! Groot is not run here, and CETS only if `CETS_EBIN` is set. Otherwise their published figures
-//! are used. These were measured on another machine of this kind in the same way: three nodes,
-//! 16-byte keys, 100-byte values, one million keys. They are scaled by the speed of Mnesia's
-//! `sync_dirty` with 64 writers on one node, which was measured on both machines.
+//! Groot and CETS are replicated tables for Elixir and Erlang. Groot is not run here, and CETS only
+//! if `CETS_EBIN` is set. Otherwise their published figures are used. These were measured on
+//! another machine of this kind in the same way: three nodes, 16-byte keys, 100-byte values, one
+//! million keys. They are scaled by the speed of Mnesia's `sync_dirty` with 64 writers on one node,
+//! which was measured on both machines.
 
 use super::peers::Peers;
 use super::{OURS, WriteCase};
@@ -17,7 +18,7 @@ use crate::target::{Peer, Rule, Target};
 /// The subject by which published figures are scaled.
 const YARDSTICK: &str = "Mnesia sync_dirty, 64 on one node";
 const SYNC_DIRTY: &str = "sync_dirty:64";
-/// Its speed on the machine of the published figures.
+/// The yardstick's speed on the machine of the published figures.
 const PUBLISHED_PER_SECOND: f64 = 50_415.0;
 const PUBLISHED_P99: f64 = 2_025.0;
 
@@ -36,7 +37,7 @@ const TRANSACTION: &str = "Mnesia transaction";
 pub fn all() -> Vec<Box<dyn Case>> {
     let peers = Peers::new();
     vec![
-        // The first of them measures the peers for all, see `PeerProgram`.
+        // The first case measures the peers for all cases, see `PeerProgram`.
         Box::new(sequential(&peers)),
         Box::new(concurrent(&peers)),
         Box::new(everywhere(&peers)),

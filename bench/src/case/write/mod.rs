@@ -1,4 +1,4 @@
-//! Rows 3 to 7: writes on three nodes.
+//! Writes through the Rust API on three nodes, compared with Mnesia and CETS.
 
 mod loads;
 mod peers;

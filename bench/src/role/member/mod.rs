@@ -1,6 +1,6 @@
 //! A child process with a node and its writers.
 //!
-//! Commands: `members COUNT` waits for that many members. `fill COUNT` writes the first keys.
+//! Commands: `members COUNT` waits for that many nodes. `fill COUNT` writes the first keys.
 //! `open` waits until the table is open. `load WAY WRITERS SEED` starts writers. `begin` starts the
 //! measured window. `end` ends the window and the writers, and returns the results. `state` returns
 //! the table's length and fingerprint. `leave` ends the process.
@@ -37,17 +37,17 @@ pub struct Member {
     /// Nodes to link with.
     #[arg(long)]
     join: Vec<String>,
-    /// Threads of the program and its node.
+    /// Threads of the application and its node.
     #[arg(long, value_enum)]
     embedding: Embedding,
 }
 
-/// Threads of a program and its embedded node.
+/// Threads of an application and its embedded node.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Debug)]
 pub enum Embedding {
-    /// The program's tasks and the node share one thread.
+    /// The application's tasks and the node share one thread.
     Shared,
-    /// The program's tasks run on two threads, and the node on one of its own.
+    /// The application's tasks run on two threads, and the node on one of its own.
     Own,
 }
 
@@ -134,7 +134,7 @@ impl Process {
                 let Tables { typed, raw } = &self.tables;
                 let fingerprint = typed.fingerprint() ^ raw.fingerprint();
                 result("length", (typed.len() + raw.len()) as f64);
-                // A number of an answer is a float, which cannot hold all 64 bits.
+                // Each number in a reply is a float, which cannot hold all 64 bits.
                 result("fingerprint_high", (fingerprint >> 32) as f64);
                 result("fingerprint_low", (fingerprint & 0xffff_ffff) as f64);
             }
@@ -159,8 +159,8 @@ impl Process {
         let (start, before) = self.begun.take().context("no window was begun")?;
         if let Some(writers) = self.writers.take() {
             let results = writers.stop().await?;
-            // Some writes are still only on this node. One more write that all nodes acknowledge
-            // follows them, so its end is the end of them all.
+            // Some writes are still only on this node. Ops arrive in order, so once all nodes have
+            // acknowledged one more write, they have all earlier writes.
             if results.only_local {
                 let Record { key, value } = Record::new(0, 0);
                 self.tables.typed.insert(&key, &value).await?;

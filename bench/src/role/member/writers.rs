@@ -55,7 +55,7 @@ impl WriteKind {
 /// The tables that writers write to.
 #[derive(Clone)]
 pub struct Tables {
-    /// The table of all ways but [`WriteKind::Put`].
+    /// The table for all kinds of write except [`WriteKind::Put`].
     pub typed: Table<String, String>,
     /// The table of bytes.
     pub raw: RawTable,
@@ -138,7 +138,7 @@ struct Writer {
 
 impl Writer {
     fn new(tables: Tables, kind: WriteKind, number: u64) -> Writer {
-        // All other ways write one record in a call.
+        // All other kinds write one record in a call.
         let count = if kind == WriteKind::Many { BATCH_RECORDS } else { 1 };
         let records = vec![Record::new(0, 0); count];
         // The unused keys of each writer lie far from those of all others.

@@ -1,4 +1,10 @@
-//! The promises to the user. They are checked once syncs change nothing any more.
+//! Checks the promises to the user, once syncs change nothing any more.
+//!
+//! For example, a client of node B runs `PERSIST` on a set that expires on node A at the same time.
+//! After the syncs, every node must show the elements that B's client saw.
+//!
+//! [`Violation`] lists the promises. They have documented exceptions, each of which is an
+//! [`Excuse`]. A test checks that every excuse is needed.
 
 use std::rc::Rc;
 
@@ -26,7 +32,8 @@ pub enum Violation {
 
 /// The excuses for [`Violation::ExtendedElementLost`].
 const MAY_LOSE: &[Excuse] = &[Excuse::WrittenAnew];
-/// The excuses for [`Violation::ExpiredElementShows`], beside those that are part of a [`TtlRecordFacts`].
+/// The excuses for [`Violation::ExpiredElementShows`], beside those that are part of a
+/// [`TtlRecordFacts`].
 const MAY_SHOW: &[Excuse] = &[Excuse::SiblingHidden];
 
 /// The facts about a TTL record that only the promises use.

@@ -1,4 +1,10 @@
 //! The replica of one node, and the decisions of rule "Expired collections".
+//!
+//! A [`Replica`] consists of sets of dots, and [`History`] has the content of each dot. From these
+//! two, the functions here compute what readers see, and the effects of an op or a sync.
+//!
+//! For example, node A has reclaimed an expired element, and node B syncs from A. If B has a TTL
+//! record that covers the element, B keeps the element. Otherwise B reclaims it too.
 
 use super::{Limits, Variant};
 

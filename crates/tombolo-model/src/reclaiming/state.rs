@@ -1,4 +1,11 @@
 //! The state of a cluster with one collection, and its steps.
+//!
+//! A [`Step`] is a client's command, a step of garbage collection, a sync, an op, or a tick of the
+//! clock. For example, node 0 adds an element and sets a TTL, node 1 syncs and runs `PERSIST`, the
+//! clock ticks, and node 0 reclaims the element.
+//!
+//! Besides the replicas, [`State`] records facts that only `promises.rs` reads, such as the
+//! elements that the writer of each TTL record has seen.
 
 use std::rc::Rc;
 
@@ -56,7 +63,7 @@ pub struct State {
     /// The TTL records that garbage collection has freed together with a greater one.
     pub beaten: Dots,
     pub excused: Excused,
-    /// One witness for each TTL record, in the order of their writing.
+    /// The facts about each TTL record, in the order of their writing.
     pub ttl_facts: Rc<Vec<TtlRecordFacts>>,
     /// True for a node that was equal to all others, and has done nothing but garbage collection
     /// since.

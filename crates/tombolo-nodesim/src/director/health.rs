@@ -1,8 +1,8 @@
 //! The checks of the entire cluster: liveness, voters, Sentinels and convergence. They run at three
 //! moments:
 //!
-//! - `check_during_faults` lets the active faults last, and checks the service that is left. For example,
-//!   with n1 cut off, n2 and n3 must serve the strict tables, and no Sentinel may name n1.
+//! - `check_during_faults` lets the active faults last, and checks the service that is left. For
+//!   example, with n1 cut off, n2 and n3 must serve the strict tables, and no Sentinel may name n1.
 //! - `wait_until_healthy` follows the repair of all faults. The cluster must recover in bounded
 //!   time.
 //! - `check_final_state` runs after the clients have stopped. All nodes must converge, and must
@@ -89,8 +89,8 @@ fn are_enough(voters: &[(String, bool)], nodes: &[&Node]) -> bool {
         2 * able().filter(votes).filter(|node| node.zone == Some(zone)).count() < voters.len()
     };
     let with_disk = able().count();
-    // Find the largest `tolerated` for which there are `2 * spare + 1` voters with at most `tolerated` in
-    // each zone. Such voters tolerate `tolerated` failures, and the loss of a zone.
+    // Find the largest `tolerated` for which there are `2 * tolerated + 1` voters with at most
+    // `tolerated` in each zone. Such voters tolerate `tolerated` failures, and the loss of a zone.
     let size = |zone: &&str| able().filter(|node| node.zone == Some(zone)).count();
     let fits = |tolerated: &usize| {
         zones.iter().map(|it| size(it).min(*tolerated)).sum::<usize>() > 2 * tolerated

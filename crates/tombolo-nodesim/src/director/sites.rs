@@ -1,9 +1,10 @@
 //! A run with three sites that are far apart, with zonal databases and a strict one
 //! (`docs/reference/sites.md`).
 //!
-//! The run alternates between a calm phase and one fault. For example, the site `asia` is cut off
-//! for 40 s. The clients of `eu` and `us` must not wait meanwhile, the status must show the lag of
-//! `asia`, and after the heal the missed writes must cross to `asia` only once.
+//! The run alternates between a phase without faults and a phase with one fault. For example, the
+//! site `asia` is cut off for 40 s. The clients of `eu` and `us` must not wait meanwhile, the
+//! status must show the lag of `asia`, and after the heal the missed writes must cross to `asia`
+//! only once.
 
 use super::faults::{end, split};
 use super::health::serves;

@@ -388,7 +388,8 @@ impl World {
         dots.iter().map(|dot| self.clients.workload.key_in(&self.op(*dot).key)).collect()
     }
 
-    /// Tests if memory may be too scarce for `batch`, so that an eviction or a refusal is justified.
+    /// Tests if memory may be too scarce for `batch`, so that an eviction or a refusal is
+    /// justified.
     fn may_lack_memory(&self, batch: &ClientBatch, before: &StateBefore, model: &Content) -> bool {
         // A generous upper bound for the bytes of a record's key, or of a counter shard.
         const MAX_RECORD_BYTES: usize = 200;

@@ -138,8 +138,8 @@ impl World {
         Ok(())
     }
 
-    /// Tests if `process` still has the element that `element` wrote, or if something other than the
-    /// expiry of its key explains why not.
+    /// Tests if `process` still has the element that `element` wrote, or if something other than
+    /// the expiry of its key explains why not.
     fn has_survived(&self, process: usize, element: &Op) -> bool {
         let log = &self.oracle.logs[&self.database()];
         let subject = Subject::of(&element.key);
@@ -176,8 +176,8 @@ impl World {
 }
 
 /// Tests if `by` is a client's reset of a counter shard, and has seen all increments in the shard
-/// version `shard`. The reset need not have seen `shard` itself, which may only repeat the increments
-/// with another expiry.
+/// version `shard`. The reset need not have seen `shard` itself, which may only repeat the
+/// increments with another expiry.
 fn resets(by: &Op, shard: &Op) -> bool {
     let subject = Subject::of(&shard.key);
     let version = |value| CounterShard::parse(value).map(CounterShard::version);

@@ -442,8 +442,8 @@ impl Facts {
         })
     }
 
-    /// Returns what the rules require of a fact on `reader`. `has_all_records` is false if the reader may
-    /// lack reclaimed records of the key, such as its TTL record.
+    /// Returns what the rules require of a fact on `reader`. `has_all_records` is false if the
+    /// reader may lack reclaimed records of the key, such as its TTL record.
     pub(super) fn expectation(
         &self,
         reader: &ObserverView<'_>,

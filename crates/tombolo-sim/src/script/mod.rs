@@ -26,7 +26,7 @@
 //! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
 //! | `expected COUNT` | sets `expect` for nodes that start later |
 //! | `proxied` | lets a proxy accept the dials of starting nodes to sites that are cut off |
-//! | `separate-pieces` | moves the pieces of syncs from the lane `messages` to the lane `pieces` |
+//! | `separate-pieces` | queues the pieces of syncs in the class `pieces`, not `messages` |
 //! | `garbage-budget BYTES` | sets the garbage budget of nodes that start later |
 //! | `one-step BYTES` | sets the largest sync that later nodes apply atomically; default 0 |
 //! | `small-keys ENTRIES` | sets the size of the keys that later nodes sync in one step |
@@ -48,8 +48,8 @@
 //! | `close-end A B` | closes a link at the end of A only |
 //! | `cut A B`, `cut-one-way A B`, `heal A B` | cuts the network, or one direction; repairs it |
 //! | `reject A B` | cuts the network with a firewall that resets connections |
-//! | `delay A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
-//! | `stall A B MS` | blocks all lanes between A and B; each finds the other unresponsive |
+//! | `delay A B CLASS MS` | blocks a frame class (`messages`, `ops`, `control`) for a while |
+//! | `stall A B MS` | blocks all frames between A and B; each finds the other unresponsive |
 //! | `overflow A B` | drops the ops that A has queued for B, and queues no more |
 //! | `clock N MS` | sets the clock of N ahead, by no more than clocks may differ |
 //! | `wrong-clock N MS` | sets the clock of N further ahead, beyond what clocks may differ |
@@ -68,7 +68,7 @@
 //! | `low-memory N`, `over-limit N` | puts N near its memory limit, or far beyond |
 //! | `await-frozen N` | lets time pass until every node knows that the shards on N are frozen |
 //! | `tick N` | sends N a tick, and runs its garbage collection |
-//! | `deliver A B LANE COUNT` | delivers the next frames |
+//! | `deliver A B CLASS COUNT` | delivers the next frames |
 //! | `respond A B COUNT`, `finish N` | steps of a sync response; the last step of a sync |
 //! | `resume A B` | sends ops again after an overflow, although older messages are on their way |
 //! | `sync-until N M STAGE` | plays events until N's sync from M is at a stage; see `sync_stage` |

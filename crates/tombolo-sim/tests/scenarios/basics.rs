@@ -96,7 +96,7 @@ fn an_op_beyond_a_gap_is_acknowledged_once_the_prefix_is_there() {
          deliver 0 1 messages 1 # where the ops go on
          deliver 0 1 messages 1
          deliver 0 1 ops 1
-         expect 1 c three       # beyond the gap, and taken in
+         expect 1 c three       # beyond the gap, and applied
          expect 1 b -
          waiting 0
          drain
@@ -120,7 +120,7 @@ fn a_link_that_flaps_in_the_middle_of_a_sync_loses_nothing() {
          link 0 1
          deliver 0 1 messages 1 # configs
          deliver 1 0 messages 1
-         deliver 1 0 messages 2 # attachment, ask
+         deliver 1 0 messages 2 # attachment, sync request
          deliver 0 1 messages 2
          respond 0 1 3
          deliver 0 1 messages 2
@@ -273,7 +273,7 @@ fn while_the_end_of_a_sync_is_applied_a_deleted_value_that_comes_late_is_not_sho
          link 0 1
          deliver 0 1 messages 1 # configs
          deliver 1 0 messages 1
-         deliver 0 1 messages 2 # attachment, ask
+         deliver 0 1 messages 2 # attachment, sync request
          respond 1 0 8
          deliver 1 0 messages 8
          finish 0

@@ -308,7 +308,8 @@ fn restored_copies_that_ask_each_other_in_a_ring_open() {
 }
 
 /// Returns a story in which nodes 0 and 1 make `writes` while they are cut off. The others write
-/// nothing, and are in random sides. Then the links come back in a random order, on slow lanes.
+/// nothing, and are in random sides. Then the links come back in a random order, with delayed
+/// frames.
 fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str) -> String {
     let sides: Vec<_> = (0..nodes).map(|it| if it < 2 { it } else { rng.below(5) }).collect();
     let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));

@@ -56,7 +56,7 @@ fn where_all_links_keep_breaking_writers_wait_for_a_peer_that_has_caught_up() {
          wait 20
          heal 0 1
          link 0 1
-         wait 60                # with another peer, this one would be doubted for longer
+         wait 60                # with another peer, this one would count as flapping for longer
          delay 0 1 ops 50
          put 0 a v
          drain

@@ -105,7 +105,7 @@ fn a_watcher_sees_values_changed_by_an_alteration_even_during_a_pause() {
              start all
              link all
              wait 60
-             crash 2                # nothing is judged before it knows
+             crash 2                # no conflict is resolved before it has the values
              cut 0 1
              put 0 a 2
              wait 20

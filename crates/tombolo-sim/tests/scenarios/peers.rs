@@ -3,7 +3,7 @@
 
 use crate::scenario;
 
-/// A network loss of a few milliseconds left clusters split for days.
+/// A network loss of a few milliseconds left clusters partitioned for days.
 #[test]
 fn a_partition_of_a_moment_heals_by_itself() {
     scenario(

@@ -6,8 +6,8 @@ use crate::streams::{SPLIT, on_two_nodes};
 const ADD: &str = "XADD k0 2-1 v a ; XADD k0 3-1 v b ; XADD k0 4-1 v c ; XADD k0 5-1 v d";
 const READ: &str = "XREADGROUP GROUP g c COUNT 9 STREAMS k0 >";
 
-/// Plays `before` in a partition, breaks off the sync of `requester` with `source`, and plays `after`.
-/// Does so after one record, after two, and so on up to nine.
+/// Plays `before` in a partition, breaks off the sync of `requester` with `source`, and plays
+/// `after`. Does so after one record, after two, and so on up to nine.
 fn wherever_the_sync_breaks(before: &str, [requester, source]: [usize; 2], after: &str) {
     // The first five or six frames have no records, and each later one has one.
     for frames in 6..16 {
