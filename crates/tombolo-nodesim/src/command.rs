@@ -156,7 +156,7 @@ fn show(arguments: &Arguments, seed: u64, failure: &Failure) {
 #[derive(Default)]
 struct Totals {
     seeds: u64,
-    sums: Report,
+    report: Report,
     failed: BTreeMap<u64, Failure>,
 }
 
@@ -191,15 +191,15 @@ fn sweep(arguments: &Arguments) -> bool {
 impl Totals {
     fn add(&mut self, seed: u64, report: Report) {
         self.seeds += 1;
-        self.sums.seconds += report.seconds;
-        self.sums.requests += report.requests;
+        self.report.seconds += report.seconds;
+        self.report.requests += report.requests;
         // The sum does not depend on the order in which the seeds end.
-        self.sums.digest = self.sums.digest.wrapping_add(report.digest);
-        report.actions.iter().for_each(|(it, n)| *self.sums.actions.entry(*it).or_default() += n);
+        self.report.digest = self.report.digest.wrapping_add(report.digest);
+        report.actions.iter().for_each(|(it, n)| *self.report.actions.entry(*it).or_default() += n);
         report
             .situations
             .iter()
-            .for_each(|(it, n)| *self.sums.situations.entry(*it).or_default() += n);
+            .for_each(|(it, n)| *self.report.situations.entry(*it).or_default() += n);
         let Some(failure) = report.failure else { return };
         // A long run may be ended before its summary. `cargo xtask mutants` parses this line.
         let Failure { promise, text, .. } = &failure;
@@ -209,7 +209,7 @@ impl Totals {
 
     /// Prints the summary. Returns true if the run has passed.
     fn conclude(self, arguments: &Arguments) -> bool {
-        let Report { seconds, requests, digest, actions, situations, .. } = &self.sums;
+        let Report { seconds, requests, digest, actions, situations, .. } = &self.report;
         println!("{} seeds, {seconds} simulated seconds, {requests} requests", self.seeds);
         println!("digest of all bytes: {digest:016x}");
         let mut missing = counts("done", Action::ALL, actions);

@@ -260,8 +260,8 @@ impl World {
             for id in me.node.tables().ids() {
                 let mut text = format!("holds at {now:?}, {id:?}:");
                 me.with_table(id, |t| {
-                    let ahead = t.origins().pending_removals();
-                    text += &format!(" seen {:?} pending removals {ahead:?}", t.seen());
+                    let pending = t.origins().pending_removals();
+                    text += &format!(" seen {:?} pending removals {pending:?}", t.seen());
                     // The store's order is the same in every run of a seed, so the trace is
                     // reproducible.
                     t.store().each(&mut |key, entry| {

@@ -100,10 +100,10 @@ fn one_that_keeps_a_mark_for_each_conflict_grows_without_bound() {
         let marks = |sibling: &Sibling<'_>| text(sibling).matches('x').count();
         let oldest = siblings.iter().min_by_key(|sibling| sibling.written).map(met);
         let newest = siblings.iter().max_by_key(|sibling| sibling.written).map(met);
-        let most = siblings.iter().map(marks).max().unwrap_or(0);
-        let most = most + usize::from(oldest != newest);
+        let max_marks = siblings.iter().map(marks).max().unwrap_or(0);
+        let max_marks = max_marks + usize::from(oldest != newest);
         Resolution::Value(
-            format!("{}|{}", oldest.unwrap_or_default(), "x".repeat(most)).into_bytes(),
+            format!("{}|{}", oldest.unwrap_or_default(), "x".repeat(max_marks)).into_bytes(),
         )
     };
     assert_eq!(law_of(marks), Law::Bounded);
