@@ -1,4 +1,8 @@
 //! A cluster of three processes, linked over loopback TCP, with a populated table.
+//!
+//! Each node is a child process in the role `member`, and runs its own writers. A [`Load`] such as
+//! "64 writers on node 0" runs for a warm-up and then for a measured window. Its costs are those of
+//! all three processes. Afterwards the nodes must have equal tables, or the load fails.
 
 use crate::load::KEYS;
 use crate::role::{Child, Embedding, WriteKind};

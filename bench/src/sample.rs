@@ -1,4 +1,8 @@
 //! Samples: measured numbers with their metric, load and subject.
+//!
+//! For example, one [`Sample`] says that the subject "Tombolo" reached 500,000 operations per
+//! second under the load "64 writers on one node". Every round yields such a sample, and [`Spread`]
+//! reduces them to a median and a range.
 
 /// A metric. The report has its columns in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

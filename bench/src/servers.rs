@@ -1,4 +1,8 @@
-//! Servers that speak Redis's protocol: Tombolo's daemon and Redis itself.
+//! Starts and loads servers that speak the Redis protocol: Tombolo and Redis itself.
+//!
+//! A [`Server`] is a child process on a free port, with a temporary directory. For example, a case
+//! starts one of each kind, writes the same keys to both, and then runs [`benchmark`] on each in
+//! turn.
 
 use crate::load::{VALUE_BYTES, value};
 use anyhow::{Context, Result, bail, ensure};

@@ -1,4 +1,8 @@
 //! The cost of a write by cluster size.
+//!
+//! A node sends each write to every peer. So the writer's cost may grow with the number of peers,
+//! while a receiver's cost should not. Up to 17 nodes run as processes. One machine cannot run 100
+//! such nodes, so sizes up to 100 are also measured in one thread, with links in memory.
 
 use super::Case;
 use crate::pair::{Node, State, until};

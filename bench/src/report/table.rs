@@ -1,4 +1,8 @@
-//! The tables of the report.
+//! Formats the report as Markdown, and its summary for the terminal.
+//!
+//! The document has the facts about the machine, the targets with their results, and a table for
+//! each load. Such a table has a line for each subject and a column for each metric. A cell shows
+//! the median over all rounds, and the range if there were several.
 
 use super::Report;
 use super::number::text;

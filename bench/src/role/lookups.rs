@@ -1,4 +1,8 @@
 //! A child process that looks up keys, in tables of Tombolo and in the bare concurrent map.
+//!
+//! For each load, such as one reader beside one writer, the subjects take turns. Readers look up
+//! random existing keys for a fixed time, and the process reports the lookups per second of each
+//! subject.
 
 use crate::load::{Key, Rng, VALUE_BYTES, Value, key, value};
 use anyhow::{Result, ensure};

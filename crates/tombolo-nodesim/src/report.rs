@@ -1,4 +1,9 @@
 //! The promises that a run checks, the actions and situations that it counts, and its report.
+//!
+//! A [`Promise`] is an oracle: a run fails as soon as one is broken. An [`Action`] is something
+//! that the director does, such as a power cut. A [`Situation`] is a rare state that the run has
+//! reached, such as a node that is out of memory. Actions and situations are counted over all
+//! seeds, to show that the oracles were put to the test.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,4 +1,8 @@
 //! The command `cargo xtask simulate`: plays many seeds on all cores, or one seed with its trace.
+//!
+//! A sweep plays seeds without a trace, which is faster. If seed 17 fails, the command plays it
+//! again with a trace and prints the last lines. `--seed 17` prints the entire trace. A long sweep
+//! also fails if some kind of fault never occurred, because it has then tested too little.
 
 use crate::coverage::SITUATIONS;
 use crate::fault::FAULTS;

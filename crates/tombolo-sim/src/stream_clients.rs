@@ -1,4 +1,8 @@
 //! Generates random commands on streams.
+//!
+//! A client looks at the streams `k0` and `k1`, and draws a command that fits their content. For
+//! example, most ids that it names are those of existing entries. Each schedule enables only some
+//! kinds of command; [`KINDS`] explains why.
 
 use crate::model::{Command, Stream, StreamId, Streams};
 use crate::rng::Rng;

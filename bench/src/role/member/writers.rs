@@ -1,4 +1,8 @@
 //! Tasks that write, one write after the other.
+//!
+//! Each writer is a closed loop: it waits for one call to return before it makes the next. So 64
+//! writers keep 64 calls in flight. Writers start during the warm-up, but only calls that end in
+//! the measured window are counted.
 
 use crate::histogram::Histogram;
 use crate::load::{KEYS, Record, Rng};

@@ -271,7 +271,7 @@ impl AppendList {
         evidence
     }
 
-    /// Checks a reply that shows `value` at the position `position`.
+    /// Checks a reply that shows `value` at `position`.
     fn placed(&self, database: &Database, position: u64, value: u64, evidence: &Rc<Evidence>) {
         let known = &mut *self.known.borrow_mut();
         let (before, by) = known.values.entry(position).or_insert((value, Rc::clone(evidence)));

@@ -1,4 +1,8 @@
 //! Tests of each [`Law`] on pairs and triples of the values that the user gave.
+//!
+//! These tests call the conflict function directly, without a cluster. For example, with three
+//! concurrent values `a`, `b` and `c`, one node may resolve `a` and `b` first, and another node `b`
+//! and `c`. So the test of [`Law::Associative`] compares the results of both orders.
 
 use super::{Associativity, CheckSettings, CheckedResolver, Law, LawBroken, TestSibling};
 use tombolo_store::Resolution;

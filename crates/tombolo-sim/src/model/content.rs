@@ -1,7 +1,7 @@
 //! The content of a database in the model, and the few changes that all commands are made of.
 //!
 //! Every type is a list of elements here. For example, the hash `{a: 1}` is one element with the
-//! name `a` and the value `1`. Each change also records an `KeyEffect`, from which `facts.rs` works
+//! name `a` and the value `1`. Each change also records a `KeyEffect`, from which `facts.rs` works
 //! out the allowed results of a merge.
 
 use std::collections::BTreeMap;

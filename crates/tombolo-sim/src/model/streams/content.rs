@@ -1,4 +1,9 @@
 //! The content of streams, and the events that change it.
+//!
+//! The model keeps each stream in plain collections, so that it can be compared with a node's reply
+//! to `XINFO STREAM key FULL`. Each command also records a [`StreamEvent`], such as "group `g`
+//! delivers entry 5-1". The history of these events is what a node is checked against after a
+//! partition.
 
 use crate::model::reply::Reply;
 use std::collections::BTreeMap;
