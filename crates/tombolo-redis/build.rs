@@ -7,11 +7,13 @@ fn main() {
         let lua = lua_src::Build::new().build(lua_src::Lua51);
         println!("cargo::rerun-if-changed=include");
         println!("cargo::rustc-link-search=native={}", lua.lib_dir().display());
-        // The linker meets this crate before `mlua`, and cannot know yet which parts are needed.
+        // The linker sees this crate before `mlua`, so it does not know yet which of Lua's symbols
+        // are needed. `+whole-archive` keeps them all.
         println!("cargo::rustc-link-lib=static:+whole-archive={}", lua.libs()[0]);
         return;
     }
-    // `lua-src` takes options only from the environment, and only a new process gets one safely.
+    // `lua-src` takes compiler options only from `CFLAGS`. Changing the environment of a running
+    // process is unsafe, so this script runs itself again with the variable set.
     let flags = env::var("CFLAGS").unwrap_or_default();
     let status = Command::new(env::current_exe().expect("the build script has a path"))
         .arg("compile")

@@ -1,6 +1,11 @@
 //! Accepts the connections of clients, with or without TLS. The Redis server and HTTP both use it.
 //!
 //! TLS and plain clients share one port, and [`Socket::open`] tells them apart by their first byte.
+//! For example, on a node with a certificate, a plain `redis-cli` on the same machine is served.
+//! One on another machine gets an error in plain text, which says that TLS is needed.
+//!
+//! The file also has two helpers for the loops that accept connections. [`AcceptBacklog`] estimates
+//! how long a connection has waited, and [`AcceptFailures`] backs off after an error.
 
 use std::future::poll_fn;
 use std::io;

@@ -234,7 +234,7 @@ impl Selector {
             return self.is_unrestricted();
         }
         let fits = |allowed: &Vec<u8>| {
-            // No table has a number as its name, so a number is always a database.
+            // A table's name cannot be a number, so a number always means a database number.
             let number = std::str::from_utf8(allowed).ok().and_then(|text| text.parse().ok());
             match number {
                 Some(number) => database(number) == name,
@@ -301,7 +301,7 @@ impl Selector {
         };
         let commands = self.describe_commands().into_bytes();
         let parts = [self.describe_keys(), channels, self.describe_databases(), commands];
-        // A part ends with a space if it has no pattern.
+        // Trim the parts, because a part without any pattern ends with a space.
         let parts: Vec<Vec<u8>> = parts.iter().map(|part| part.trim_ascii_end().to_vec()).collect();
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(&b' ')
     }
@@ -571,7 +571,7 @@ fn parse_target(allows: bool, text: &str, table: &CommandTable) -> Result<Target
     if known {
         return Ok(Target::Command(name));
     }
-    // As in Redis, only a rule that allows can name a first argument.
+    // As in Redis, only a `+` rule may name a first argument, as in `+select|0`.
     let Some((command, argument)) = text.rsplit_once('|').filter(|_| allows) else {
         return Err(RuleError::Unknown);
     };

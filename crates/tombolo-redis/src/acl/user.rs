@@ -490,7 +490,8 @@ mod tests {
         fn a_user_is_read_as_it_was_written(rules in vec(select(RULES), 0..20)) {
             let mut user = User::default();
             for rule in rules {
-                // Some rules contradict those before, and are refused.
+                // Ignore the error: some of the random rules contradict earlier ones, and are
+                // refused.
                 let _ = user.apply_all(&[rule.as_bytes()], &TABLE);
             }
             prop_assert_eq!(User::parse(&user.describe(), &TABLE), user);

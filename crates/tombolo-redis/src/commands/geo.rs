@@ -187,7 +187,7 @@ fn spread(bits: u64) -> u64 {
     (0..32).fold(0, |all, index| all | (bits >> index & 1) << (2 * index))
 }
 
-/// Takes every other bit, from the lowest on.
+/// Collects the bits at the even positions. This is the inverse of [`spread`].
 fn gather(bits: u64) -> u64 {
     (0..32).fold(0, |all, index| all | (bits >> (2 * index) & 1) << index)
 }

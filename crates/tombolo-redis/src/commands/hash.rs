@@ -246,7 +246,7 @@ fn hincrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
 fn hrandfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let request = RandomOptions::parse(args, Some("withvalues"))?;
     let fields = txn.members(args.at(1), Hash)?;
-    // RESP3 has an array for each pair, and RESP2 one for all.
+    // RESP3 has one nested array for each pair. RESP2 has one flat array for all pairs.
     let nested = reply.protocol == Protocol::Resp3;
     reply_random(txn, &fields, &request, reply, |entry, reply| {
         if request.with_values && nested {

@@ -370,7 +370,7 @@ fn zrank(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End)
     let members = txn.members(args.at(1), SortedSet)?;
     let found = members.rank(args.at(2)).zip(members.get(args.at(2)));
     let Some((rank, member)) = found else {
-        // As in Redis, the null is of the type that the reply would have.
+        // As in Redis, the reply is a null array with `WITHSCORE`, and a null string without it.
         if with_score {
             reply.null_array()
         } else {
@@ -542,7 +542,8 @@ impl ScoreBound {
             [b'(', rest @ ..] => (rest, false),
             _ => (text, true),
         };
-        // Redis reads a bound with C's `strtod`, which skips spaces and reads no text as 0.
+        // Redis parses a bound with C's `strtod`, which skips leading spaces, and parses an empty
+        // text as 0.
         let score = if text.is_empty() { Some(0.0) } else { parse_float(text.trim_ascii_start()) };
         let score = score.ok_or_else(|| Failure::other("ERR min or max is not a float"))?;
         Ok(ScoreBound { score, is_inclusive })

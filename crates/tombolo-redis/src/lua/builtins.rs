@@ -1,7 +1,25 @@
 //! The small libraries that Redis gives to scripts: `math.random`, `bit`, `struct` and `cmsgpack`.
 //!
-//! Redis has them in C. They are written in Rust here, so that they are memory-safe, and so that
-//! their loops can check the script's limits. They aim at the same results as the originals.
+//! Existing scripts depend on these libraries. For example, a job queue passes its options as
+//! MessagePack, and its script calls `cmsgpack.unpack(ARGV[1])`. Redis implements the libraries in
+//! C, where hostile sizes and offsets have caused several vulnerabilities, such as CVE-2018-11218.
+//! They are written in Rust here, and aim at the same results and error texts as the originals.
+//!
+//! | Lua | purpose | entry point |
+//! |---|---|---|
+//! | `math.random` | random numbers, seeded for each script | [`Random::install`] |
+//! | `bit` | operations on 32 bits | [`bit_library`] |
+//! | `struct` | binary records, as in `struct.pack('>I2', 258)` | [`struct_library`] |
+//! | `cmsgpack` | MessagePack | [`msgpack_library`] |
+//!
+//! The engine calls each entry point once, when it creates a Lua state.
+//!
+//! Lua checks a script's time limit only while Lua code runs, and its memory limit does not cover
+//! the buffers of Rust. But one call can do much work: a small table that refers to one large
+//! string many times packs to gigabytes.
+//!
+//! Invariant: the loops of `struct` and `cmsgpack` check the script's limits in each step, through
+//! the functions of the module `limit`. A function that is added here must do the same.
 
 use std::cell::Cell;
 use std::convert::identity;
@@ -121,7 +139,7 @@ fn bits_of(lua: &Lua, name: &str, numbers: &[Value], index: usize) -> mlua::Resu
     Ok((number.round_ties_even() % 4_294_967_296.0) as i64 as u32)
 }
 
-/// Formats the lowest hexadecimal digits of a number. A negative count asks for upper case.
+/// Formats the lowest hexadecimal digits of a number. A negative count selects upper case.
 fn hexadecimal(bits: u32, digits: i32) -> String {
     let text = if digits < 0 { format!("{bits:08X}") } else { format!("{bits:08x}") };
     text[8 - digits.unsigned_abs().min(8) as usize..].to_owned()
@@ -131,7 +149,7 @@ fn hexadecimal(bits: u32, digits: i32) -> String {
 
 /// Greatest size of an integer in bytes.
 const MAX_INTEGER_BYTES: usize = 32;
-/// Alignment that `!` asks for without a number.
+/// The alignment that the option `!` selects if no number follows it.
 const DEFAULT_ALIGNMENT: usize = 8;
 
 /// Item of a format.

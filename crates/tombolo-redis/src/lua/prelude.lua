@@ -32,7 +32,7 @@ local function plain(failure)
   return is_reply and { err = text } or text
 end
 
--- Returns the text of an error reply. None if the error is something else.
+-- Returns the text of an error reply, or nil for any other error.
 local function reply_text(failure)
   return type(failure) == 'table' and type(failure.err) == 'string' and failure.err
 end
@@ -54,7 +54,8 @@ end
 
 function xpcall(run, handle)
   return pass(xpcall_raw(run, function(failure)
-    -- Lua calls the handler from within the hook that has ended the script, where no hook runs.
+    -- If the script was stopped, do not call its handler. Lua would call the handler from inside
+    -- the hook that has stopped the script, and no limit is checked while a hook runs.
     if host.is_stopped() then
       return failure
     end
@@ -108,14 +109,14 @@ function string.rep(text, count)
   return text == '' and '' or rep(text, count)
 end
 
--- Lua's library trusts ranges of indices. It computes their length in a C `int`, whose overflow ends
--- the process in `unpack`, and it walks them without checking the time. The length of a table is no
--- bound: some thirty well-placed keys make it a billion.
+-- Lua's library does not validate ranges of indices. It computes their length in a C `int`, whose
+-- overflow crashes the process in `unpack`, and it walks them without checking the time. The length
+-- of a table is no upper bound: about thirty well-chosen keys make `#t` a billion.
 local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove, tonumber
 
 local function check_range(first, last, problem)
   first, last = tonumber(first), tonumber(last)
-  -- The library refuses what is no number. NaN fails the comparisons.
+  -- Lua's library itself refuses arguments that are not numbers. NaN fails the comparisons below.
   if first and last then
     if not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
       error(problem, 3)
@@ -138,9 +139,9 @@ end
 
 local get_meta, get_raw, whole = getmetatable, rawget, math.modf
 
--- Moving one element can rehash the entire table. So Lua's library may move only a few. More are
--- moved here, where the time limit is checked: each index from `first` to `last` gets the element
--- at index + `step`.
+-- Moving one element can rehash the entire table, so Lua's library is only allowed to move a few.
+-- Longer moves are done by this function, in which the time limit is checked. Each index from
+-- `first` to `last` gets the element at index + `step`.
 local function move(list, first, last, step)
   check_range(math.min(first, last), math.max(first, last), 'too many elements to move')
   if get_meta(list) == nil then
@@ -154,7 +155,8 @@ local function move(list, first, last, step)
   end
 end
 
--- Returns a position as a whole number, unless it is near the end of the list.
+-- Returns `position` as an integer if an insert or a removal there needs `move`. Returns false or
+-- nil if the position is near the end of the list, so that Lua's library can do the work.
 local function far(list, position)
   position = type(list) == 'table' and tonumber(position)
   return position and not (#list - position <= 64 and position < 2^31) and (whole(position))
@@ -189,7 +191,8 @@ function table.foreachi(list, visit)
   return foreachi(list, watched(visit))
 end
 
--- The collector serves all scripts of a thread, so none may tune it, or see the garbage of others.
+-- All scripts of a thread share the garbage collector. So no script may change its settings, or see
+-- the garbage of other scripts.
 local tunings = { stop = 0, restart = 0, setpause = 200, setstepmul = 200 }
 
 function collectgarbage(option)
@@ -251,7 +254,7 @@ function redis.log(level, ...)
   elseif not (level > -1 and level < 4) then
     error({ err = 'ERR Invalid log level.' })
   end
-  -- As in Redis, what is neither a text nor a number is left out.
+  -- As in Redis, arguments that are neither strings nor numbers are left out.
   local given, words = { ... }, {}
   for at = 1, select('#', ...) do
     local kind = type(given[at])
@@ -267,7 +270,8 @@ function redis.setresp(version)
   host.set_protocol(version)
 end
 
--- All effects of a script are replicated together, so there is nothing to choose.
+-- Redis has this function to choose how a script is replicated. Tombolo always replicates the
+-- effects.
 function redis.replicate_commands()
   return true
 end
@@ -299,7 +303,7 @@ local function readonly(content)
   return set_meta(view, meta), meta
 end
 
--- Scripts that ask for the metatable of a view get an empty one.
+-- `getmetatable` returns this empty table for a read-only view, instead of the real metatable.
 protected.meta = readonly({})
 
 function setmetatable(of, meta)
@@ -313,7 +317,8 @@ function pairs(of)
   if type(of) ~= 'table' then
     error("bad argument #1 to 'pairs' (table expected, got " .. type(of) .. ')', 2)
   end
-  -- The content of a view must not get into the hands of the script.
+  -- Do not return the content of a read-only view as the iterator's state, because the script could
+  -- then change the content.
   local content = protected[of]
   return content and function(_, key)
     return next(content, key)
@@ -362,7 +367,7 @@ globals._G = environment
 globals.server = globals.redis
 getmetatable('').__metatable = protected.meta
 
--- A forgotten `local` is an error, as in Redis.
+-- As in Redis, using an undeclared global variable is an error, which catches a forgotten `local`.
 local strict = {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
@@ -467,7 +472,8 @@ local function run_function(library, name, keys, arguments, stays)
     functions = result
   end
   globals.KEYS, globals.ARGV = nil, nil
-  -- A call that is ended midway may leave the library's variables half changed, and then run again.
+  -- Remove the library from the cache during the call. A call that is stopped midway may leave the
+  -- library's variables half changed, so the next attempt must load the library again.
   loaded[library] = nil
   local succeeded, result = xpcall_raw(function()
     return functions[name:lower()].callback(keys, arguments)

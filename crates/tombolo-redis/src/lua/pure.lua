@@ -50,7 +50,7 @@ function pairs(of)
   end
   sort(keys, is_before)
   return function()
-    -- A loop may remove keys that it has not reached.
+    -- Skip the keys that the loop's body has removed in the meantime.
     repeat
       at = at + 1
     until keys[at] == nil or of[keys[at]] ~= nil

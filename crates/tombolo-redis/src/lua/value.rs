@@ -246,7 +246,7 @@ mod tests {
     use crate::lua::builtins as msgpack;
     use mlua::Function;
 
-    /// Converts `input` with ever more memory. Checks that Lua never exceeds its limit.
+    /// Converts `input` under a growing memory limit, and checks that Lua never exceeds the limit.
     fn check_limit_holds(input: &[u8], convert: impl Fn(&Lua, &[u8]) -> mlua::Result<Value>) {
         let mut outcomes = Vec::new();
         for growth in (2..=2 * MAX_GROWTH + 8).step_by(6) {

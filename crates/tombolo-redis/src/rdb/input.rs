@@ -176,7 +176,7 @@ impl<R: Read> Input<'_, R> {
         let packed_size = self.length()?;
         let size = self.length()?;
         let packed = self.bytes(packed_size)?;
-        // A string can expand almost a hundredfold.
+        // Check the announced size first, because a string can expand almost a hundredfold.
         if size > self.max_string_len {
             return Err(ReadError::TooLarge { at: self.position, size });
         }

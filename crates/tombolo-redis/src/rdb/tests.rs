@@ -147,7 +147,7 @@ fn ziplists_of_older_versions_are_read() {
     let pairs = vec![field("2", "-128", None), field("70000", "abc", None)];
     let Ok(Content::Hash(fields)) = decode(&with_footer(&body)) else { panic!("no hash") };
     assert_eq!(fields[..2], pairs);
-    // Make the list a sorted set, which then has text where a score must be.
+    // Change the form from list to sorted set. The value then has text where a score must be.
     body[0] = 12;
     assert_eq!(decode(&with_footer(&body)), Err("ERR Bad data format".into()));
 }

@@ -1,4 +1,9 @@
-//! Bags as tables of sets: their index agrees with their records, and reads do not walk a key.
+//! Bags, which Redis clients see as tables of sets.
+//!
+//! A bag stores one record for each key, member and owner, and keeps an index so that commands such
+//! as `SCARD` need not walk these records. The tests check that the work of a read does not grow
+//! with the bag. They also apply random changes to a bag and to a simple [`Model`], and compare all
+//! reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -251,7 +256,7 @@ enum Step {
 
 const LEASES: usize = 3;
 
-/// More members than one step of the index takes.
+/// A number of members that the index needs several steps to process.
 const MANY: usize = 300;
 
 /// Returns a plain key, one with a zero byte, and one that looks like a record of a collection.
@@ -439,7 +444,8 @@ proptest! {
         let mut model = Model { copies: BTreeMap::new(), leases, keeps_copies };
         for (step, is_checked) in &steps {
             model.take_step(&mut database, step);
-            // Without a read, the next writes meet an index that has work left.
+            // If the step is not checked, no read completes the index, so the next writes find it
+            // incomplete.
             if *is_checked {
                 database.transact(|at| model.check(at));
             }

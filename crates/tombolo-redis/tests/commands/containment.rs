@@ -1,5 +1,8 @@
-//! Lua is contained. A test that is named after an advisory of Redis or Valkey tries the fault that
-//! the advisory describes. `docs/reference/security.md` lists them.
+//! No script can escape the Lua sandbox, exceed its limits, or affect a later script.
+//!
+//! A test that is named after a security advisory of Redis or Valkey, such as
+//! `cve_2015_4335_bytecode`, tries the attack that the advisory describes.
+//! `docs/reference/security.md` lists the advisories.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -15,7 +18,7 @@ fn eval_in(protocol: Protocol, script: &str) -> String {
     Database::new().execute(&header, &format!("eval {} 0", quote(script.as_bytes())))
 }
 
-/// Runs a script in the Lua state of this thread, which is that of the earlier scripts.
+/// Runs a script in this thread's Lua state, which the earlier scripts have used too.
 fn eval(script: &str) -> String {
     eval_in(Protocol::Resp2, script)
 }
@@ -217,7 +220,7 @@ fn cve_2024_46981_no_finalizer_and_no_tuning_of_the_collector() {
                   collectgarbage('setstepmul', 1) collectgarbage() return ran";
     assert_eq!(eval(script), ":0 ");
     assert_eq!(eval("return collectgarbage('setstepmul', 5)"), ":200 ");
-    // The server's own objects must not lend their metatables either.
+    // The objects that the server provides must not reveal their metatables either.
     assert_eq!(eval("return type(getmetatable(cjson.null)) == 'table' and 1 or 0"), ":0 ");
 }
 
@@ -272,7 +275,8 @@ fn cve_2025_67733_no_text_forges_a_reply() {
         "return {big_number = '1\\r\\n+b'}",
         "return redis.pcall('a\\r\\n+b')",
     ] {
-        // A line end is shown as one space, and its two bytes as two.
+        // `show` turns a real line end into one space. A sanitised `\r\n` becomes two spaces, so
+        // every `+b` must follow two spaces.
         let reply = eval_in(Protocol::Resp3, script);
         assert_eq!(
             reply.matches(" +b").count(),

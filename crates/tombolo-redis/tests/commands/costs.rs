@@ -1,5 +1,8 @@
-//! The work of a command does not grow with a key, unless it does in Redis. Work is counted, in
-//! allocated bytes and in visited records.
+//! The work of a command does not grow with the size of its key, unless it does so in Redis.
+//!
+//! For example, `HGET` must cost about the same on a hash of 1,200 fields as on one of 20,000. The
+//! test runs each line of `costs.txt` on both sizes. It counts allocated bytes and visited records
+//! instead of measuring time, so a busy machine cannot make it fail.
 
 #![allow(unsafe_code, reason = "an allocator counts the bytes")]
 
@@ -14,8 +17,8 @@ use tombolo_store::visited_records;
 
 use crate::support::{Database, TABLE, spec_of};
 
-/// Numbers of members of the large keys. Both are beyond the small encodings, and a copy of the
-/// second is beyond what [`Work::is_about`] allows.
+/// The two sizes of the large keys, in elements. Both exceed Redis's small encodings. Copying a key
+/// of the second size takes more work than [`Work::is_about`] allows.
 pub const SIZES: [usize; 2] = [1_200, 20_000];
 
 thread_local! {
@@ -54,7 +57,8 @@ impl Work {
         Work { bytes: ALLOCATED.get() - before.bytes, visits: visited_records() - before.visits }
     }
 
-    /// Allows for a higher tree, and for a page or a part of a map that happens to be built anew.
+    /// Returns true if this work is about the same as `smaller`. The margin allows for a deeper
+    /// tree, and for a page or a part of a map that happens to be rebuilt.
     pub fn is_about(self, smaller: Work) -> bool {
         self.bytes <= 2 * smaller.bytes + 65_536 && self.visits <= 2 * smaller.visits + 64
     }
@@ -93,7 +97,7 @@ pub fn filled(size: usize) -> Database {
     database
 }
 
-/// Checks each line of the table, as `run` executes it.
+/// Checks that no line of `costs.txt` takes more work on the larger keys, when `run` executes it.
 fn is_flat(run: fn(&mut Database, &str) -> String) {
     let mut databases = SIZES.map(filled);
     let mut measure = |line: &str| {
@@ -107,7 +111,7 @@ fn is_flat(run: fn(&mut Database, &str) -> String) {
     let all = flat_lines().map(|line| (line, measure(line)));
     let growing: Vec<_> = all.filter(|(_, [small, large])| !large.is_about(*small)).collect();
     assert!(growing.is_empty(), "{growing:#?}");
-    // Both counts do notice work that grows.
+    // Check the test itself: each of the two counts must detect a command whose work does grow.
     for line in ["get bigstring", "lpos biglist nothing"] {
         let [small, large] = measure(line);
         assert!(!large.is_about(small) || !cfg!(debug_assertions), "{line}");

@@ -172,7 +172,8 @@ proptest! {
             prop_assert_eq!(database.stored_keys(), 0);
         }
         prop_assert_eq!(staged.direct_writes, 0);
-        // A shrunk case may have too few writes for a majority to mean anything.
+        // Most transactions must really have been direct. Skip this check if a shrunk case has too
+        // few writes.
         let Database { writes, direct_writes, .. } = direct;
         prop_assert!(writes < 20 || 2 * direct_writes > writes, "{} of {}", direct_writes, writes);
     }

@@ -1,4 +1,7 @@
-//! A command gives the same result alone, in a pipeline, in EXEC and in a script.
+//! A command gives the same result alone, in a pipeline, in `EXEC` and in a script.
+//!
+//! Each of these takes another path through the executor. The tests run each paragraph of
+//! `corpus.txt` on all paths, and compare the replies and the resulting tables.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +53,8 @@ fn in_scripts(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Ve
 
 type Way = fn(&mut Database, Protocol, &[&str]) -> Vec<String>;
 
-/// Runs each paragraph with every choice of its first commands alone, and the others in `way`.
+/// Checks that `way` gives the same results as single commands. For each paragraph and each cut,
+/// the commands before the cut run alone, and the rest run in `way`.
 fn gives_the_same(way: Way, protocol: Protocol, show: fn(Vec<String>) -> String) {
     for lines in paragraphs() {
         let lines: Vec<&str> = lines.into_iter().map(plain).collect();
@@ -114,7 +118,8 @@ const UNPREDICTABLE: [&str; 8] = [
     "memory|usage",
 ];
 
-/// A sequence of commands from two paragraphs and the last but one, which has those on any key.
+/// Returns random sequences of commands from two paragraphs of the corpus, and from its last
+/// paragraph but one, which has the commands on keys of any type.
 fn mixed() -> impl Strategy<Value = Vec<String>> {
     let all: Vec<Vec<&str>> = paragraphs().collect();
     let generic = all[all.len() - 2].clone();
@@ -131,7 +136,7 @@ fn mixed() -> impl Strategy<Value = Vec<String>> {
     })
 }
 
-/// Gives a command other keys: the first, and one for all others.
+/// Replaces the keys of a command: its first key with `keys[0]`, and all others with `keys[1]`.
 pub fn with_keys((line, keys): (&str, [&str; 2])) -> String {
     let command = command(line);
     let mut words: Vec<String> = command.args().from(0).map(quote).collect();

@@ -1,11 +1,11 @@
-//! A command that builds on a key's value keeps the expiry.
+//! A command that changes a part of a value, such as `APPEND` or `HSET`, keeps the key's expiry.
 
 use std::collections::BTreeSet;
 
 use crate::equality::with_keys;
 use crate::support::{Database, paragraphs, plain, spec_of};
 
-/// The commands that replace a whole value or its expiry, as they do in Redis.
+/// The commands that replace an entire value or its expiry, as they do in Redis.
 const REPLACING: &str = "bitop getex getset mset persist restore set sinterstore sunionstore \
     zinterstore zrangestore zunionstore";
 

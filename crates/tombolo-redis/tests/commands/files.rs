@@ -1,11 +1,15 @@
-//! Data files of Redis, Valkey and KeyDB: intact, damaged and hostile.
+//! Reading and writing the data files (RDB) of Redis, Valkey and KeyDB: intact, damaged and
+//! hostile.
+//!
+//! The tests build files byte by byte. For example, one test truncates a valid file at every
+//! position, and flips every bit of it. The reader must refuse each result, without a panic.
 
 use crc::{CRC_64_REDIS, Crc};
 use tombolo_redis::rdb::{self, Entry, Item, ReadError, Reader, StreamId, StreamItem};
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// Returns a file with the right end.
+/// Builds a file from its header and parts, and appends the end opcode and the checksum.
 fn file(header: &str, parts: &[&[u8]]) -> Vec<u8> {
     let checked = [header.as_bytes(), &parts.concat(), &[0xff]].concat();
     let checksum = CHECKSUM.checksum(&checked).to_le_bytes();
@@ -204,7 +208,8 @@ fn every_cut_and_every_changed_bit_is_refused() {
         for bit in 0..8 {
             let mut damaged = whole.clone();
             damaged[at] ^= 1 << bit;
-            // A version before 5 has no checksum. The caller finds bytes behind the end then.
+            // A flipped bit may turn the version into one before 5, which has no checksum. The
+            // reader then stops early, and its caller finds bytes after the end.
             let is_old = Reader::open(&damaged[..]).is_ok_and(|file| file.version() < 5);
             assert!(is_old || read(&damaged).is_err(), "byte {at}, bit {bit}");
         }

@@ -1,4 +1,5 @@
-//! The meter of work, which every command is under.
+//! The meter that limits the work of every command: a command that exceeds its allowance must fail,
+//! and change nothing.
 
 use tombolo_data::{Allowance, Meter};
 use tombolo_redis::{CallHeader, protocol::Failure};
@@ -13,7 +14,8 @@ fn limit(database: &mut Database, allowance: Allowance) -> Meter {
     meter
 }
 
-/// A halted command has read too little. That must show neither in a reply nor in a write.
+/// Once the meter halts, a command's reads are incomplete. That must show neither in a reply nor in
+/// a write.
 #[test]
 fn a_command_that_is_halted_anywhere_fails_and_changes_nothing() {
     let [mut halted, mut free] = [600; 2].map(filled);
@@ -41,7 +43,8 @@ fn a_command_that_is_halted_anywhere_fails_and_changes_nothing() {
 fn work_out_of_proportion_is_refused_and_large_honest_work_is_not() {
     let mut database = filled(6_000);
     let mut run = |line: String| {
-        // Without the fixed second of a long command, only the proportion counts.
+        // Leave out the fixed second that a long run normally gets, so that only the proportional
+        // allowance counts.
         limit(&mut database, Allowance::Proportional(10_000));
         database.run(&line)
     };

@@ -1,4 +1,9 @@
-//! Users of a table whose time has an offset give and see only the cluster time.
+//! A table's clock can have an offset from the cluster time, but clients must never see that
+//! offset.
+//!
+//! For example, `PEXPIREAT k T` must expire the key at the cluster time T, and `PEXPIRETIME k` must
+//! reply T, whatever the offset is. The tests check every command that takes or returns an absolute
+//! time, with several offsets.
 
 use std::time::{Duration, UNIX_EPOCH};
 

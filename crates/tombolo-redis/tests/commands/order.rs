@@ -2,8 +2,8 @@
 
 use crate::support::{Database, strings};
 
-/// Checks the strings in the reply to the last command: alone, and with any first commands alone
-/// and the others in EXEC.
+/// Checks the strings in the reply to the last of `commands`. The check is repeated for each cut,
+/// with the commands before the cut run alone, and the rest in one `EXEC`.
 fn gives(commands: &str, expected: &str) {
     let lines: Vec<&str> = commands.split("; ").collect();
     for cut in 0..lines.len() {

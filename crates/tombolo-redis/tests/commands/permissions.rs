@@ -6,7 +6,7 @@ use tombolo_redis::acl::{Request, User};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, spec_of};
 
-/// Commands whose numbers tell only of existence, of sizes, or of what they have changed.
+/// The commands whose numeric replies reveal only existence, sizes, or how much they have changed.
 const COUNTS: &str = "append dbsize del exists expire expireat geoadd hdel hexists hexpire \
     hexpireat hlen hpersist hpexpire hpexpireat hset hsetex hsetnx hstrlen linsert llen lpush \
     lpushx lrem memory|usage msetex msetnx object|refcount persist pexpire pexpireat pfadd rpush \
@@ -14,7 +14,7 @@ const COUNTS: &str = "append dbsize del exists expire expireat geoadd hdel hexis
     xgroup|createconsumer xgroup|delconsumer xgroup|destroy xlen xnack xtrim zadd zcard zrem \
     zremrangebylex zremrangebyrank zremrangebyscore";
 
-/// Commands whose texts are names of keys or of types, a new id, or not from the table.
+/// The commands whose text replies are names of keys or types, a new id, or not data of the table.
 const NAMES: &str = "echo keys object|encoding randomkey scan time type xadd";
 
 #[test]

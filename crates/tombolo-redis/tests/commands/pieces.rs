@@ -4,7 +4,7 @@ use tombolo_redis::rdb::{self, Item, Piece, Splitter, StreamId, StreamItem};
 
 use crate::support::{Database, quote};
 
-/// So many items take three pieces.
+/// A number of items that takes three pieces.
 const MEMBERS: u64 = 17_000;
 
 fn split(key: &[u8], items: &[Item<'_>]) -> Vec<Piece> {

@@ -28,7 +28,8 @@ fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
     }
     let is_marked = |name: &str| TABLE.named(name.as_bytes()).unwrap().has(REMOVES);
     only_shrinks.retain(|name, shrinks| *shrinks && !is_marked(name));
-    // These write records, although the result is smaller in the corpus.
+    // These commands make the data smaller in the corpus, but they write records, so they are not
+    // marked as removals.
     let others = "hpersist hpexpireat sinterstore smove xautoclaim xgroup|setid zdiffstore";
     assert_eq!(only_shrinks.into_keys().collect::<Vec<_>>().join(" "), others);
 }

@@ -1,4 +1,4 @@
-//! RESTORE of dumps that are damaged, or stand for more than the memory holds.
+//! `RESTORE` of dumps that are damaged, or that expand to more than the free memory.
 
 use crc::{CRC_64_REDIS, Crc};
 use tombolo_redis::protocol::Failure;

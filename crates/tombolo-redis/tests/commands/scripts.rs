@@ -1,4 +1,7 @@
-//! Scripts in the executor: their sources, databases, permissions and side effects.
+//! Scripts in the executor: their sources, databases, permissions, limits and side effects.
+//!
+//! For example, a script that publishes a message, writes a key and then fails must leave neither
+//! the write nor the message. `containment.rs` has the tests of the sandbox.
 
 use std::time::Duration;
 
@@ -150,7 +153,8 @@ fn a_script_is_ended_by_its_limits() {
     assert_eq!(database.execute(&header, &huge), format!("-{} ", Failure::ReplyTooLarge(1_000)));
 }
 
-/// Lua as it comes hashes every 32nd byte of these jobs, and compares each with all the others.
+/// Unpatched Lua hashes only every 32nd byte of these strings. They would all collide, and each
+/// would be compared with all the others.
 #[test]
 fn long_strings_that_differ_in_few_bytes_do_not_collide() {
     let header = CallHeader { time_limit: Some(Duration::from_secs(4)), ..CallHeader::default() };

@@ -1,4 +1,8 @@
-//! A table on the shipped store, with a clock that only the test moves.
+//! A real table without a node around it, with a clock that only the test advances.
+//!
+//! [`Database::run`] executes one command, and returns its reply as text, with a space for each
+//! line end. For example, `database.run("get k")` returns `"$1 v "`. Other methods run commands as
+//! a pipeline or in `EXEC`, as the leader would.
 
 use std::{collections::BTreeMap, convert::Infallible, sync::LazyLock};
 
@@ -83,7 +87,7 @@ pub struct Database {
     pub meter: Option<Meter>,
     /// Number of transactions that have written.
     pub writes: usize,
-    /// Number of those that were direct until their commit.
+    /// Number of those transactions that stayed direct until their commit.
     pub direct_writes: usize,
     /// True if commands run in staged transactions only.
     pub always_stages: bool,
@@ -124,14 +128,14 @@ impl Database {
         self.table.set_owners(Some(is_up.then_some(ME).into_iter().collect()));
     }
 
-    /// Does one step of the table's housekeeping. Returns true if its round has more to do.
+    /// Runs one step of garbage collection. Returns true if the current pass has more to do.
     pub fn upkeep_step(&mut self) -> bool {
         self.table.gc(self.now, self.now, SweepScope::All)
     }
 
     /// Lets 100 seconds pass, removes the expired strings, and stops counting expired collections.
     pub fn notice_expiries(&mut self) {
-        // One round of the sweep visits only a part of the records.
+        // One pass of the sweep visits only a part of the records.
         for _ in 0..100 {
             self.now = self.now.plus(1_000);
             while self.upkeep_step() {}
@@ -140,7 +144,8 @@ impl Database {
         while self.writer(&mut NoPeers).notify_expiries(&mut after) {}
     }
 
-    /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.
+    /// Sets the table's clock to be `millis` ahead of the cluster time. The table's own time stays
+    /// the same, so the cluster time changes.
     pub fn set_clock_offset(&mut self, millis: i64) {
         self.keyspace
             .set_rules(TableRules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
@@ -192,7 +197,8 @@ impl Database {
         result
     }
 
-    /// Executes a command alone, and returns its reply. Checks that it keeps to its route.
+    /// Executes a command alone, and returns its reply. Checks that a command whose route is `Read`
+    /// writes nothing.
     pub fn execute(&mut self, header: &CallHeader<'_>, line: &str) -> String {
         let command = command(line);
         let args = command.args();

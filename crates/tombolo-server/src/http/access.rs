@@ -300,7 +300,8 @@ fn is_foreign(headers: &HeaderMap) -> bool {
 /// The permissions that a route needs.
 #[derive(Clone, Copy)]
 pub(super) enum RouteAccess {
-    /// None, for probes and scrapers. Such a route must not show a record.
+    /// No permissions, so that health probes and Prometheus need no login. Such a route must not
+    /// show a record.
     Nothing,
     /// Any authenticated user.
     Login,
@@ -463,7 +464,8 @@ impl Caller {
         }
     }
 
-    /// Returns the classes of requests that the user may make. The dashboard offers only these.
+    /// Returns the kinds of requests that the user may make, such as `read` and `operate`. The
+    /// dashboard offers only these.
     pub(super) fn classes(&self) -> Vec<String> {
         let may = |command: &str| {
             TABLE.named(command.as_bytes()).is_some_and(|spec| self.user.may_run(spec))

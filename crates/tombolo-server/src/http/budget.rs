@@ -84,7 +84,7 @@ impl BudgetState {
     /// Reports the total to the account.
     fn update_account(&mut self) {
         self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
-        // If the budget refuses, it has already closed the connection.
+        // Ignore the error: if the budget is exceeded, the node has already closed this connection.
         let _ = self.account.set_usage(self.total);
     }
 }
@@ -113,7 +113,8 @@ impl MemoryShare {
         let escapes = |byte: &u8| match byte {
             ..b' ' => 5,
             b'"' | b'\\' => 1,
-            // The replacement character has three bytes.
+            // A byte above 127 may be invalid UTF-8. It is then shown as U+FFFD, which takes two
+            // more bytes.
             0x80.. => 2,
             _ => 0,
         };

@@ -146,7 +146,8 @@ async fn accept_with_slot(
         // would look idle, and could be closed.
         tokio::task::yield_now().await;
         if idle.end_longest() {
-            // The slot is free once the task of that connection has run.
+            // Yield again, because the slot is freed only when the task of the closed connection
+            // has run.
             tokio::task::yield_now().await;
         }
     }
@@ -372,7 +373,7 @@ mod tests {
         let mut buffer = [0; 1024];
         let length = send_request(address, "/").await.read(&mut buffer).await.unwrap();
         assert!(buffer[..length].ends_with(b"at once"));
-        // Half of the time after which it would have been closed anyway.
+        // Wait only half of the head timeout, so that a close proves an eviction and not a timeout.
         let closed =
             timeout(REGULAR_LIMITS.head_timeout / 2, idle_clients[0].read(&mut buffer)).await;
         assert!(matches!(closed, Ok(Ok(0) | Err(_))), "{closed:?}");

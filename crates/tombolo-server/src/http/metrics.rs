@@ -207,7 +207,8 @@ fn commands(text: &mut MetricsText, statistics: &Statistics) {
     for (command, stats) in statistics.used() {
         text.sample(name, &[("command", &command)], stats.nanos.load(Relaxed) as f64 / 1e9);
     }
-    // One histogram for all commands: one for each would make thousands of series.
+    // All commands share one histogram, because a histogram per command would make thousands of
+    // series.
     let (durations, nanos) = statistics.durations();
     let finite = durations.cumulated().map(|(limit, calls)| (limit as f64 / 1e9, calls));
     let mut buckets: Vec<(f64, u64)> = finite.collect();
@@ -326,8 +327,9 @@ fn tables(text: &mut MetricsText, tables: &[TableStatus]) {
         |t| t.tombstones as u64,
     );
     family("tombolo_table_expired_total", "Records that have expired.", |t| t.expired);
-    // Reduced to 53 bits, which a double holds exactly, so that an alert can compare the nodes:
-    // `max by (table) != min by (table)`. As a label, every write would start a new series.
+    // The fingerprint is reduced to 53 bits, which a double represents exactly. An alert can then
+    // compare the nodes: `max by (table) != min by (table)`. If the fingerprint were a label
+    // instead, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
     family("tombolo_table_fingerprint", help, |t| t.fingerprint & MAX_EXACT_INTEGER);
     family("tombolo_table_writable", "1 if the table accepts writes, else 0.", |t| {
@@ -475,7 +477,8 @@ fn strict(text: &mut MetricsText, group: &StrictStatus) {
     }
     let name = "tombolo_strict_lag_entries";
     text.family(name, "Number of Raft log entries by which a node is behind the leader.");
-    // A node that lost its disk is listed twice for a while, but is up only once.
+    // A node that has lost its disk is listed twice for a while, under its old and its new Raft
+    // member id. Only one of the two entries is up.
     for node in group.nodes.iter().filter(|node| node.up) {
         if let Some(lag) = node.lag {
             text.sample(name, &[("node", &node.name)], lag);
@@ -656,7 +659,7 @@ impl Sampler {
             commands: counters.commands.load(Relaxed),
             reads: counters.hits.load(Relaxed) + counters.misses.load(Relaxed),
             errors: server.statistics().errors().values().sum(),
-            // The percentile of no calls is 0.
+            // Without any call, the histogram reports the percentile 0.
             p99_micros: recent.map(|recent| recent.percentile(0.99)).filter(|it| *it > 0.0),
         })
     }

@@ -1,7 +1,24 @@
-//! The handlers with which an operator manages tables, nodes, conflicts and leases.
+//! The HTTP handlers with which an operator manages tables, nodes, conflicts and leases.
 //!
-//! Most have an equivalent `TOMBOLO` subcommand, and share its implementation in [`crate::admin`]
-//! or [`crate::leases`]. They only convert parameters and results.
+//! Most of these operations also exist as `TOMBOLO` subcommands, and must behave the same in both
+//! protocols. So their logic is in [`crate::admin`], [`crate::leases`] and [`table_creation`], and
+//! a handler only converts parameters and results.
+//!
+//! For example, `POST /api/v1/tables/drop` with `{"name": "rooms"}` reaches [`drop_table`]. Before
+//! the handler runs, the middleware has checked that the user may run `TOMBOLO DROP`, and
+//! [`Authorized`] that the user may use the table `rooms`. The handler calls [`admin::drop`], and
+//! its `?` turns an [`AdminFailure`] into a status code with a JSON error.
+//!
+//! A handler must do three things itself, because they depend on the content of the request:
+//!
+//! - Check the permissions on a key, as [`resolve`] does with [`Caller::locate`], and leave out the
+//!   keys that the user may not read.
+//! - Reserve memory before it builds a response whose size depends on the data, as
+//!   [`list_conflicts`] does.
+//! - Move a walk over an entire table to a blocking thread, as [`digest`] does.
+//!
+//! Unlike their Redis equivalents, the handlers that resolve conflicts and revoke leases do not
+//! wait for the acknowledgements of other nodes ([`Ack::Local`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -261,8 +278,8 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
         return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = admin::synced_table(caller.node(), &query.table)?;
-    // Each digest walks an entire table. The semaphore admits one at a time, and the walk runs on a
-    // blocking thread, because this thread also serves all clients.
+    // Each digest walks an entire table. The semaphore admits one digest at a time, and the walk
+    // runs on a blocking thread, because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
     let walked = task::spawn_blocking(move || {
         let mut share = caller.budget.share(0);

@@ -45,7 +45,7 @@ const RECORDS_PER_STEP: usize = 16;
 const MAX_PREVIEW_BYTES: usize = 1_000;
 /// Maximum number of bytes shown of one value. Larger values need the Redis protocol.
 const MAX_VALUE_BYTES: usize = 1 << 20;
-/// Prefix that marks a cursor as belonging to the scan of collections.
+/// The prefix of a cursor in the second phase of a search, which scans the collections.
 const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
@@ -340,7 +340,7 @@ pub(super) async fn collection_page(
     Ok(share.work(|| response::ok(&page)))
 }
 
-/// Returns the page that begins at the rank `cursor`, or `None` if that is no number.
+/// Returns the page that begins at the rank `cursor`, or `None` if `cursor` is not a number.
 fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
     let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
     let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
@@ -362,7 +362,7 @@ fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
     Some(CollectionPage { columns, rows, members: length(members), next })
 }
 
-/// Returns the page that begins at the id `cursor`, or `None` if that is no id.
+/// Returns the page that begins at the entry id `cursor`, or `None` if `cursor` is not an id.
 fn of_stream(stream: &Stream, cursor: Option<&str>) -> Option<CollectionPage> {
     let (ms, seq) = cursor.unwrap_or("0-0").split_once('-')?;
     let first = StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? };
@@ -416,7 +416,7 @@ pub(super) async fn delete(Authorized(caller, query): Authorized<DeleteQuery>) -
     written(&table, receipt)
 }
 
-/// Changes a key, through the leader unless the table is `eventual`.
+/// Writes a key. The write goes through the leader, unless the table is `eventual`.
 async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Receipt>, ApiError> {
     let done = table.write(&[AtomicOp::new(key, edit)], Ack::Local, ADMIN_TIMEOUT).await;
     Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)

@@ -305,7 +305,7 @@ pub(super) struct TableConfigQuery {
     pub(super) owner_down: Option<String>,
     pub(super) merge: Option<String>,
     pub(super) ttl_ms: Option<u64>,
-    /// Removed in 0.4.0. It is parsed only to tell users so.
+    /// An option that was removed in 0.4.0. It is parsed only so that the error can say so.
     pub(super) fragments: Option<serde::de::IgnoredAny>,
     pub(super) consistency: Option<String>,
     pub(super) max_memory: Option<u64>,

@@ -1,7 +1,9 @@
 //! The options of the HTTP interface, and the state that all its handlers share.
 //!
-//! Most of that state limits how many expensive requests, such as backups and searches, run at
-//! once.
+//! HTTP runs inside a node that also serves applications, so expensive requests must not pile up.
+//! Most of [`ApiState`] therefore limits how many of them run at once. There are two kinds of
+//! limit. A long request, such as a backup, is refused when its [`ConcurrencyLimit`] is reached. A
+//! short one, such as a search, waits for a permit of its semaphore.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -97,7 +99,7 @@ impl ApiState {
     }
 }
 
-/// A limit of the requests of one kind that run at the same time.
+/// Limits how many requests of one kind, such as backups, run at the same time.
 pub(super) struct ConcurrencyLimit {
     free: Arc<Semaphore>,
     refusal: String,

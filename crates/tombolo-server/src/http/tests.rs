@@ -25,12 +25,12 @@ macro_rules! build {
     (@value $field:ident $value:expr) => { $value };
 }
 
-/// The time `millis` milliseconds after the Unix epoch.
+/// Returns the time `millis` milliseconds after the Unix epoch.
 fn at(millis: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(millis)
 }
 
-/// A node `n1` that is linked to `n2`, with one complete table.
+/// Returns the status of a node `n1` that is linked to `n2`, with one complete table.
 fn status() -> Status {
     build!(Status {
         name: "n1".into(),

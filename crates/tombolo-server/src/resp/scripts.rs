@@ -163,7 +163,8 @@ thread_local! {
         const { RefCell::new([[0; SHA1_DIGITS]; RECENT_SLOTS]) };
 }
 
-/// Returns the index in [`RECENT_NAMES`] for a script. Its length tells most scripts apart.
+/// Returns the index in [`RECENT_NAMES`] for a script. The index is computed from the script's
+/// length and its middle byte, which is far cheaper than a hash.
 fn slot_of(text: &[u8]) -> usize {
     let middle = text.get(text.len() / 2).copied().unwrap_or(0);
     (text.len() + 31 * usize::from(middle)) % RECENT_SLOTS

@@ -1,4 +1,11 @@
 //! The options of the Redis server, and the Redis options that it accepts without effect.
+//!
+//! The caller of [`run`](super::run) fills in [`Settings`]. They belong to one node, so for example
+//! nodes A and B can have different values of `ack`. Some apply only when something is created,
+//! such as `consistency` and `tables`; `config_drift` warns if the cluster overrides them.
+//!
+//! [`IgnoredSettings`] exists for tools that set an option such as `hash-max-listpack-entries`, and
+//! fail unless they can read the value back.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

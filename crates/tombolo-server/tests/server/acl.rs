@@ -1,4 +1,8 @@
-//! Users and their ACL permissions, on one node and across nodes.
+//! Users and their ACL permissions: on one node, across nodes and partitions, and over HTTP.
+//!
+//! Users are replicated records, so a change on one node must apply on all, and a merge must never
+//! restore revoked access. For example, a user that one side of a partition deletes stays deleted
+//! after the heal. `acl_beside_redis.rs` compares the rules themselves with those of Redis.
 
 use std::{
     fs,
@@ -57,7 +61,7 @@ fn requirepass_is_the_password_of_the_default_user_on_every_node() {
         &["requirepass", "separate CONFIG SET command"],
     );
     client.ask("config set requirepass word", "+OK|");
-    // As in Redis, connections that were let in stay.
+    // As in Redis, connections that were already accepted stay authenticated.
     client.ask("ping", "+PONG|");
     for server in &servers {
         let mut late = server.connect();
@@ -85,7 +89,7 @@ fn a_user_does_what_its_rules_allow() {
     app.refused("publish other x", &["NOPERM", "access a channel"]);
     let all_keys = "access all keys, which 'tombolo|range' requires";
     app.refused("tombolo range - +", &["NOPERM", all_keys]);
-    // A change of the rules counts at once, also for open connections.
+    // A change of the rules applies at once, also to open connections.
     admin.ask("acl setuser app +acl|whoami resetkeys", "+OK|");
     app.ask("acl whoami", "$3|app|");
     app.ask("get app:a", keys);
@@ -216,7 +220,7 @@ fn three_nodes_have_the_same_users() {
     whole(&servers);
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on >secret ~* +get", "+OK|");
-    // The reply comes when the other nodes have the user.
+    // The reply to `ACL SETUSER` comes only once the other nodes have the user.
     let mut apps = servers.each_ref().map(|server| server.connect_as("app", "secret"));
     for app in &mut apps {
         app.ask("get a", "$-1|");
@@ -259,7 +263,7 @@ fn a_conflict_of_users_concerns_only_those_who_may_do_everything() {
         client.call("hello 3");
         client.call("tombolo conflicts table tombolo:users")["conflicts"].clone()
     };
-    // Only the node that merged the two has an entry.
+    // Only the node that has resolved the conflict has an entry in its conflict log, so try both.
     let mut at = 0;
     until("it is noted", || {
         at = 1 - at;
@@ -327,9 +331,10 @@ fn a_client_gets_in_once_no_password_is_needed() {
     client.ask("get a", "$-1|");
 }
 
-/// Connects from this machine's address in its network, so that it counts as another machine.
+/// Connects from this machine's address on the local network, so that the server treats the client
+/// as one on another machine.
 fn connect_from_outside(server: &Server) -> Client {
-    // Nothing is sent. The system only chooses the address that it would send from.
+    // Connecting a UDP socket sends nothing. It only makes the system choose a source address.
     let probe = UdpSocket::bind("0.0.0.0:0").unwrap();
     probe.connect("198.51.100.1:9").expect("this test needs a network interface with a route");
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -383,7 +388,7 @@ fn http_has_the_same_users() {
     admin.ask("acl setuser reader on >secret ~app:* +@read", "+OK|");
     admin.ask("set app:a 1", "+OK|");
     admin.ask("set other 1", "+OK|");
-    // reader:secret
+    // The credentials are `reader:secret` in base64.
     let reader = "Authorization: Basic cmVhZGVyOnNlY3JldA==\r\n";
     let get = |path: &str| {
         let (code, body) = request(server.http, "GET", path, reader, "");
@@ -402,7 +407,7 @@ fn http_has_the_same_users() {
     let set = r#"{"table": "default", "key": "app:a", "value": "2"}"#;
     let answer = request(server.http, "POST", "/api/v1/records/set", reader, set);
     refused((answer.0, serde_json::from_str(&answer.1).unwrap()));
-    // reader:wrong
+    // The credentials are `reader:wrong` in base64.
     let wrong = "Authorization: Basic cmVhZGVyOndyb25n\r\n";
     assert_eq!(request(server.http, "GET", "/api/v1/status", wrong, "").0, 401);
     assert_eq!(request(server.http, "GET", "/login", "", "").0, 401);

@@ -1,5 +1,9 @@
-//! Random changes of users, and commands of one of them, whose replies must be those of a real
-//! Redis. `beside_redis.rs` says when Redis has to be there.
+//! Compares the ACL of Tombolo with that of a real Redis.
+//!
+//! Both servers get the same random sequence of commands. An administrator changes a user, as in
+//! `ACL SETUSER u -get`, and that user runs commands. All replies must be equal, apart from known
+//! differences in wording. Further tests compare the categories of each command, and the
+//! permissions that it needs on its keys. `beside_redis.rs` says when the tests are skipped.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -185,11 +189,12 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         match part.as_str() {
-            // Redis derives the text of its command rules from the commands that remain. DRYRUN
-            // shows whether both allow the same.
+            // Skip the text of the command rules, because Redis rewrites it from the commands that
+            // remain allowed. `ACL DRYRUN` checks instead that both servers allow the same
+            // commands.
             "commands" => drop(parts.next()),
             "age-seconds" | "client-info" | "id" | "version" => drop(parts.next()),
-            // Redis 7.0 lacks these, so the lengths of the lists differ too.
+            // Redis 7.0 lacks these fields, so the lengths of the lists differ too.
             "entry-id" | "timestamp-created" | "timestamp-last-updated" => drop(parts.next()),
             "sanitize-payload" => {}
             "flags" => drop(parts.next()),
@@ -209,7 +214,7 @@ fn call(client: &mut Client, step: &Step) -> Vec<String> {
     shown
 }
 
-/// Returns what a refusal is about. Redis has changed the wording in version 7.2.
+/// Returns the subject of a refusal without its wording, which Redis has changed in version 7.2.
 fn refused(text: &str) -> &str {
     match text.split_once("o permissions to ") {
         Some((_, "access one of the keys used as arguments")) => "access a key",
@@ -219,7 +224,8 @@ fn refused(text: &str) -> &str {
     }
 }
 
-/// Cuts the rule that an error quotes where its password begins. Redis repeats the password.
+/// Truncates the rule that an error quotes at its password. Redis quotes the password, and Tombolo
+/// does not.
 fn without_password(mut error: String) -> String {
     if let (Some(start), Some(end)) = (error.find(['<', '>']), error.rfind('\''))
         && start < end
@@ -258,7 +264,8 @@ fn users_have_the_permissions_that_redis_gives_them() {
         }
         Ok(())
     });
-    // The message has the shortest list of commands that still differs.
+    // Proptest has shrunk the failure, so the message has the shortest list of commands that
+    // differs.
     difference.unwrap_or_else(|difference| panic!("{difference}"));
 }
 
@@ -285,7 +292,7 @@ fn every_command_is_in_the_categories_of_redis() {
         let expected = &words(&mut model, &command) & &known;
         assert_eq!(&words(&mut node, &command) & &known, expected, "{category}");
     }
-    // Rules may name every command of Redis.
+    // A rule may name any command of Redis, even one that Tombolo lacks.
     for command in words(&mut model, "command list") {
         node.ask(&format!("acl setuser u +{command}"), "+OK|");
     }
@@ -341,7 +348,8 @@ fn every_command_needs_the_permissions_on_keys_that_redis_requires() {
                 if name == "pfmerge" && !words.contains(' ') {
                     continue;
                 }
-                // It finds no keys if their number is none. Such a command fails in any case.
+                // Redis finds no keys if `numkeys` is not a number. Such a command fails in any
+                // case.
                 let count = words.split(' ').nth(1).map(str::parse::<usize>);
                 if ["zunionstore", "zinterstore", "zdiffstore"].contains(&&*name)
                     && count.is_some_and(|count| count.is_err())

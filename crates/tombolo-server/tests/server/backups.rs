@@ -1,4 +1,8 @@
 //! Backups and restores of tables with leases, node-owned records, Lua functions and a default TTL.
+//!
+//! These features keep state outside of the plain keys, which a restore can lose or wrongly bring
+//! back. For example, a table with the policy `lua(union)` needs the text of that function, and the
+//! members of a presence table must not return after their leases have ended.
 
 use crate::deciding::{UNION, load};
 use crate::support::fleet::Fleet;
@@ -90,7 +94,7 @@ fn a_restore_gives_its_text_to_a_table_that_was_declared_before_any_library_was_
     admin.ask("tombolo create t policy lua(union)", "+OK|");
     let file = backup(&source, Some("t"));
     let fleet = Fleet::new("n1 n2");
-    // A configuration file creates the table in this way.
+    // The setting `tables` creates the table like this, without a digest in its policy.
     let unbound = TableConfig { policy: Policy::Lua("union".into()), ..status(&source).config };
     block_on(fleet["n1"].node.raw_table_with("t", unbound.clone())).unwrap();
     for (dry_run, declaration) in [(true, unbound), (false, status(&source).config)] {
@@ -143,7 +147,8 @@ fn a_restore_names_a_lua_text_that_the_backup_lacks() {
     load(&mut admin, UNION);
     admin.ask("tombolo create t policy lua(union)", "+OK|");
     connect_to_t(&source).ask("set k saved", "+OK|");
-    // Release 0.3.0 saved a single table without its text.
+    // Imitate release 0.3.0, whose backup of a single table lacked the text of the table's
+    // function.
     delete_text(&source);
     let file = backup(&source, Some("t"));
     let (target, _) = server();
@@ -245,7 +250,7 @@ fn a_restore_leaves_presence_as_it_is() {
         fleet.stop("n2");
         fleet.start("n2");
         fleet.until_healthy();
-        // Three records are left, beside the grant and the term of the live lease.
+        // Five records remain: three with data, and the grant and the term of the live lease.
         until("the others are freed", || fleet.servers().all(|it| status(it).records == 5));
         let keys = ["of-ended-lease", "has-left", "has-changed", "has-come", "of-ended-node"];
         let values = |client: &mut Client| keys.map(|key| client.call(&format!("{read} {key}")));
@@ -334,7 +339,7 @@ fn a_restore_keeps_each_expiry_under_a_default_ttl() {
         run(&mut client, &format!("{write} older v"));
         run(&mut client, "del default own");
 
-        // n2 follows, so in an ordered table the leader makes the writes of the restore.
+        // n2 is a follower, so in an `ordered` table the leader executes the writes of the restore.
         let report = restore(&fleet["n2"], &file, RestoreOptions::default());
         assert_eq!((report.changed, report.added), (1, 2), "{settings}");
         assert_eq!(expiries(&mut client), saved, "{settings}");

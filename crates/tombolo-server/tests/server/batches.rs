@@ -111,7 +111,8 @@ fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
     let server = Server::start(Settings::default());
     let [mut writer, mut reader] = [(); 2].map(|()| server.connect());
     writer.ask("sadd here coin", ":1|");
-    // Many keys between the first and the last give a commit the time to come in between.
+    // Many keys between the first and the last make it likely that a commit happens during the
+    // read.
     let between = "none ".repeat(500);
     std::thread::scope(|scope| {
         let writes = scope.spawn(move || {

@@ -1,7 +1,12 @@
-//! Random commands to three nodes and to a real Redis, whose replies must be the same.
+//! Compares the replies of three nodes with those of a real Redis, for random commands.
 //!
-//! `./test` installs `redis-server`. If TOMBOLO_TEST_PYTHON or TOMBOLO_TEST_CLIENTS=1 is set, as
-//! `./test` does, it has to be there. Otherwise the test is skipped with a message.
+//! Each test has a list of templates, such as `incrbyfloat float FLOAT`, whose words in capitals
+//! are replaced with random values. Each command goes to one of the nodes and to Redis. If the
+//! replies differ, proptest shrinks the sequence to a short one.
+//!
+//! `./test` installs `redis-server`, and sets `TOMBOLO_TEST_PYTHON` or `TOMBOLO_TEST_CLIENTS=1`.
+//! With either variable a missing Redis is a failure. Otherwise the tests are skipped with a
+//! message.
 
 use std::fmt;
 
@@ -43,7 +48,7 @@ const STRINGS: &[&str] = &[
     "decr KEY",
     "incrby KEY NUMBER",
     "decrby KEY NUMBER",
-    // Redis adds with more digits, which shows in large numbers.
+    // Use a separate key: Redis adds floats with more precision, which shows in large numbers.
     "incrbyfloat float FLOAT",
     "set float abc",
     "del float",
@@ -87,7 +92,7 @@ const STRINGS: &[&str] = &[
     "nonsense KEY VALUE",
 ];
 
-/// A connection has one transaction, so that all commands go to one node.
+/// A transaction belongs to one connection, so all these commands go to one node.
 const TRANSACTIONS: &[&str] = &[
     "multi",
     "multi",
@@ -207,7 +212,8 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
                 "OPTION" => OPTIONS,
                 "SCORE" => SCORES,
                 "RANK" => RANKS,
-                // Redis 7.0 overlooks a rank that is no number, unless the key has a string.
+                // Leave out the rank that is not a number. Redis 7.0 notices it only if the key is
+                // a string.
                 "PLACE" => &RANKS[..RANKS.len() - 1],
                 "COUNT" => COUNTS,
                 "BOUND" => BOUNDS,
@@ -223,7 +229,7 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
     })
 }
 
-/// Commands whose replies Redis gives in an order of its own.
+/// The commands whose replies have no defined order.
 const UNORDERED: &[&str] =
     &["keys", "smembers", "sunion", "sinter", "sdiff", "spop", "srandmember", "sscan"];
 
@@ -241,7 +247,7 @@ fn receive(client: &mut Client, step: &Step) -> Vec<String> {
     parts
 }
 
-/// Compares three nodes with a Redis, if that is wanted.
+/// Compares three nodes with a Redis. Does nothing if the tests with Redis are skipped.
 fn compare_all(commands: &'static [&str]) {
     if !is_wanted() {
         eprintln!("SKIPPED: neither TOMBOLO_TEST_PYTHON nor TOMBOLO_TEST_CLIENTS=1 is set");
@@ -351,7 +357,7 @@ fn a_dump_goes_to_redis_and_comes_back() {
     let server = Server::start(Settings::default());
     let mut there = redis.connect();
     let mut here = server.connect();
-    // Redis compresses the long ones.
+    // Redis compresses long values in its dumps.
     let long = [VALUES.concat().repeat(9), "ab".repeat(40_000)];
     for value in VALUES.iter().copied().chain(long.iter().map(String::as_str)) {
         carry(value, &mut there, &mut here);
@@ -468,6 +474,7 @@ fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str], case
         }
         Ok(())
     });
-    // The message has the shortest list of commands that still differs.
+    // Proptest has shrunk the failure, so the message has the shortest list of commands that
+    // differs.
     difference.unwrap_or_else(|difference| panic!("{difference}"));
 }

@@ -1,4 +1,6 @@
-//! The requests of the dashboard: its files, the live status, records and changes.
+//! The HTTP requests that the dashboard makes: for its files, the live status, searches of records,
+//! and the stream of changes. `dashboard.rs` in the tests of `tombolo-cli` uses the page in a
+//! browser.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};

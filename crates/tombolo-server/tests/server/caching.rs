@@ -1,11 +1,15 @@
-//! `CLIENT TRACKING`: clients get an invalidation when a key changes that they have cached.
+//! `CLIENT TRACKING`: a client gets an invalidation when a key that it has cached changes.
+//!
+//! For example, a client of node n1 reads `a`, and another client then sets `a` through n2. The
+//! first client must get exactly one invalidation. The later tests check the order of invalidations
+//! and replies, on which it depends whether a cache can keep a stale value.
 
 use crate::support::{Client, Server, pair, until};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-/// A client of RESP3 that has a cache.
+/// Connects a RESP3 client, and turns tracking on with these options.
 fn tracking(server: &Server, options: &str) -> Client {
     let mut client = server.connect();
     client.call("hello 3");
@@ -153,7 +157,7 @@ fn all_keys_of_one_write_are_invalidated_in_one_message_for_each_prefix() {
     client.ask("client tracking off", "+OK|");
     // The server does not distinguish the client's earlier reads from this one.
     client.ask("client tracking on bcast noloop prefix k: prefix l:", "+OK|");
-    // A hash changes by one record for each field.
+    // Each field of a hash is a record, but the client gets only one invalidation for the key.
     other.ask("hset k:h a 1 b 2", ":2|");
     client.expect(stale("k:h"));
     client.ask("hset k:h a 3 b 4", ":0|");
@@ -173,7 +177,7 @@ fn a_client_is_notified_of_keys_that_are_forgotten_to_free_memory() {
     let info = String::from_utf8(other.bulk()).unwrap();
     assert!(info.contains("tracking_total_keys:3\r\ntracking_total_items:3\r\n"), "{info}");
     other.ask("config set tracking-table-max-keys 2", "+OK|");
-    // Any of the three may be forgotten.
+    // The server may stop tracking any of the three keys.
     client.expect(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\n");
     other.ask("config get tracking-table-max-keys", "*2|$23|tracking-table-max-keys|$1|2|");
     other.refused("config set tracking-table-max-keys 0", &["between 1 and 1000000"]);
@@ -208,7 +212,7 @@ fn a_client_learns_that_its_redirect_target_is_gone() {
     let id = told.call("client id");
     let mut client = tracking(&server, &format!("redirect {id}"));
     client.ask("get a", "_|");
-    // This end of the connection stays open.
+    // The client does not close its end of the connection, so only the server's side is gone.
     told.ask("quit", "+OK|");
     server.connect().ask("set a 1", "+OK|");
     client.expect(format!(">2\r\n$21\r\ntracking-redir-broken\r\n:{id}\r\n"));
@@ -367,7 +371,7 @@ fn only_a_script_that_reads_makes_its_client_a_reader() {
     client.ask("eval 'redis.call([[set]], KEYS[1], 1)' 1 k", "_|");
     other.ask("set k 2", "+OK|");
     client.ask("ping", "+PONG|");
-    // The value that the script returns is stale by its own write.
+    // The script deletes the key that it has read, so the value in its reply is already stale.
     let script =
         "local old = redis.call([[get]], KEYS[1]); redis.call([[del]], KEYS[1]); return old";
     client.ask(&format!("eval '{script}' 1 k"), &format!("$1|2|{}", stale("k")));

@@ -1,5 +1,9 @@
-//! Strict tables and their numbers, as they are created and dropped during partitions and across
-//! restarts.
+//! Strict tables and their database numbers, as they are created and dropped during partitions and
+//! across restarts.
+//!
+//! Suppose that database 7 is the strict table `locks`. A node that is cut off, or has lost its
+//! disk, may not know that. It must then refuse `SELECT 7`, because serving the default table `db7`
+//! instead would let two clients take the same lock.
 
 use std::io::BufRead;
 use std::time::Duration;
@@ -22,7 +26,7 @@ fn has_outage(fleet: &Fleet, name: &str) -> bool {
     fleet[name].node.raw_table("locks").unwrap().outage().is_some()
 }
 
-/// Three voters, with a lock in the strict database 7.
+/// Starts three voters, and takes a lock in the strict database 7.
 fn locked() -> Fleet {
     let fleet = Fleet::new("n1 n2 n3");
     fleet["n1"].connect().ask(LOCKS, "+OK|");
@@ -118,7 +122,8 @@ fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
 #[apply(simulated)]
 fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_number() {
     let mut fleet = locked();
-    // A restore of an older backup has the same effect.
+    // Create a table that only has the default name of the number 7, as restoring an older backup
+    // would.
     fleet["n1"].connect().ask("tombolo create db7 consistency ordered", "+OK|");
     fleet["n1"].connect().ask("select 2\r\nset k v", "+OK|+OK|");
     fleet.stop("n2 n3");
@@ -127,7 +132,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     fleet.start("n3");
     fleet.database("n3", 2).refused("select 7", &["TRYAGAIN"]);
     assert!(has_table(&fleet, "n3", "db7"));
-    // Nor does a node that meets only this one.
+    // A new node that reaches only n3 must not serve `db7` either.
     fleet.stop("n1");
     fleet.start("n4");
     fleet.database("n4", 2).refused("select 7", &["TRYAGAIN"]);

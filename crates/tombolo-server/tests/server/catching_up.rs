@@ -4,7 +4,7 @@ use crate::support::{Server, cut, heal, pair, until, web, whole};
 use std::collections::BTreeSet;
 use tombolo_world::{apply, simulated};
 
-/// Returns the places in which `server` says that it is catching up.
+/// Returns the interfaces in which `server` reports that it is catching up.
 fn places(server: &Server) -> BTreeSet<&'static str> {
     let metrics = web::request(server.http, "GET", "/metrics", "", "").1;
     let (code, ready) = web::get(server.http, "/ready?caught-up");

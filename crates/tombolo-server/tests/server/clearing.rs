@@ -18,7 +18,7 @@ fn table(server: &Server) -> RawTable {
     server.node.raw_table("default").unwrap()
 }
 
-/// Number of the writes that the nodes have made to the database.
+/// Returns the number of writes that all nodes together have made to the database.
 fn writes(servers: &[Server]) -> u64 {
     let tables = servers.iter().flat_map(|server| server.node.status().tables);
     tables.filter(|table| table.name == "default").map(|table| table.writes).sum()

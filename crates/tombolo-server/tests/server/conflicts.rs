@@ -1,4 +1,8 @@
-//! Conflicts and merges over the Redis protocol, on two nodes with a network partition.
+//! Conflicts and merges, as an operator handles them over the Redis protocol.
+//!
+//! Each test cuts two nodes apart, writes on both sides, and heals the partition. It then uses the
+//! `TOMBOLO` subcommands, for example to resolve a conflict, undo a resolution or approve a blocked
+//! merge, and checks that both nodes end with the same data.
 
 use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
@@ -6,7 +10,8 @@ use tombolo_node::Ack;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-/// Two nodes with a table `t` and a connection to each that has selected it and speaks RESP3.
+/// Starts two nodes with a table `t`. Returns them with one RESP3 client each, which has selected
+/// `t`.
 pub fn declared(words: &str) -> ([Server; 2], [Client; 2]) {
     let servers = pair();
     let clients = servers.each_ref().map(|server| {
@@ -115,7 +120,8 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     clients[1].refused("tombolo undo nonsense", &["nonsense", "there is no entry"]);
     clients[1].ask("tombolo receipt", "$-1|");
     until("n2 noted it, too", || clients[1].call(&format!("tombolo undo {id}")) == "OK");
-    // The write was to another table than the selected one, and is this connection's latest.
+    // The connection's latest write went to another table than the selected one. `TOMBOLO RECEIPT`
+    // must still find that write.
     let receipt = clients[1].call("tombolo receipt");
     assert_eq!(receipt[0].as_str().unwrap().len(), 16, "{receipt}");
     clients[1].ask("tombolo waitfor stable 10000", "*1|$2|n1|");

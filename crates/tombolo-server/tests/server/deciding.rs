@@ -1,4 +1,10 @@
-//! Conflicts that a Redis client resolves: by a Lua conflict function, or after an event.
+//! Conflicts that the code of a Redis client resolves.
+//!
+//! A client has two ways. It can load a Lua conflict function, which each node then calls by
+//! itself. Or it can run a worker that subscribes to conflict events, and sends `TOMBOLO RESOLVE`.
+//!
+//! The result of a function is written only once every node has the siblings. Several tests keep
+//! one node down, and check that readers already see the result in the meantime.
 
 use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
@@ -10,7 +16,8 @@ use tombolo_node::{Ack, WriteError};
 use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
-/// Joins the letters of all values. Fails at a `!`, and deletes at a `-`.
+/// A conflict function that joins the letters of all values. It fails if a value has a `!`, and
+/// deletes the key if a value has a `-`.
 pub const UNION: &str = "local all, seen, letters = table.concat(values), {}, '' \
     if all:find('!') then error('bad letter') end \
     if all:find('-', 1, true) then return redis.status_reply('DELETE') end \
@@ -178,7 +185,8 @@ fn a_worker_lists_only_the_conflicts_of_its_keys() {
     clients[0].ask("acl setuser worker on >pw ~cart:* +@all -@admin db=t", "+OK|");
     cut(&servers);
     for (client, value) in clients.iter_mut().zip(["one", "two"]) {
-        // These keys sort before those of the worker, and are more than one listing has.
+        // These keys sort before those of the worker, and there are more of them than fit into one
+        // listing.
         let foreign: Vec<_> = (0..1_100).map(|key| format!("a{key} {value}")).collect();
         client.ask(&format!("mset {} cart:1 {value} cart:2 {value}", foreign.join(" ")), "+OK|");
     }
@@ -217,7 +225,7 @@ fn a_user_that_may_not_read_hashes_is_not_shown_their_conflicts() {
         client.ask(&format!("hset hash field {value}"), ":1|");
     }
     heal(&servers);
-    // Only the node that has merged the values has the entries.
+    // Only the node that has resolved the conflicts has entries in its conflict log, so try both.
     let mut at = 0;
     until("both conflicts are noted", || {
         at = 1 - at;
@@ -266,7 +274,7 @@ fn all_reads_agree_about_a_key_that_the_function_deleted() {
         keys.sort_unstable();
         keys
     };
-    // DBSIZE counts the keys of a small table, and has a counter for a large one.
+    // `DBSIZE` walks the keys of a small table, but uses a counter for a large table. Test both.
     for (consistency, gone) in [("eventual", 1), ("ordered", 1), ("eventual", 4_200)] {
         let (_fleet, mut clients) = keys_deleted_by_the_function(consistency, gone);
         for client in &mut clients {

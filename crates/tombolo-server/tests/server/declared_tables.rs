@@ -1,4 +1,8 @@
-//! The tables of the configuration.
+//! The tables from the setting `tables`, which a node creates at startup.
+//!
+//! Such a table must exist before the first client selects its number. For example, if `rooms` has
+//! the number 4, no client may get the default table `db4` instead. If the cluster already has a
+//! different table, the cluster's table wins over the setting.
 
 use std::io::Read;
 
@@ -224,7 +228,7 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
     assert_eq!(owners(), ["rooms", "codes", "db6"]);
     assert_eq!(answer["warnings"], json!([]));
     assert_eq!(fleet.database("n1", 6).call("get k"), "saved");
-    // Otherwise the clients of database 6 would use two tables.
+    // The connection is closed, because the clients of database 6 would otherwise use two tables.
     of_other.expect_end();
     of_codes.ask("set k v", "+OK|");
     assert_eq!(fleet.database("n1", 5).call("get k"), "v");

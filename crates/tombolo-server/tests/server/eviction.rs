@@ -78,7 +78,7 @@ fn keys_that_are_read_on_a_follower_survive_a_flood() {
     let keys: Vec<String> = (0..100).map(|number| format!("hot{number}")).collect();
     for turn in 0..40 {
         reader.call(&format!("mget {}", keys.join(" ")));
-        // The flood must not depend on the speed of the machine: leave time for the report.
+        // Leave the follower time to report its reads to the leader, however fast the machine is.
         std::thread::sleep(std::time::Duration::from_millis(20));
         fill(&mut writer, &format!("cold{turn}:"), 50);
     }
@@ -86,7 +86,8 @@ fn keys_that_are_read_on_a_follower_survive_a_flood() {
     writer.ask(&format!("exists {}", keys.join(" ")), ":100|");
 }
 
-/// n1 could only delete `session0`, which expires first, because n2 lacks one of its fields.
+/// `session0` expires first, but n2 lacks one of its fields. So n1 could evict it only by deleting
+/// it for all nodes, and prefers a session that a sync can restore.
 #[apply(simulated)]
 fn a_session_that_can_return_is_evicted_before_one_that_cannot() {
     let servers = pair();

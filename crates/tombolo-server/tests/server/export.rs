@@ -1,4 +1,8 @@
-//! SYNC, which sends the numbered databases as a data file of Redis; and streams in dumps.
+//! Exports of the numbered databases as a Redis data file (`SYNC`), and streams in dumps.
+//!
+//! A test requests an export as `redis-cli --rdb` does, and parses the file into a [`Content`]. The
+//! file must show one moment, while writers continue. Data that the RDB format cannot express, such
+//! as leases and siblings, must be named in the file's notes instead of being lost silently.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -17,7 +21,7 @@ use crate::support::{Client, Server, cut, heal, pair, server, strict_trio, until
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
-/// Asks for an export as `redis-cli --rdb` does. Returns the mark that ends it.
+/// Requests an export as `redis-cli --rdb` does. Returns the mark that ends the file.
 fn begin(client: &mut Client) -> String {
     client.ask("replconf capa eof rdb-only 1", "+OK|");
     client.send("SYNC\r\n");
@@ -224,7 +228,8 @@ fn an_export_of_a_strict_table_has_every_acknowledged_write_or_is_refused() {
     client.refused("sync", &["TRYAGAIN", "strict table"]);
 }
 
-/// Makes a stream of several nodes, with a gap, two groups, and a pending entry that is deleted.
+/// Creates a stream that spans several RDB nodes, with a gap, two groups, and a pending entry that
+/// was deleted.
 fn make_stream(client: &mut Client) {
     let adds = "for at = 1, 250 do redis.call('xadd', 's', at .. '-' .. at % 3, 'f' .. at % 2, at, \
                 'long', string.rep('x', at % 7 * 40)) end";
@@ -490,7 +495,7 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     assert!(owned.starts_with("table online: 2 records are tied to the node"), "{owned}");
     assert!(members.starts_with("table teams: 3 set members"), "{members}");
 
-    // A daemon has no Rust resolver, so it exports the newest value and says so.
+    // A server has no Rust resolver, so it exports the newest value, and adds a note about that.
     let resolve =
         |it| tombolo_node::TableConfig { policy: tombolo_node::Policy::Resolve("r".into()), ..it };
     tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
@@ -526,7 +531,7 @@ fn a_backup_and_an_export_have_the_result_of_the_function() {
     load(&mut admin, UNION);
     admin.ask("tombolo create t policy lua(union) index 4", "+OK|");
     let [mut one, mut two] = ["n1", "n2"].map(|name| fleet.database(name, 4));
-    // No result is written while n3 is away, so the table keeps all siblings.
+    // No resolution is written while n3 is down, so the table keeps all siblings.
     fleet.isolate("n3");
     fleet.isolate("n1");
     one.ask("mset k a gone a bad a", "+OK|");

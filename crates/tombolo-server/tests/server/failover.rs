@@ -69,7 +69,7 @@ fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
     until_masters(&fleet, "n1 n2 n3");
     assert_eq!(risks(&fleet), ["master_per_site", "small_site"]);
     insist(&mut fleet["n1"].connect(), "tombolo alter default consistency zonal");
-    // The server's own tables are eventual, and are no risk.
+    // The internal tables are `eventual`, but must not be listed as a risk.
     insist(&mut fleet["n1"].connect(), "acl setuser app");
     assert_eq!(risks(&fleet), ["small_site"]);
     fleet.stop("n3");

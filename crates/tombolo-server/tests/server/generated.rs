@@ -1,7 +1,11 @@
-//! Random pipelines and transactions through three nodes, and to a real Redis 8. They must give the
-//! same replies and the same keyspace notifications, and the nodes must invalidate what Redis does.
+//! Compares three nodes with a real Redis 8, for random pipelines and transactions.
 //!
-//! `./test` names that Redis in TOMBOLO_TEST_REDIS_8 if it can install one.
+//! The commands come from the templates in `generated.txt`. Both systems must give the same replies
+//! and the same keyspace notifications, and the nodes must invalidate at least the keys that Redis
+//! invalidates.
+//!
+//! If `./test` can install Redis 8, it names the binary in `TOMBOLO_TEST_REDIS_8`. Otherwise the
+//! tests are skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,7 +90,7 @@ impl Side {
         let mut writers = [0, 1, 2].map(&connect);
         writers[0].ask("flushall", "+OK|");
         writers[0].ask("config set notify-keyspace-events EAnoc", "+OK|");
-        // This makes each node take over the setting.
+        // `CONFIG GET` makes each node reload the setting at once.
         writers.iter_mut().for_each(|it| _ = it.call("config get notify-keyspace-events"));
         let [mut subscriber, mut cache, mut tracking] = [1, 2, 2].map(&connect);
         subscriber.call("psubscribe __keyevent@0__:*");
@@ -102,7 +106,7 @@ impl Side {
             |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
         writer.send(lines.iter().flat_map(encoded).collect::<Vec<_>>());
         let replies = lines.iter().map(|_| next(writer)).collect();
-        // This write tells the listeners that the batch is over.
+        // Write a marker key, whose notification tells the listeners that the batch is over.
         self.batches += 1;
         let end = format!("end-{}", self.batches);
         writer.call(&format!("mset {end} 1"));
@@ -136,7 +140,8 @@ fn compare(servers: &[Server; 3], cases: u32) {
             let found = nodes.run(batch);
             prop_assert_eq!(found.0, expected.0, "the replies to {:?}", batch);
             prop_assert_eq!(found.1, expected.1, "the events of {:?}", batch);
-            // A write that changes nothing is replicated all the same.
+            // The nodes may invalidate more keys, because they also replicate a write that changes
+            // nothing.
             prop_assert!(found.2.is_superset(&expected.2), "{:?} invalidates {:?}", batch, found.2);
         }
         Ok(())

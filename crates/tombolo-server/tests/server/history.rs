@@ -3,7 +3,8 @@
 use crate::support::{Client, Server, cut, pair, trio, until};
 use tombolo_server::resp::Settings;
 
-/// Number of keys whose leftovers are several times as large as what may wait.
+/// Number of keys to create and remove. Their garbage is several times what a node may keep for a
+/// node that is down.
 const MANY: usize = 12_000;
 
 /// Sends commands, each of which must reply with a number.
@@ -50,7 +51,8 @@ fn dead_keys_are_freed_while_a_node_is_down() {
     let mut client = leader.connect();
     let live: Vec<String> = (0..5_000).map(|n| format!("sadd live{n} m")).collect();
     live.chunks(100).for_each(|commands| send_all(&mut client, commands));
-    // The absent node may know the keys of the first two seconds, so their garbage has no limit.
+    // The node that is down may have the keys of the first two seconds, so their garbage must be
+    // kept without a limit. Let that time pass.
     std::thread::sleep(std::time::Duration::from_secs(3));
     churn(&mut client);
     for server in [leader, follower] {

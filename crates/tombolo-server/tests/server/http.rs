@@ -1,4 +1,7 @@
-//! Every path of the HTTP interface against real nodes.
+//! Every path of the HTTP interface, against real nodes.
+//!
+//! These tests check what each route does: status, tables, conflicts, merges and fault injection.
+//! `routes.rs` checks the permissions and the memory budget of all routes.
 
 use crate::support::{Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
@@ -120,7 +123,7 @@ fn tables_are_created_and_altered() {
     assert_eq!(declaration, "kind=ordered_set policy=newest owner_down=hide");
 }
 
-/// Two nodes whose table `t` has one conflict in key `k`.
+/// Starts two nodes whose table `t` has one conflict, in the key `k`.
 fn conflict(policy: &str) -> [Server; 2] {
     let servers = pair();
     declare(&servers, &json!({ "name": "t", "policy": policy }));
@@ -133,7 +136,7 @@ fn conflict(policy: &str) -> [Server; 2] {
     servers
 }
 
-/// The conflicts of the table at the first node, once `field` has an entry.
+/// Returns the first node's list of conflicts, once its list `field` has an entry.
 fn listed(servers: &[Server], field: &str) -> Value {
     let mut found = Value::Null;
     until("a conflict is listed", || {

@@ -1,4 +1,8 @@
-//! The work of a killed client is cancelled, wherever it waits.
+//! The queued work of a killed client is cancelled, wherever it waits.
+//!
+//! Suppose that a write waits at a busy leader, and an operator kills its client or deletes its
+//! user. The write must not run afterwards. The tests keep the leader busy with a long call, queue
+//! writes through each node, and kill their clients.
 
 use std::sync::{Mutex, mpsc};
 use std::thread;
@@ -8,7 +12,7 @@ use crate::support::{Client, Server, pair, strict_trio, trio, until};
 use tombolo_node::{Ack, Call};
 use tombolo_server::resp::Settings;
 
-/// One write for each way to the leader.
+/// One write for each path by which a write can reach the leader.
 const WRITES: [&str; 5] = [
     "set a 1",
     "incr b\r\nincr c",
@@ -29,7 +33,7 @@ fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
         server.node.set_procedure("busy", move |at, _| {
             let _ = begins.send(());
             let wait = || released.lock().unwrap().recv_timeout(Duration::from_millis(50));
-            // A call without progress would be given up.
+            // Check the meter regularly, because the node cancels a call that makes no progress.
             while wait() == Err(mpsc::RecvTimeoutError::Timeout) {
                 at.meter().unwrap().check(0);
             }
@@ -48,7 +52,8 @@ fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
     busy.join().unwrap();
 }
 
-/// Waits until the leader has what the nodes have sent so far, by writes to another table.
+/// Waits until the leader has received everything that the nodes have sent so far. Each node writes
+/// to another table, and that write follows the earlier requests on the same link.
 fn pass_the_links(servers: &[Server]) {
     for server in servers {
         let mut client = server.connect();
@@ -151,7 +156,8 @@ fn a_long_call_through_a_relay_does_not_run_again_for_each_attempt() {
     let (begins, runs) = mpsc::channel();
     leader.node.set_procedure("slow", move |at, _| {
         let _ = begins.send(());
-        // The asker repeats its request after one second, and again after three.
+        // The call takes 1.8 s. The requester repeats its request after one second, and again after
+        // three.
         for _ in 0..36 {
             thread::sleep(Duration::from_millis(50));
             at.meter().unwrap().check(0);
@@ -162,6 +168,6 @@ fn a_long_call_through_a_relay_does_not_run_again_for_each_attempt() {
     let call = Call { procedure: "slow", long: true, ..Call::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(table.call(call, Ack::Local, Duration::from_secs(30))).unwrap();
-    // An attempt may cross the reply.
+    // Allow a second run, because a repeated request may cross the reply on its way.
     assert!(runs.try_iter().count() <= 2);
 }

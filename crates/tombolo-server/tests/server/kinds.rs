@@ -1,4 +1,5 @@
-//! Tables of all kinds over the Redis protocol, and errors of commands for another kind.
+//! The kinds of tables (`set`, `ordered_set` and `bag`) over the Redis protocol: creating and
+//! altering tables, reading ranges, and the errors of commands that need another kind.
 
 use crate::support::{Client, Server, pair, server};
 use serde_json::json;
@@ -168,7 +169,7 @@ fn a_named_table_has_its_number_on_every_node() {
     one.ask("get job", "$2|me|");
     let keyspace = one.call("info keyspace");
     assert!(keyspace.as_str().unwrap().contains("db7:keys=1,"), "{keyspace}");
-    // Said again, it changes nothing. The table may also be one that is there already.
+    // Repeating the create changes nothing. A create can also give a number to an existing table.
     two.ask("tombolo create locks consistency ordered index 7", "+OK|");
     two.ask("tombolo create other", "+OK|");
     two.ask("tombolo create other index 8", "+OK|");
@@ -189,7 +190,7 @@ fn a_connection_goes_on_in_a_table_that_was_created_anew() {
     client.ask("set a 1", "+OK|");
     client.ask("tombolo drop rooms", "+OK|");
     client.ask("tombolo create rooms", "+OK|");
-    // More writes than the old table had.
+    // Make more writes than the old table had.
     for _ in 0..3 {
         client.ask("set a 2", "+OK|");
     }

@@ -1,4 +1,9 @@
-//! An operator lists and revokes leases, and the leases of a user end when the user is deleted.
+//! An operator lists and revokes client leases, and the leases of a user end when the user is
+//! deleted.
+//!
+//! For example, the user `chat` keeps `ada` in the set `lobby` with a lease of an hour. After
+//! `ACL DELUSER chat`, `ada` must leave the set on every node, even if the lease was granted on the
+//! other side of a partition.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +21,7 @@ use crate::support::{Client, Server, cut, heal, server, typed, until, web, whole
 
 const ROOMS: &str = "kind bag owner_down hide";
 
-/// The rules of a user that may use leases, but is no operator.
+/// The ACL rules of a user that may use leases, but is not an operator.
 const CHAT_RULES: &str = "on >pw ~* +@all -@admin";
 
 /// Connects as a user with the password `pw`, and selects a table.
@@ -27,7 +32,7 @@ fn log_in(server: &Server, user: &str, table: &str) -> Client {
     client
 }
 
-/// Takes a lease of an hour.
+/// Takes a lease with a term of one hour, and returns its id.
 fn grant(client: &mut Client) -> String {
     let id = client.call("tombolo lease grant 3600000");
     id.as_str().unwrap_or_else(|| panic!("{id}")).to_owned()
@@ -258,7 +263,8 @@ fn the_leases_of_a_user_from_the_acl_file_end_when_a_load_removes_the_user() {
         admin.ask("acl load", "+OK|");
         assert_eq!(admin.call("smembers lobby"), json!(["bob"]));
     }
-    // The load has copied this user from the file into the cluster, and the lease is still its own.
+    // `ACL LOAD` has copied this user from the file into the cluster. The user still owns its
+    // lease.
     log_in(&server, "other", "t").ask(&format!("tombolo lease renew {kept}"), ":3600000|");
 }
 

@@ -52,7 +52,8 @@ fn all_reply(fleet: &Fleet, line: &str, expected: Value) {
     }
 }
 
-/// Waits until every node stores so many records, with grants, terms and hidden ones.
+/// Waits until every node stores this number of records, including hidden records, and the grant
+/// and the term of each lease.
 #[track_caller]
 fn all_store(fleet: &Fleet, records: usize) {
     until(&format!("{records} records"), || {
@@ -395,7 +396,7 @@ fn cluster_with_undelivered_renewal(settings: &str) -> Fleet {
     far.ask("set renewed v ex 600", "+OK|");
     far.ask(&format!("setnx big {}", "x".repeat(10_000)), ":1|");
     all_store(&fleet, 2);
-    // The reports of n3 arrive meanwhile.
+    // Leave time for n3's reports of its version vector to arrive.
     sleep(Duration::from_secs(2));
     fleet.isolate("n3");
     near.ask("persist renewed", ":1|");

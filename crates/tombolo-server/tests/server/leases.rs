@@ -1,4 +1,9 @@
-//! Leases of clients, and bags as tables of sets.
+//! Client leases, and bags, which Redis clients see as tables of sets.
+//!
+//! For example, a client takes a lease, and sends `TOMBOLO WITH id SADD lobby ada`. `ada` must stay
+//! in the set while the lease is renewed, and disappear on all nodes when the lease ends. Several
+//! leases can each own a *copy* of the same member, which then stays until its last copy is gone.
+//! The tests cover that during partitions, and inside transactions and scripts.
 
 use crate::conflicts::declared;
 use crate::support::fleet::{Fleet, insist};
@@ -17,7 +22,7 @@ fn grant(client: &mut Client, millis: u64) -> String {
     id.as_str().unwrap_or_else(|| panic!("{id}")).to_owned()
 }
 
-/// Number of the records of the table `t`, with the hidden ones.
+/// Returns the number of records of the table `t`, including hidden ones.
 fn stored(server: &Server) -> usize {
     server.node.status().tables.into_iter().find(|table| table.name == "t").unwrap().records
 }
@@ -320,7 +325,7 @@ fn a_lease_withdraws_only_its_own_copy_and_the_last_one_sends_the_event() {
             let events = [(); 3].map(|()| subscriber.reply()[3].clone());
             assert_eq!(events, ["sadd", "srem", "del"], "{remove}");
         }
-        // What is left is the marker, and a grant and a term for each lease.
+        // Five records remain: the set `marker`, and a grant and a term for each lease.
         assert_eq!(servers.each_ref().map(stored), [5; 2], "{remove}");
     }
 }

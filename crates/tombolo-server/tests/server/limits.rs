@@ -1,4 +1,8 @@
-//! Limits of what one client can take from a node.
+//! The limits on what one client can take from a node: memory, time and connections.
+//!
+//! Each test plays a greedy or stalled client, such as one that requests a huge reply or never
+//! reads its replies. The node must refuse or disconnect that client, keep serving the others, and
+//! lose no data. For example, a pop whose reply is too large must leave the elements in their list.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -50,7 +54,7 @@ fn a_command_cannot_collect_more_than_the_limit() {
     assert_ne!(client.call("scan 0 count 10")[0], "0");
 }
 
-/// Fills a list, a set and a sorted set, and expects that `pop` takes nothing from any.
+/// Fills a list, a set and a sorted set, and checks that `pop` removes no element from any of them.
 fn expect_nothing_lost(client: &mut Client, size: usize, pop: impl Fn(&mut Client, &str)) {
     let cases = [
         (["rpush", ""], "llen", &["lpop k 5", "rpop k 5", "lmpop 1 k left count 5"][..]),
@@ -77,7 +81,7 @@ fn expect_nothing_lost(client: &mut Client, size: usize, pop: impl Fn(&mut Clien
 fn a_pop_whose_reply_is_too_large_takes_nothing() {
     let server = Server::start(Settings { max_reply: 1_000, ..Settings::default() });
     let mut client = server.connect();
-    // From its first atomic operation on this node leads, and executes all others itself.
+    // The first atomic operation makes this node the leader, so it executes the later ones locally.
     client.ask("incr n", ":1|");
     expect_nothing_lost(&mut client, 400, |client, pop| {
         client.refused(pop, &["the reply is over the limit of 1000 bytes"]);
@@ -185,7 +189,7 @@ fn a_client_that_stalls_is_cut_off() {
         client.call("info clients").as_str().unwrap().contains("connected_clients:1\r\n")
     });
     expect_close(deaf);
-    // An idle connection is no stalled one.
+    // The stall timeout does not apply to an idle connection.
     thread::sleep(2 * MOMENT);
     client.ask("ping", "+PONG|");
 }
@@ -215,7 +219,8 @@ fn health_is_served_beside_idle_connections() {
 fn busy_unauthenticated_clients_are_evicted_for_probes() {
     let server = Server::start(Settings::default());
     server.connect().ask("acl setuser default >word", "+OK|");
-    // Each wrong password keeps its connection busy for a while, so that these last for minutes.
+    // Each wrong password keeps its connection busy for a while, so these connections stay busy for
+    // minutes.
     let guesses = "GET / HTTP/1.1\r\nAuthorization: Bearer x\r\n\r\n".repeat(1_200);
     let connect = || Client::connect(server.http);
     let places = http::Settings::default().max_connections;
@@ -325,7 +330,7 @@ fn the_commands_of_a_client_that_does_not_read_wait_within_the_budget() {
 
 #[test]
 fn a_client_may_send_an_entire_pipeline_before_it_reads() {
-    // Together far more than the sockets hold, in both directions.
+    // The requests and the replies are each far larger than the buffers of the sockets.
     const ROUNDS: usize = 400;
     let value = vec![b'v'; 100_000];
     for (server, closes) in crate::support::pair().iter().zip([true, false]) {
@@ -471,7 +476,7 @@ fn an_element_from_another_side_gets_the_expiry_of_a_collection_that_was_deleted
     crate::support::cut(&servers);
     one.ask("del h", ":1|");
     two.ask("hset h late 1", ":1|");
-    // Garbage collection needs several passes until this key is freed.
+    // Use this key as a clock: garbage collection has made several passes by the time it is freed.
     one.ask("set clock x px 300", "+OK|");
     until("time has passed", || one.call("dbsize") == 1);
     crate::support::heal(&servers);

@@ -1,4 +1,9 @@
-//! Commands that arrive together, and run on their own node under one hold of the table's lock.
+//! Local batches: commands that arrive together, and run on the client's node while it takes the
+//! table's lock only once.
+//!
+//! A batch is only an optimisation, so no client may notice it. For example, `SET a 1`, `GET a` and
+//! `INCR n` in one packet must give the same replies, ACL checks, `MONITOR` lines and invalidations
+//! as the same commands sent one by one.
 
 use serde_json::{Value, json};
 use tombolo_node::{LocalOutcome, Order, RawTable, Transaction, TransactionBatch, WriteError};
@@ -95,7 +100,7 @@ fn a_failed_command_leaves_the_other_writes_of_its_batch_on_all_nodes() {
     let commands = "set a 1;hset h f 1;hsetex h ex 0x fields 1 g 2;lpush a x;set b 2;";
     let replies = together(&mut servers[0].connect(), commands);
     assert!(replies[2]["error"].is_string() && replies[3]["error"].is_string(), "{replies:?}");
-    // The replies have waited for the acknowledgements.
+    // The replies came only after the acknowledgements, so the other node already has the writes.
     let seen = one_by_one(&mut servers[1].connect(), "mget a b;hgetall h;");
     assert_eq!(seen, [json!(["1", "2"]), json!(["f", "1"])]);
 }

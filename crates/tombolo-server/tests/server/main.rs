@@ -1,4 +1,8 @@
-//! The listeners of real nodes over real sockets, in one process.
+//! Integration tests of the Redis server and of HTTP.
+//!
+//! Each test starts real nodes inside this process, and talks to their ports; `support` has the
+//! helpers. A test with `#[apply(simulated)]` has simulated sockets, disks and clocks, so its waits
+//! take no time. A test with `#[test]` uses the real ones.
 
 mod acl;
 mod acl_beside_redis;

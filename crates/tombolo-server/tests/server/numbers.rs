@@ -1,4 +1,8 @@
-//! Database numbers that clients have selected, and that a table then gets.
+//! Database numbers that clients have already selected when a new table gets them.
+//!
+//! For example, a client library sends `SELECT 4` when it connects, and gets the empty default
+//! table `db4`. The application then sends `TOMBOLO CREATE rooms INDEX 4`. The connection must move
+//! to `rooms`, and no acknowledged write may end up hidden in `db4`.
 
 use std::io::Read;
 use std::time::Duration;

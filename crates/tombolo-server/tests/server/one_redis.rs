@@ -1,5 +1,8 @@
-//! While the cluster is healthy, a numbered database behaves like one Redis, whichever nodes get
-//! the commands.
+//! While the cluster is healthy, a numbered database behaves like one Redis server, whichever nodes
+//! get the commands.
+//!
+//! The tests send racing commands to different nodes, and check that the result is that of some
+//! serial order. For example, if several clients move the same key at once, exactly one succeeds.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -16,13 +19,14 @@ use crate::support::{
 /// Number of times that a race is run.
 const ROUNDS: usize = 12;
 
-/// Sends each client its line before any reply is read. Returns the replies.
+/// Sends one command on each client before any reply is read, so that the commands race. Returns
+/// the replies.
 fn at_once<const N: usize>(clients: &mut [Client; N], lines: [&str; N]) -> [Value; N] {
     clients.iter_mut().zip(lines).for_each(|(client, line)| client.send(format!("{line}\r\n")));
     clients.each_mut().map(Client::reply)
 }
 
-/// Returns what the keys of the races hold, and whether they expire.
+/// Returns the content of the keys that the races use, and whether each key expires.
 fn state(client: &mut Client) -> Value {
     let of_key = |key| {
         let content = match client.call(&format!("type {key}")).as_str().unwrap() {
@@ -146,7 +150,7 @@ fn large_commands_give_the_same_results_on_every_node() {
         lines.each_ref().map(|line| {
             client.command(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
             match client.reply() {
-                // SPOP has no order.
+                // Sort the elements, because `SPOP` returns them in no defined order.
                 Value::Array(all) => all.iter().map(Value::to_string).collect(),
                 Value::Object(error) => panic!("{}: {error:?}", &line[..9]),
                 other => BTreeSet::from([other.to_string()]),

@@ -519,7 +519,7 @@ fn a_new_function_decides_the_keys_that_the_old_one_left_unresolved() {
 #[apply(simulated)]
 fn siblings_from_a_snapshot_are_decided_when_the_application_opens_the_table() {
     let mut fleet = cluster(RUST.0);
-    // The nodes return as daemons, without the resolver.
+    // The nodes return as plain servers, without the resolver.
     restart(&mut fleet, ALL_NODES, Duration::ZERO);
     make_conflicts(&fleet, RUST.1);
     restart(&mut fleet, ALL_NODES, Duration::ZERO);

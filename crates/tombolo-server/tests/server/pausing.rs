@@ -78,7 +78,7 @@ fn after_a_pause_a_command_waits_as_usual() {
     operator.ask("client pause 600000 write", "+OK|");
     let mut waiting = server.connect();
     waiting.send("get k\r\nblpop list 0\r\n");
-    // The pause holds up no earlier replies.
+    // The pause does not delay the replies to earlier commands.
     waiting.expect("$-1\r\n");
     until("the command waits", || blocked(&mut operator, 1));
     operator.ask("client unpause", "+OK|");

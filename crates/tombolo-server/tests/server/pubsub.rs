@@ -1,4 +1,8 @@
-//! Channels over the Redis protocol, on one node and across nodes.
+//! Pub/sub and keyspace notifications, on one node and across nodes.
+//!
+//! Once a `SUBSCRIBE` on n1 is confirmed, the client must get every message that is published on
+//! any node. A subscriber that has missed a message, for example during a partition, must be
+//! disconnected, so that it notices the gap.
 
 use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
 use serde_json::json;
@@ -35,7 +39,8 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     until("the end of the subscribers is known", || client.call("publish news x") == 0);
 }
 
-/// Two nodes, of which the second can be [blocked](Server::block). Subscriptions wait for it then.
+/// Starts two nodes, of which the second can be [blocked](Server::block). While it is blocked, the
+/// confirmation of a subscription has to wait.
 fn pair_with_blockable_node() -> [Server; 2] {
     let one = Server::start(Settings::default());
     let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
@@ -126,7 +131,7 @@ fn subscriptions_are_counted_and_end() {
     client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
     client.ask("punsubscribe", "*3|$12|punsubscribe|$-1|:0|");
     client.ask("get a", "$-1|");
-    // The name under which other nodes know the shard channel x.
+    // Subscribe to the internal topic of the shard channel `x`.
     client.call(r#"subscribe "\x00shard:x""#);
     client.call("sunsubscribe x");
     client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
@@ -298,7 +303,8 @@ fn a_command_on_several_elements_is_one_event() {
         ("rpop k 2", "rpop"),
         ("lpop k", "lpop"),
     ];
-    // All are sent first: events must not run together because the subscriber is slow.
+    // Send all commands before reading any event. Events must not be merged because the subscriber
+    // is slow.
     steps.iter().for_each(|(command, _)| drop(client.call(command)));
     for (command, events) in steps {
         events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{command}"));
@@ -345,7 +351,8 @@ fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
     until("they are apart", || servers[0].node.subscribers("news") == 0);
     client.ask("publish news x", ":0|");
     client.ask("spublish s x", ":0|");
-    // The sync brings no trace of this key.
+    // This key is written and deleted during the partition, so the sync after the heal has no trace
+    // of it.
     client.ask("set k 1", "+OK|");
     client.ask("del k", ":1|");
     heal(&servers);

@@ -1,4 +1,5 @@
-//! The Redis protocol against a real node, byte for byte.
+//! The Redis protocol against a real node, byte for byte: basic commands, pipelining, RESP3,
+//! authentication, and the errors for malformed input.
 
 use std::{io::Write, thread, time::Duration};
 
@@ -503,8 +504,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
                    missing []; 3 nodes are required and only 1 is linked, counting this one; \
                    replication continues, \
                    so do not repeat the write\r\n";
-    // After its first write the node leads. Before that, a pipeline would be one request with one
-    // reply.
+    // The first write makes the node the leader. Before that, a pipeline would be forwarded as one
+    // request, and all its commands would get the same error.
     client.ask("set a 0", refusal);
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);
@@ -513,8 +514,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     client.expect(":0\r\n");
     client.expect(refusal);
     client.expect("$1\r\n4\r\n");
-    // A batch waits once, and a read never. Otherwise each of these loops would take minutes, and
-    // the test would be ended.
+    // A batch waits for acknowledgements only once, and a read does not wait at all. Otherwise each
+    // of these loops would take minutes, and the test would time out.
     client.send("set a 1\r\n".repeat(200));
     client.expect(refusal.repeat(200));
     for _ in 0..200 {

@@ -9,7 +9,7 @@ use crate::support::{Client, Server};
 use tombolo_server::resp::Settings;
 
 const WANTED: usize = 10_000;
-/// Files that the process needs for other things.
+/// Number of file descriptors that the process needs besides those of the connections.
 const SPARE: usize = 200;
 /// Limit of resident memory for an idle connection, including its task.
 const BYTES_EACH: usize = 8 * 1024;

@@ -1,4 +1,4 @@
-//! Every node lists each risk of a set-up, until its remedy is applied.
+//! Every node lists each risk of the cluster's set-up, until an operator removes the cause.
 
 use tombolo_node::Node;
 use tombolo_node::discovery::Static;
@@ -9,7 +9,7 @@ use tombolo_world::{apply, simulated};
 use crate::support::fleet::Fleet;
 use crate::support::{Server, until, web};
 
-/// Waits until all servers have the same risks, which are these. Returns their texts.
+/// Waits until all servers list exactly the risks with these names. Returns their texts.
 #[track_caller]
 fn named<'s>(servers: impl IntoIterator<Item = &'s Server>, names: &[&str]) -> String {
     let servers: Vec<&Server> = servers.into_iter().collect();

@@ -1,4 +1,7 @@
 //! Every HTTP route has the same permissions and memory budget as the Redis port.
+//!
+//! `requests` has one valid request for each route, and the tests send all of them, for example as
+//! a user who may not read the key. So a new route is covered as soon as it is added there.
 
 use std::io::Read;
 use std::time::Duration;
@@ -124,7 +127,7 @@ fn no_route_shows_an_element_of_a_collection_that_the_user_may_not_read() {
 fn no_route_makes_a_response_that_exceeds_the_budget() {
     let (server, mut admin) = server();
     admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
-    // Each of these bytes takes six in JSON. The budget is 8 MiB.
+    // Each zero byte takes six bytes in JSON, so this value exceeds the budget of 8 MiB.
     let large = &vec![0; 2 << 20][..];
     let writes: [&[&[u8]]; 5] = [
         &[b"set", b"k", large],
@@ -143,7 +146,8 @@ fn no_route_makes_a_response_that_exceeds_the_budget() {
             let answer = answer(&server, request);
             assert!(answer.len() < 1 << 20, "{request}");
             assert!(!request.contains("watch") || answer.contains("more memory"), "{answer}");
-            // A response that is charged only after it was built gets its connection closed.
+            // No client was disconnected, which proves that each response was refused before it was
+            // built.
             assert_eq!(server.node.memory().evicted_clients, 0, "{request}");
         }
     }
@@ -194,12 +198,13 @@ fn a_restore_ends_when_its_user_is_deleted() {
 fn streams_that_nobody_reads_count_for_the_budget() {
     let (server, mut admin) = server();
     admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
-    // More than a socket holds, even when it is compressed.
+    // The value must exceed the buffers of a socket, even when it is compressed.
     let mut value = vec![0_u8; 1 << 20];
     rand::fill(&mut value[..]);
     admin.command(&[b"set", b"k", &value.repeat(12)]);
     admin.expect("+OK\r\n");
-    // One backup borrows its memory.
+    // One backup at a time is exempt from the budget. Start that one first, so that the next one
+    // counts.
     let mut first = open(&server, "GET /api/v1/backup");
     first.stream.read_exact(&mut vec![0; 100_000]).unwrap();
     let is_held = || server.node.memory().clients > 10 << 20;

@@ -11,7 +11,8 @@ use tombolo_server::resp::Settings;
 
 const STAYING: usize = 1_000;
 
-/// Scans the selected table, one call on each client in turn. Returns the keys that stay.
+/// Scans the selected table, with each call on the next client in turn. Returns the keys that the
+/// test never deletes.
 fn scan(clients: &mut [Client], count: usize) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let mut cursor = "0".to_owned();
@@ -28,7 +29,7 @@ fn scan(clients: &mut [Client], count: usize) -> BTreeSet<String> {
     }
 }
 
-/// Writes and deletes other keys until `over`.
+/// Writes and deletes other keys until `over` is set.
 fn disturb(server: &Server, table: &str, over: &AtomicBool) {
     let mut client = server.connect();
     let node = server.address.port();

@@ -1,4 +1,9 @@
-//! Scripts in Lua and transactions: beside Redis, on several nodes, and when they fail.
+//! Lua scripts, functions and transactions: compared with Redis, across several nodes, and when
+//! they fail.
+//!
+//! For example, a script that is loaded through n1 must be known on n2, and a script that fails or
+//! exceeds a limit must leave no write behind. The tests of `tombolo-redis` cover the sandbox
+//! itself.
 
 use std::time::Duration;
 
@@ -246,7 +251,7 @@ fn a_message_of_a_script_comes_when_every_node_has_its_writes() {
 
 #[test]
 fn a_script_that_needs_too_much_memory_is_ended() {
-    // A busy machine needs its time until so much memory is full.
+    // A busy machine needs a long time to fill this much memory, so raise the time limit.
     let ack_timeout = Duration::from_secs(60);
     let server = Server::start(Settings { ack_timeout, max_reply: 1 << 20, ..Settings::default() });
     let mut client = server.connect();
@@ -260,7 +265,7 @@ fn a_script_that_needs_too_much_memory_is_ended() {
 
 #[test]
 fn a_script_cannot_make_endless_texts_of_small_tables() {
-    // A busy machine needs its time for the first 64 MiB.
+    // A busy machine needs a long time to build the first 64 MiB, so raise the time limit.
     let patient = Settings { ack_timeout: Duration::from_secs(60), ..Settings::default() };
     let server = Server::start(patient);
     let mut client = server.connect();
@@ -346,7 +351,7 @@ fn a_refused_command_makes_the_transaction_fail() {
     client.refused("get", &["wrong number of arguments"]);
     client.refused("exec", &["EXECABORT Transaction discarded because of previous errors."]);
     client.ask("get a", "$-1|");
-    // An error while the commands are executed undoes none of the others, as in Redis.
+    // As in Redis, an error of one command during `EXEC` does not undo the other commands.
     client.ask("multi", "+OK|");
     client.ask("set a x", "+QUEUED|");
     client.ask("incr a", "+QUEUED|");
@@ -370,7 +375,7 @@ fn a_transaction_works_in_the_database_that_it_selects() {
     client.ask("select 5", "+QUEUED|");
     client.ask("exec", "*1|+OK|");
     client.ask("get k", "$4|five|");
-    // A transaction that is not executed selects nothing.
+    // The `SELECT` in a transaction that is not executed has no effect.
     client.ask("multi", "+OK|");
     client.ask("select 0", "+QUEUED|");
     client.ask("discard", "+OK|");
@@ -457,7 +462,7 @@ fn functions_are_those_of_redis() {
             client.command(&line.split(' ').map(|it| word(it).as_bytes()).collect::<Vec<_>>());
             let mut parts = Vec::new();
             reply(client, &mut parts);
-            // Redis has functions in no order.
+            // Redis lists the functions in no defined order.
             if line.starts_with("function list") {
                 parts.sort();
             }
@@ -517,7 +522,8 @@ fn no_library_function_escapes_the_limits_of_a_script() {
         ("string.find(('a'):rep(3e5), ('a?'):rep(3e5))", "too complex"),
         ("string.gsub(('a'):rep(200), ('a*'):rep(20) .. 'b', '')", "too long"),
         ("local function f() return ('a'):gsub('.', f) end f()", "stack overflow"),
-        // Either the depth or the stack ends these two, by the profile of the build.
+        // These two scripts end at the depth limit or at the stack limit, depending on the build
+        // profile.
         (&format!("cjson.encode_max_depth(1e9) {nested} cjson.encode(t)"), "ERR"),
         ("cjson.decode_max_depth(1e9) cjson.decode(('['):rep(1e6))", "ERR"),
     ];

@@ -1,4 +1,8 @@
 //! Nodes as Redis Sentinels, and `/ready?majority`.
+//!
+//! All Sentinels must name the same master. If that master, n1, is cut off, the others announce n2.
+//! n1 itself must name no master, and must disconnect its clients so that they look the master up
+//! again.
 
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -11,7 +15,7 @@ use tombolo_world::{apply, simulated};
 
 use crate::support::{Client, Server, cut, heal, pair, trio, trio_with, until, web, whole};
 
-/// Longer than any test, so that a master which is cut off turns its clients away until the heal.
+/// Longer than any test, so that a master which is cut off rejects its clients until the heal.
 const NAMED_AFTER_LOSS: Duration = Duration::from_secs(3_600);
 
 fn start(name: &str, join: Option<&Server>, settings: Settings) -> Server {
@@ -19,7 +23,7 @@ fn start(name: &str, join: Option<&Server>, settings: Settings) -> Server {
     Server::serving(builder, settings, true, Some(NAMED_AFTER_LOSS))
 }
 
-/// Three Sentinels that all name the first node.
+/// Starts three Sentinels, and waits until all of them name the first node.
 fn sentinels() -> [Server; 3] {
     let one = start("n1", None, Settings::default());
     let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one), Settings::default()));
@@ -99,7 +103,7 @@ fn a_change_of_the_master_is_announced() {
     let old = told(&one);
     drop(one);
     let switch = format!("shop {old} {}", told(&two));
-    // A change during the start of the nodes may be announced first.
+    // Skip other messages, because the master may also have changed while the nodes were starting.
     while listener.reply() != json!(["message", "+switch-master", switch]) {}
     while of_all.reply() != json!(["pmessage", "*", "+sdown", format!("master shop {old}")]) {}
     assert_eq!(of_all.reply(), json!(["pmessage", "*", "+switch-master", switch]));
@@ -131,7 +135,7 @@ fn a_master_that_is_cut_off_names_none_and_sends_its_clients_away() {
     asks.ask("sentinel get-master-addr-by-name shop", "*-1|");
     asks.ask("sentinel masters", "*0|");
     asks.refused("sentinel ckquorum shop", &["NOQUORUM", "n2, n3"]);
-    // Another Sentinel may still have named the node.
+    // The node still rejects clients, because another Sentinel may still name it as the master.
     assert!(!is_served(one.connect()));
     until_it_names(two, Some(two));
     until_it_names(three, Some(two));

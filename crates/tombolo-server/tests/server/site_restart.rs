@@ -1,4 +1,8 @@
 //! Sites that restart from their snapshots during a network partition (`docs/reference/sites.md`).
+//!
+//! For example, all nodes of the site `eu` restart while the other site is unreachable. They must
+//! serve their zonal tables from their snapshots, must not mistake themselves for a majority of the
+//! cluster, and must lose no write when the partition heals.
 
 use std::time::Duration;
 

@@ -6,7 +6,8 @@ use serde_json::json;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-/// Saves a session. A second key with an empty value expires at its end, and the hash later.
+/// Saves a session as Spring does. A second key with an empty value expires when the session ends,
+/// and the session's hash expires later.
 fn save(client: &mut Client, id: &str, millis: u64) {
     client.ask(&format!("hmset sessions:{id} lastAccessedTime 1 sessionAttr:user ada"), "+OK|");
     client.call(&format!("sadd index:ada {id}"));
@@ -51,7 +52,8 @@ fn sessions_and_their_events_outlive_the_node_that_the_application_began_with() 
     client.ask("rename sessions:a sessions:c", "+OK|");
     client.ask("rename sessions:expires:a sessions:expires:c", "+OK|");
     client.refused("rename sessions:a sessions:c", &["ERR no such key"]);
-    // That ends no session.
+    // The rename must not cause an event that ends a session, so the next such event is this
+    // marker.
     client.ask("publish __keyevent@0__:del sessions:expires:none", ":1|");
     assert_eq!(next_end(&mut listener), "__keyevent@0__:del none");
     client.ask("hgetall sessions:a", "*0|");

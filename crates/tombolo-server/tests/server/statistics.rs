@@ -1,4 +1,9 @@
-//! The statistics that dashboards and operators read: INFO, SLOWLOG, LATENCY and CONFIG.
+//! The statistics that dashboards and operators read: `INFO`, `SLOWLOG`, `LATENCY`, `MONITOR` and
+//! `CONFIG`.
+//!
+//! A command can take many paths: alone, in a pipeline, in a transaction, in a script, or forwarded
+//! to the leader. On each path it must be counted and shown exactly once, on the node of its
+//! client.
 
 use std::net::TcpListener;
 
@@ -169,7 +174,7 @@ fn info_has_the_figures_that_clients_read() {
     let keyspace = client.info("keyspace");
     let figures = keyspace.trim_end().strip_prefix("# Keyspace\r\ndb0:keys=4,expires=1,avg_ttl=");
     let left: u64 = figures.and_then(|left| left.parse().ok()).expect(&keyspace);
-    // The node's time may have been set back a little by the cluster's.
+    // Allow a wide range, because the node may have adjusted its clock to the cluster time.
     assert!((50_000..150_000).contains(&left), "{left}");
     client.ask("config resetstat", "+OK|");
     assert!(client.info("stats").contains("keyspace_hits:0\r\n"));
@@ -185,7 +190,7 @@ fn info_has_the_figures_that_clients_read() {
 
 #[test]
 fn a_node_that_has_not_joined_says_that_it_is_loading() {
-    // Accepts connections and says nothing, as a cluster that is held up would.
+    // This port accepts connections but never replies, like a cluster that is stalled.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let join = vec![silent.local_addr().unwrap().to_string()];
     let server = Server::joining("n1", join, Settings::default(), false);
@@ -222,16 +227,17 @@ fn the_server_describes_itself() {
 #[test]
 fn a_setting_is_changed_or_the_refusal_says_how() {
     let (_server, mut client) = server();
-    // Tools set what they need, and mostly it is so already.
+    // Tools set the options that they need. That succeeds if an immutable option already has the
+    // value.
     client.ask("config set appendonly no", "+OK|");
     client.refused("config set appendonly yes", &["'appendonly'", "cannot change while"]);
     client.refused("config set nonsense 1", &["Unknown option", "'nonsense'"]);
     client.refused("config set slowlog-max-len x", &["couldn't be parsed into an integer"]);
-    // One that is refused leaves the others as they are.
+    // If one setting is refused, the other settings of the command stay unchanged.
     client.refused("config set slowlog-max-len 5 appendonly yes", &["'appendonly'"]);
     client.ask("config get slowlog-max-len", "*2|$15|slowlog-max-len|$3|128|");
     client.refused("config set slowlog-max-len 5 port", &["wrong number of arguments"]);
-    // The table refuses this one only when it is altered.
+    // This value is valid by itself, and is refused only when the table is altered.
     client.ask("tombolo create rooms kind bag", "+OK|");
     client.ask("select rooms", "+OK|");
     client.refused("config set slowlog-max-len 5 maxmemory-policy allkeys-lru", &["kind=bag"]);
@@ -266,7 +272,7 @@ fn a_monitor_sees_the_commands_of_scripts_and_transactions_once() {
 
 #[test]
 fn a_monitor_sees_commands_that_are_forwarded_to_the_leader_together() {
-    // One of the two does not lead.
+    // Try both nodes, because one of them is a follower that forwards its commands.
     for server in &pair() {
         let mut monitor = server.connect();
         let mut client = server.connect();
@@ -281,7 +287,7 @@ fn a_monitor_sees_commands_that_are_forwarded_to_the_leader_together() {
 
 #[test]
 fn a_monitor_sees_the_commands_of_a_forwarded_script_after_that_script() {
-    // One of the two does not lead.
+    // Try both nodes, because one of them is a follower that forwards its commands.
     for server in &pair() {
         let mut monitor = server.connect();
         let mut client = server.connect();

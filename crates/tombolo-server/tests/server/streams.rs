@@ -1,4 +1,8 @@
-//! Streams on several nodes: blocked readers, notifications, and a partition.
+//! Streams on several nodes: blocked readers, notifications, and partitions.
+//!
+//! For example, consumers wait in `XREADGROUP … BLOCK` on different nodes. Each new entry must go
+//! to exactly one consumer of a group. After a partition, the group must also deliver the entries
+//! that the other side has added.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +41,7 @@ fn serves_all_that_wait(servers: &[Server; 3]) {
     writer.ask("xgroup create s g $", "+OK|");
     writer.ask("xgroup create s h $", "+OK|");
     let node = &servers[1];
-    // The first reader never gets anything, and must hold up nobody.
+    // The first reader waits for an id that never comes, and must not delay the others.
     let _ahead = waiting(node, "xread block 0 streams s 99");
     let [mut ada, mut bob] = ["ada", "bob"]
         .map(|name| waiting(node, &format!("xreadgroup group g {name} block 0 streams s >")));
@@ -160,7 +164,8 @@ fn watches_only_the_entries(servers: &[Server; 3]) {
         watcher.ask("multi\r\nxlen s\r\nincr other", "+OK|+QUEUED|+QUEUED|");
         assert_eq!(watcher.call("exec") == json!([]), is_change, "{line}");
     }
-    // In a strict table, the work of a busy consumer and the transaction meet in one round.
+    // In a strict table, the claims of the consumers and the transaction end up in one batch of the
+    // leader.
     writer.call("xadd s 1 n 1");
     writer.call("xgroup create s g 0");
     for _ in 0..20 {
@@ -224,7 +229,8 @@ fn a_cached_range_is_invalidated_by_an_entry() {
 
 #[apply(simulated)]
 fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
-    // Large entries are applied in parts. The nodes are catching up meanwhile, and hold some back.
+    // A sync applies large entries in several steps. Meanwhile the nodes are catching up, and hide
+    // some entries from readers.
     for padding in [0, 1 << 20].map(|size| vec![b'x'; size]) {
         let servers = pair();
         let mut clients = servers.each_ref().map(Server::connect);
@@ -245,7 +251,8 @@ fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
             ids.insert(client.reply().as_str().unwrap().to_owned());
         }
         assert_eq!(ids.len(), 24);
-        // One side reads all that it has, so the other's entries lie before its last delivery.
+        // One side reads all its entries. The entries of the other side then have ids below the
+        // group's last delivered id.
         let read = "xreadgroup group g c block 0 streams s >";
         let mut delivered = values(&clients[0].call(read));
         let mut consumer = waiting(&servers[0], read);

@@ -1,4 +1,9 @@
-//! Redis clients and HTTP on strict tables.
+//! Strict tables, through Redis clients and HTTP.
+//!
+//! A strict table is linearizable. So a read on n3 must see a write that n1 has just acknowledged,
+//! and a node without a majority must refuse both reads and writes. The tests also cover the
+//! features that need extra work on top of the Raft log, such as `WATCH`, blocking commands and
+//! expiry.
 
 use std::time::Duration;
 
@@ -12,7 +17,8 @@ use crate::support::fleet::insist;
 use crate::support::web::{get, post, refused};
 use crate::support::{Client, Server, heal, strict_trio, until, whole};
 
-/// The directory comes first, so that a pattern drops it after the servers.
+/// Starts three voters. The directory comes first in the result, so that `let (dir, servers) = …`
+/// drops it after the servers.
 fn trio_with(settings: Settings) -> (TempDir, [Server; 3]) {
     let dir = tempfile::tempdir().unwrap();
     let servers = strict_trio(dir.path(), settings);
@@ -180,7 +186,8 @@ fn keys_of_all_types_expire_without_requests_and_then_the_log_rests() {
         tombolo_platform::task::sleep(Duration::from_millis(1_500));
         applied() == before
     });
-    // The table's time has stood still meanwhile, and must not shorten this time to live.
+    // The table's clock has not advanced while the log was idle. That must not shorten the TTL of
+    // this write.
     let before =
         tombolo_platform::wall().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
     let set = json!({ "table": "default", "key": "k", "value": "v", "ttl_ms": 60_000 });

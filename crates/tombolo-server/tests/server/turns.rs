@@ -1,4 +1,9 @@
-//! The order among the clients of all nodes, and the moments at which they are notified of changes.
+//! The order in which the clients of all nodes are served, and the moments at which they are
+//! notified of changes.
+//!
+//! One Redis server gets these orders from its single thread, but a cluster has to create them. For
+//! example, clients that block in `BLPOP` on n1, n2 and n3 must get elements in their order of
+//! arrival. And the expiry of a key must be reported exactly once, before the key's next write.
 
 use std::{thread, time::Duration};
 
@@ -109,7 +114,7 @@ fn a_new_score_of_negative_zero_is_returned_with_its_sign() {
 
 #[test]
 fn a_message_that_redis_has_named_by_its_content_is_known_after_a_restore() {
-    // Redis 8.8, after `XADD s IDMPAUTO p * a 1 bb 22`.
+    // The name that Redis 8.8 gives to the message of `XADD s IDMPAUTO p * a 1 bb 22`.
     let name = b"\xe0\xb4\xf3gC\xbc\x93\x00NM\xca\xaa\xa5A\"\x1a";
     let (_server, mut client) = server();
     client.command(&[b"xadd", b"s", b"idmp", b"p", name, b"*", b"a", b"1", b"bb", b"22"]);
@@ -163,7 +168,7 @@ fn each_expiry_is_reported_once_and_before_the_next_write_of_its_key() {
             thread::sleep(Duration::from_millis(5));
         }
         client.call(&write.replace('K', &key));
-        // Meanwhile garbage collection frees what has expired, which is no event.
+        // Meanwhile garbage collection frees the expired records, which must not cause an event.
         thread::sleep(Duration::from_secs(4));
         client.call(&format!("publish __keyspace@0__:{key} end"));
         for expected in format!("{told} {event} end").split_whitespace() {
@@ -267,7 +272,8 @@ fn fields_that_expire_together_are_one_event_however_much_they_hold() {
     client.ask("config set notify-keyspace-events KA", "+OK|");
     let now: u64 = client.call("time")[0].as_str().unwrap().parse().unwrap();
     let value = "v".repeat(20_000);
-    // Even 256 of them are more than a watcher may fall behind.
+    // The fields are so large that 256 of them exceed the number of bytes by which a watcher may
+    // fall behind.
     for field in 0..300 {
         client.ask(&format!("hsetex k pxat {}000 fields 1 {field} {value}", now + 20), ":1|");
     }
@@ -610,7 +616,8 @@ fn another_consumer_claims_an_idle_entry_while_the_first_one_does_not_read() {
     let line = format!("hello 3\r\nsubscribe news\r\n{}", claim("stuck", 600_000));
     let _stuck = blocked(&server, &line);
     let mut standby = blocked(&server, &claim("standby", 700_000));
-    // More than the sockets take, and less than would disconnect the subscriber.
+    // Publish more than fits into the buffers of the sockets, but too little to disconnect the
+    // subscriber.
     let message = vec![b'm'; 1 << 20];
     for _ in 0..24 {
         client.command(&[b"publish", b"news", &message]);

@@ -1,5 +1,8 @@
-//! Hashes, sets, sorted sets and lists on two nodes that are partitioned for a while
-//! (`docs/reference/data-types.md`).
+//! How hashes, sets, sorted sets, lists and counters merge after a partition
+//! (`docs/reference/data-types.md`), and how their commands behave across nodes.
+//!
+//! Most tests use a [`Split`]. For example, n1 and n2 each set another field of the hash `h` while
+//! they are partitioned. After the heal, both nodes must have both fields.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +10,7 @@ use crate::support::{Client, Server, cut, has_only_strings, heal, pair, until, w
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 
-/// Two nodes that are apart, with a client for each.
+/// Two nodes on different sides of a partition, with a client for each.
 struct Split {
     servers: [Server; 2],
     clients: [Client; 2],
@@ -33,7 +36,7 @@ impl Split {
         self.clients[0].call(question)
     }
 
-    /// Lets the nodes meet again, and waits until they have the same.
+    /// Heals the partition, and waits until both nodes have the same fingerprint.
     fn join(&mut self) {
         heal(&self.servers);
         whole(&self.servers);
@@ -207,7 +210,7 @@ fn fields_are_read_and_written_together_with_their_expiry() {
     assert_eq!(clients[1].call("httl h fields 2 a c"), json!([-1, -2]));
     assert_eq!(clients[1].call("hgetex h persist fields 2 b c"), json!(["2", null]));
     assert_eq!(clients[0].call("httl h fields 1 b"), json!([-1]));
-    // The time is over, so the field is deleted once it was read.
+    // The new expiry is in the past, so the field is read and then deleted.
     assert_eq!(clients[0].call("hgetex h pxat 1 fields 1 b"), json!(["2"]));
     assert_eq!(clients[1].call("hgetdel h fields 3 a a b"), json!(["5", null, null]));
     for client in &mut clients {
@@ -248,7 +251,7 @@ fn nothing_is_left_of_expired_collections_in_any_table() {
     }
 }
 
-/// Waits until this many clients of a server wait for others.
+/// Waits until this many clients of a server are blocked.
 fn until_blocked(server: &Server, count: usize) {
     let mut client = server.connect();
     let line = format!("blocked_clients:{count}\r\n");
@@ -284,7 +287,7 @@ fn an_element_is_not_lost_to_a_client_that_has_gone() {
     let mut client = server.connect();
     accepted(&mut client, "rpush l a");
     assert_eq!(client.call("lrange l 0 -1"), json!(["a"]));
-    // A missing array is read as an empty one.
+    // The test's client parses a null array as an empty array.
     assert_eq!(client.call("bzpopmin z 0.01"), json!([]));
 }
 

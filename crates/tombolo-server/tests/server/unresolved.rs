@@ -1,4 +1,5 @@
-//! Commands on keys whose siblings wait for a resolver that no daemon has.
+//! Commands on keys with an unresolved conflict, whose policy needs a Rust resolver that no node
+//! has.
 
 use crate::conflicts::declared;
 use crate::support::{Client, Server, cut, heal, until, whole};
@@ -13,13 +14,14 @@ use tombolo_world::{apply, simulated};
 /// Examples of every command on data.
 const CORPUS: &str = include_str!("../../../tombolo-redis/tests/commands/corpus.txt");
 
-/// The commands that have a form which replaces a key without looking at it.
+/// The commands that have a form which replaces a key without reading it.
 const BLIND: &str = "del delex mset psetex restore set setex unlink";
 
-/// Starts two daemons, on which the keys from 0 to `keys` have siblings.
+/// Starts two servers, on which the keys from 0 to `keys` have siblings.
 fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
     let (servers, mut clients) = declared(&format!("policy newest consistency {consistency}"));
-    // As a Rust application would, which has left since. A server refuses such a policy.
+    // Set the policy through the node, as a Rust application that has left since would have done. A
+    // server refuses such a policy.
     let change = |it| TableConfig { policy: Policy::Resolve("r".into()), ..it };
     block_on(servers[0].node.admin().alter_with("t", change)).unwrap();
     cut(&servers);

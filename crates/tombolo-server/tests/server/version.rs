@@ -1,4 +1,7 @@
 //! The commands and fields that Redis has gained from version 7.0 to 7.4, and those of Valkey.
+//!
+//! Tombolo reports the version 7.4, so clients rely on these features. The comparisons with a real
+//! Redis may run against 7.0, and so cannot cover them.
 
 use serde_json::json;
 use tombolo_server::resp::Settings;

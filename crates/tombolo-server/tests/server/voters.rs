@@ -1,4 +1,8 @@
-//! The voters of the strict tables, as a cluster grows, shrinks and is replaced.
+//! The voters of the strict tables, as a cluster grows, shrinks and has its machines replaced.
+//!
+//! The nodes choose their voters by themselves. Each test changes the cluster, for example by
+//! adding four nodes and then removing the first ones. It checks which nodes vote afterwards, and
+//! that the strict database still has its data. A minority must never recover without an operator.
 
 use std::time::Duration;
 
@@ -12,7 +16,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use crate::support::fleet::{Fleet, insist};
 use crate::support::until;
 
-/// A cluster whose strict database 7 has counted to one.
+/// Starts a cluster, and increments a counter in its strict database 7 to 1.
 fn counting(nodes: &str) -> Fleet {
     let fleet = Fleet::new(nodes);
     let first = fleet.servers().next().unwrap();
@@ -110,7 +114,7 @@ fn with_three_zones_the_loss_of_the_largest_leaves_a_majority() {
         let group = fleet.group("n4");
         group.warnings.is_empty() && group.voters().filter_map(|it| it.zone.as_ref()).count() == 3
     });
-    // The last step of the change is committed a moment after it shows.
+    // The status shows the change of the voters a moment before its last step is committed.
     sleep(Duration::from_secs(1));
     fleet.isolate("n1 n2 n3");
     assert_eq!(next_id(&fleet, "n5"), 2);
@@ -128,7 +132,7 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(next_id(&fleet, "n2"), 3);
     operator.ask("tombolo remove n3", ":1|");
     fleet.until_voters("n2", "n1 n2");
-    // It has not learned of its removal.
+    // n3 has not learned of its removal, so it starts again, and must then stop.
     fleet.start("n3");
     assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
 }
@@ -189,7 +193,7 @@ fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
     insist(&mut operator, create);
 }
 
-/// Two voters, with the names of the leader and the follower.
+/// Starts two voters. Returns them with the names of the leader and the follower.
 fn pair() -> (Fleet, [&'static str; 2]) {
     let fleet = counting("n1 n2");
     ["n1", "n2"].iter().for_each(|name| fleet.until_voters(name, "n1 n2"));
@@ -198,7 +202,8 @@ fn pair() -> (Fleet, [&'static str; 2]) {
     (fleet, if leads { ["n1", "n2"] } else { ["n2", "n1"] })
 }
 
-/// Cuts a leader's link to a peer, between its choice of new voters and the entry that has them.
+/// Cuts a leader's link to a peer as soon as the leader logs that it has chosen new voters, before
+/// it sends the Raft entry with that change.
 struct CutAtChange(Node, &'static str);
 
 impl<S: tracing::Subscriber> Layer<S> for CutAtChange {
@@ -242,7 +247,7 @@ fn a_removed_voter_does_not_recover_by_itself() {
     assert_no_recovery_without(&mut fleet, leader);
 }
 
-/// For all that it knows, the leader has committed the removal, and has gone on alone.
+/// The follower cannot rule out that the leader has committed the removal, and has continued alone.
 #[apply(simulated)]
 fn a_voter_that_has_only_logged_its_removal_does_not_recover_by_itself() {
     let (mut fleet, [leader, follower]) = pair();

@@ -15,7 +15,7 @@ fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
     client.ask("wait 2 20000", ":2|");
     assert!(client.call("tombolo receipt").is_array(), "it is the connection's write");
 
-    // While its table is paused, the third node takes in nothing.
+    // While its table is paused, the third node applies no writes.
     let table = servers[2].node.raw_table("default").unwrap();
     let pause = table.pause();
     client.ask("incr count", ":2|");

@@ -717,7 +717,8 @@ impl XclaimOptions {
                 _ => return Err(unknown()),
             }
         }
-        // As in Redis, an impossible time is no error: the client's clock may be wrong.
+        // As in Redis, a time that is negative or in the future is not an error, because the
+        // client's clock may be wrong. The current time is used instead.
         claim.delivered = u64::try_from(time).unwrap_or(now).min(now);
         Ok(claim)
     }

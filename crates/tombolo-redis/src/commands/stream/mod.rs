@@ -143,7 +143,7 @@ struct AddOrTrimOptions<'a> {
     is_approximate: bool,
     limit: Option<i64>,
     needs_stream: bool,
-    /// Position of the first argument that is no option.
+    /// Position of the first argument after the options.
     rest: usize,
 }
 

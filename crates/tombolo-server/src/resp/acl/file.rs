@@ -1,4 +1,11 @@
-//! The ACL file, in the format of Redis: a line `user NAME RULE …` for each user.
+//! The ACL file, in the format of Redis: one line `user NAME RULE …` for each user.
+//!
+//! For example, `user app on >secret ~app:* +@all` defines the user `app`. A node reads the file at
+//! startup and for `ACL LOAD`, and writes it for `ACL SAVE`. The parent module explains when the
+//! file's users apply, and when those of the cluster override them.
+//!
+//! Invariant: a file is accepted entirely or not at all. The error names every invalid line, but
+//! never quotes a password.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

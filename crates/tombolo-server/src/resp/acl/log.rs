@@ -18,7 +18,8 @@ use crate::timeouts::{ACL_LOG_GROUPING_WINDOW, WRONG_PASSWORD_LOG_INTERVAL};
 
 /// Default of the maximum number of entries in the log.
 const DEFAULT_MAX_ENTRIES: usize = 128;
-/// Number of recent entries that are searched for an equal refusal, whose count is then increased.
+/// Number of recent entries that are searched for an equal refusal. If there is one, its count is
+/// increased instead of adding an entry.
 const MAX_SEARCHED_ENTRIES: usize = 10;
 /// Maximum number of bytes that are kept of a key, a channel or a user name.
 const OBJECT_BYTES: usize = 1024;
@@ -115,7 +116,8 @@ impl AclLog {
     pub(crate) fn add(&self, mut new: Refusal) {
         new.object.truncate(OBJECT_BYTES);
         new.object.shrink_to_fit();
-        // A client that fails to authenticate can give any name.
+        // Truncate the name, because a client that fails to authenticate can send a name of any
+        // length.
         new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
         if let Some(at) = COUNTED_REASONS.iter().position(|(reason, _)| *reason == new.reason) {
             self.totals[at].fetch_add(1, Relaxed);

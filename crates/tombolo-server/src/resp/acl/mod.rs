@@ -85,7 +85,8 @@ pub(crate) struct Users {
     /// Locked while the ACL file is written, so that an older state cannot overwrite a newer one.
     saving: tokio::sync::Mutex<()>,
     cache: Mutex<UserCache>,
-    /// Increases with every change of the users. It is 0 until their table has had a record.
+    /// A counter that increases with every change of the users. It stays 0 until the table of users
+    /// has its first record.
     generation: AtomicU64,
     /// True once this node has known the users of its cluster. It never changes back.
     has_joined: AtomicBool,
@@ -137,8 +138,8 @@ impl Users {
     /// changes.
     pub(crate) fn generation(&self) -> u64 {
         match self.generation.load(Ordering::Relaxed) {
-            // The table of users has no record yet. The periodic `refresh` notices the first within
-            // a second.
+            // The table of users has no record yet. The periodic `refresh` notices the first record
+            // within a second.
             0 => 0,
             _ => self.refresh(),
         }

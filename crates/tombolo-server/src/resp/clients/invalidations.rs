@@ -93,7 +93,7 @@ impl InvalidationQueue {
     }
 
     fn charge_memory(&self, bytes: usize) {
-        // If the budget refuses, it has already closed the connection.
+        // Ignore the error: if the budget is exceeded, the node has already closed this connection.
         let _ = self.account.set_usage(bytes);
     }
 
@@ -159,7 +159,8 @@ impl InvalidationQueue {
     }
 }
 
-/// What the current command of a tracking client has used.
+/// The keys that the current command of a tracking client has used, which decide the order of its
+/// reply and its invalidations.
 #[derive(Default)]
 pub(crate) struct CommandKeys {
     /// The keys that the command names or has read.

@@ -1,4 +1,15 @@
-//! `ACL`: lists and changes the users. A change applies to all nodes; see [`crate::resp::acl`].
+//! `ACL`: the subcommands that list, test and change the users.
+//!
+//! In Redis, a user exists on one server. Here the users are replicated ([`crate::resp::acl`]), so
+//! a change applies to all nodes. `SETUSER`, `DELUSER` and `LOAD` all go through [`change_users`].
+//! For example, `ACL DELUSER chat` on node A takes these steps:
+//!
+//! 1. A writes the deletion to the table of users, which replicates it.
+//! 2. A closes its own connections of `chat`. Node B does the same when the deletion arrives.
+//! 3. A saves the table to disk, so that a crash cannot bring the user back.
+//! 4. A revokes the leases of `chat`, and replies once the write is acknowledged.
+//!
+//! `ACL LOG` and `ACL SAVE` are local: each node has its own log and its own file.
 
 use std::sync::Arc;
 
@@ -284,8 +295,8 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
 async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let server = Arc::clone(session.server());
     let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
-    // Save the table of users first. At startup its snapshot overrides the file, so it must not be
-    // older.
+    // Save the table of users first. At startup its snapshot overrides the file, so the snapshot
+    // must not be older than the file.
     internal_tables::save(server.node(), USERS).await?;
     on_the_disk(move || server.users().save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");

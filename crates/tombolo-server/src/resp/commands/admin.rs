@@ -1,7 +1,12 @@
 //! The `TOMBOLO` subcommands that manage the cluster, its tables and their leases.
 //!
-//! These handlers parse arguments and encode replies. Operations that HTTP offers too are in
-//! [`crate::admin`], [`crate::leases`] and `table_creation`.
+//! Redis has no commands for these tasks, so Tombolo adds one container command, which any Redis
+//! client can send. For example, `TOMBOLO CREATE rooms KIND bag INDEX 4` creates a table that
+//! clients select as database 4, and `TOMBOLO STATUS` describes the cluster.
+//!
+//! The handlers here only parse arguments and encode replies. The operations that HTTP offers too
+//! are in [`crate::admin`], [`crate::leases`] and `table_creation`. The other `TOMBOLO` subcommands
+//! are in the sibling modules `conflicts`, `range` and `wait`.
 
 use std::time::Duration;
 

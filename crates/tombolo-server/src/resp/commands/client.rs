@@ -1,6 +1,23 @@
-//! `CLIENT`: names, lists, closes and pauses connections, and turns client-side caching on.
+//! `CLIENT`: the subcommands with which a client configures its own connection, and with which an
+//! operator inspects, closes or pauses the connections of others.
 //!
-//! As in Redis, these commands act only on the connections of this node.
+//! A connection's `Session` is private to its task, so one connection cannot read or change the
+//! session of another. The subcommands therefore use three kinds of state:
+//!
+//! - `REPLY`, `TRACKING` and `CACHING` change the caller's own [`Session`].
+//! - `LIST`, `KILL` and `UNBLOCK` act on the shared [`ClientInfo`] of other connections, which they
+//!   find in the server's registry. `SETNAME` and `SETINFO` write to the caller's `ClientInfo`, so
+//!   that `LIST` can show the result.
+//! - `PAUSE` and `UNPAUSE` change one state for the entire server; see `clients::pauses`.
+//!
+//! `LIST` and `KILL` share a [`ClientFilter`]. For example, `CLIENT KILL USER chat MAXAGE 60`
+//! formats the `CLIENT LIST` line of each connection, and closes those whose line has `user=chat`
+//! and an `age` of at least 60. So the filter agrees with what the operator sees in the list. If
+//! the caller kills its own connection, that connection closes only after the reply is sent.
+//!
+//! All subcommands act only on this node. If `chat` also has connections on node B, the operator
+//! must send the `CLIENT KILL` to B as well. Client ids are local too, so
+//! `CLIENT TRACKING ON REDIRECT 7` needs both connections on one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -136,7 +153,6 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult 
     Ok(())
 }
 
-/// Executes CLIENT REPLY.
 fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     *session.reply_mode_mut() = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => ReplyMode::All,
@@ -150,7 +166,6 @@ fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-/// Executes CLIENT UNBLOCK.
 fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let id = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
     let reason = args.get(3).unwrap_or(b"timeout").to_ascii_lowercase();
@@ -179,7 +194,6 @@ fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     Ok(())
 }
 
-/// Executes CLIENT PAUSE.
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let text = "ERR timeout is not an integer or out of range";
     let time = parse_i64(args.at(2)).ok_or_else(|| Failure::other(text))?;
@@ -268,7 +282,8 @@ impl ClientCondition {
     }
 }
 
-/// Conditions that must all hold.
+/// The filters of one `CLIENT LIST` or `CLIENT KILL`. A connection matches if it meets all
+/// conditions.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ClientFilter {
     /// The conditions, by keyword. A condition is negated if its keyword begins with `not-`.
@@ -432,7 +447,8 @@ pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) 
         b"no" => false,
         _ => return Err(Failure::Syntax),
     };
-    // CLIENT CACHING can only ask for the opposite of the mode's default.
+    // `CLIENT CACHING` may only request the opposite of the mode's default: `YES` with `OPTIN`, and
+    // `NO` with `OPTOUT`.
     if chosen != tracking.options.opt_in {
         let (arg, mode) = if chosen { ("YES", "OPTIN") } else { ("NO", "OPTOUT") };
         return Err(Failure::Other(format!(

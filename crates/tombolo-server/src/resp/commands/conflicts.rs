@@ -1,5 +1,11 @@
 //! `TOMBOLO CONFLICTS`, `SIBLINGS`, `RESOLVE` and `UNDO`: list and resolve conflicts.
 //!
+//! Suppose that the two sides of a partition have set `color` to `red` and to `blue`, and that the
+//! table's policy leaves the conflict unresolved. `CONFLICTS` lists the key, and `SIBLINGS color`
+//! returns both values with their dots. `RESOLVE` then replaces the siblings by the client's
+//! choice. With its option `IF`, it fails if the siblings have changed since the client read them.
+//! `UNDO` reverts a resolution that is in the conflict log.
+//!
 //! These handlers parse arguments and encode replies. The operations are in [`crate::admin`], which
 //! HTTP uses too.
 

@@ -1,4 +1,11 @@
 //! The commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING`, `RESET` and the like.
+//!
+//! Client libraries send these commands as soon as they connect, and choose their behaviour from
+//! the replies. For example, `HELLO 3 AUTH app secret` logs in, switches to RESP3, and returns the
+//! server's name, version and mode. So every node describes itself as a standalone Redis master.
+//!
+//! `SELECT` differs from Redis: it accepts the name of a table as well as a number, and it may have
+//! to wait until the node knows which table has that number (see `resp::server`).
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{

@@ -1,4 +1,8 @@
-//! `SLOWLOG`, `LATENCY` and `MONITOR`. They cover only the commands that this node has received.
+//! `SLOWLOG`, `LATENCY` and `MONITOR`, with which an operator finds slow or unexpected commands.
+//!
+//! The handlers only format what `resp::statistics` and `resp::clients` have collected. They cover
+//! the commands that this node has received from its own clients. For example, an `INCR` that node
+//! B forwards to the leader A appears in `MONITOR` on B, and not on A.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -46,7 +50,7 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
         Some(count) => parse_i64(count).filter(|count| *count >= -1),
     };
     let refusal = || Failure::other("ERR count should be greater than or equal to -1");
-    // A count of -1 asks for all entries.
+    // A count of -1 means all entries.
     let limit = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
     let entries = session.server().statistics().slow_log.latest(limit);
     reply.array(entries.len());

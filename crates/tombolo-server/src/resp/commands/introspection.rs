@@ -1,4 +1,9 @@
-//! `COMMAND`: describes the command table to clients, which use it to find the keys of a command.
+//! `COMMAND`: describes the command table to clients.
+//!
+//! Client libraries and proxies use it to find the keys of a command. For example,
+//! `COMMAND GETKEYS MSET a 1 b 2` replies `a` and `b`, and `redis-cli` takes its hints from
+//! `COMMAND DOCS`. All replies are generated from the entries of the command table, so a new
+//! command needs no change here.
 
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, Failure, Reply};
@@ -27,7 +32,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("command|help", Group::Server)),
 ];
 
-/// First version of Tombolo with these commands.
+/// The version of Tombolo that `COMMAND DOCS` reports in the field `since` of every command.
 const SINCE: &str = "0.1.0";
 
 fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
@@ -132,7 +137,8 @@ fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
     [first, last, step].iter().for_each(|position| reply.integer(*position));
     reply.set(categories.len());
     categories.iter().for_each(|category| reply.simple(&format!("@{}", category.name())));
-    // Command tips and key specifications. Left empty: the key positions above say the same.
+    // The next two elements are the command tips and the key specifications. Both stay empty,
+    // because clients can find the keys from the positions above.
     reply.set(0);
     reply.set(0);
     reply.set(table.subcommands(spec).len());

@@ -1,7 +1,26 @@
 //! `SCRIPT` and `FUNCTION`: manage the scripts of `EVALSHA`, and the libraries of `FCALL`.
 //!
-//! Both are stored in replicated tables, so a change on one node applies to all nodes. The commands
-//! that run Lua, such as `EVAL`, are data commands.
+//! A client may load a script through node A, and then call it through node B, which forwards the
+//! call to the leader C. So scripts and libraries are records of internal tables, which replicate
+//! to all nodes. [`crate::resp::scripts`] and [`crate::resp::libraries`] own those tables, and this
+//! file has the handlers. The commands that run Lua, such as `EVAL` and `FCALL`, are data commands
+//! of the crate `tombolo_redis`.
+//!
+//! `FUNCTION LOAD`, `DELETE`, `FLUSH` and `RESTORE` all build a [`LibraryChange`], and pass it to
+//! [`apply`]. For example, `FUNCTION LOAD REPLACE "#!lua name=shop …"` takes these steps:
+//!
+//! 1. [`load_all`] runs the library's code on a blocking thread, to learn which functions it
+//!    registers.
+//! 2. The new library `shop` is checked together with the libraries that stay: they must fit the
+//!    limits, and must not share a function name.
+//! 3. All deletes and writes are made in one batch. The reply then waits for acknowledgements, like
+//!    the reply to any write.
+//!
+//! Invariant: a change that fails in step 1 or 2 writes nothing, so a `FUNCTION RESTORE` loads
+//! either all its libraries or none.
+//!
+//! Step 2 sees only this node's copy, and no leader is involved. So two nodes can concurrently load
+//! libraries with the same function name. `FCALL` then uses the library whose name sorts last.
 
 use std::sync::Arc;
 

@@ -1,7 +1,12 @@
 //! `SENTINEL`, and the commands that reply differently on the Sentinel port.
 //!
-//! These handlers report the choice that `failover` makes, in the formats that client libraries
-//! expect.
+//! A client library that supports Redis Sentinel first connects to the Sentinel port of any node,
+//! and sends `SENTINEL GET-MASTER-ADDR-BY-NAME shop`. It then connects to the address in the reply.
+//! `resp::failover` chooses that master. The handlers here report the choice, in the formats that
+//! client libraries expect.
+//!
+//! Invariant: the Sentinel port gives no access to data. [`check_on_sentinel`] refuses every
+//! command except `SENTINEL` and those in [`OTHER_SENTINEL_COMMANDS`].
 
 use std::fmt::Write as _;
 

@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 
 fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
     let peers = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
-    // As in Redis, a negative number of peers is reached at once.
+    // As in Redis, a negative number of peers counts as 0, so the wait ends at once.
     Ok((usize::try_from(peers).unwrap_or(0), parse_timeout(args.at(2))?))
 }
 
@@ -54,7 +54,7 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
     let mut fewest = None;
     for (table, receipt) in session.writes().latest_of_each() {
         let left = deadline.saturating_duration_since(Instant::now());
-        // `Ack::Count` includes this node, WAIT does not.
+        // Add one, because `Ack::Count` includes this node, and the argument of `WAIT` does not.
         let holders = Ack::Count(peers.saturating_add(1));
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;

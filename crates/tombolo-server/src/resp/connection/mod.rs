@@ -330,7 +330,7 @@ impl Connection {
 
     /// Executes commands until the input is drained or something has to be awaited. Never waits
     /// itself.
-    // Out of line, because `bench/commands` counts the instructions of this function.
+    // Not inlined, because `bench/commands` counts the instructions of this function.
     #[inline(never)]
     fn execute(&mut self) -> BatchEnd {
         if self.session.closes() || !self.session.refresh_user() {
@@ -676,8 +676,8 @@ impl Connection {
         blocked: &mut Option<BlockedClients>,
     ) -> io::Result<Step> {
         // The database number may have been given to another table before this client counted as
-        // blocked, so that `close_renumbered` has spared the connection. Check for that now. After
-        // any later change, `close_renumbered` disconnects the client.
+        // blocked. In that case `close_renumbered` has left the connection open, so check for it
+        // now. After any later change, `close_renumbered` disconnects the client.
         if self.session.has_moved() {
             return Err(io::Error::other("the selected database is another table now"));
         }
@@ -1043,7 +1043,7 @@ impl Connection {
             self.reply.raw(withheld.bytes());
             self.session.release_command();
         }
-        // The wait is not the run time of the next command.
+        // Restart the clock, so that the wait does not count as the run time of the next command.
         self.session.meter_mut().restart();
         Ok(())
     }

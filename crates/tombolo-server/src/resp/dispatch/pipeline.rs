@@ -423,7 +423,7 @@ struct PipelinePrefix {
     bytes: usize,
 }
 
-/// What has become of a pipeline's call.
+/// The outcome of a pipeline's call.
 pub(crate) enum CallOutcome {
     /// The call has run. These are its encoded replies.
     Replied(Arc<[u8]>),

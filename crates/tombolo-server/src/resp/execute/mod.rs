@@ -108,8 +108,8 @@ impl LocalBatch<'_> {
     ///
     /// # Errors
     ///
-    /// The error of the command. [`Failure::Long`] or [`Failure::Elsewhere`] if the command has to
-    /// be restarted as a long run.
+    /// The error of the command. [`Failure::NeedsLongRun`] or [`Failure::OtherDatabase`] if the
+    /// command has to be restarted as a long run.
     #[inline]
     pub(crate) fn execute(
         &mut self,
@@ -571,8 +571,8 @@ pub(crate) async fn catch_up(
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
         Err(error) if error.is_undone() => Err(session.server().failure_of(error)),
-        // The usual error texts would claim that the client's command was executed, or may have
-        // been.
+        // Replace the error, because its usual text would claim that the client's command was
+        // executed, or may have been.
         Err(_) => Err(Failure::other(
             "TRYAGAIN no reply from the cluster in time; nothing was done, so it is safe to retry",
         )),
@@ -589,7 +589,8 @@ pub(crate) async fn execute_at_leader(
     announces: NotificationMode,
     unless_changed: &[&KeyWatch],
 ) -> Result<CommandResult, WriteError> {
-    // The arguments exist three times: at the caller, in the command, and in the call.
+    // Charge for three copies of the arguments: those of the caller, of the command and of the
+    // call.
     session
         .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;

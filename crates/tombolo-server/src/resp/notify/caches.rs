@@ -71,7 +71,7 @@ impl TrackingClients {
         self.max_keys.store(max_keys, Ordering::Relaxed);
     }
 
-    /// Number of different prefixes that clients have asked for.
+    /// Returns the number of distinct prefixes that clients in broadcast mode have registered.
     pub(crate) fn prefixes(&self) -> usize {
         let broadcasts = lock(&self.broadcasts);
         broadcasts.values().flatten().collect::<BTreeSet<_>>().len()
@@ -381,7 +381,7 @@ mod tests {
             &table,
             vec![ChangedKey { key: b"tea"[..].into(), is_element: false }],
         );
-        // A client is forgotten when it gets its invalidation.
+        // The entry of a client is removed when the client gets its invalidation.
         let tracked = lock(&readers.0);
         let left: Vec<u64> =
             tracked.readers[&b"tea"[..]].iter().map(|(client, _)| *client).collect();

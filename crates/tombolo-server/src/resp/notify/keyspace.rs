@@ -24,8 +24,8 @@ use crate::collections::collection_at;
 /// Classes that the letter `A` stands for.
 const CLASSES_OF_A: u16 = (1 << 10) - 1;
 
-/// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
-/// for key-miss events.
+/// The letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m`
+/// enables the event `keymiss`.
 const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
 
 /// A set of event classes: the value of `notify-keyspace-events`.
@@ -354,7 +354,7 @@ impl KeyEndTracker {
                 self.shrunk = Some(Arc::clone(key));
                 &[(b's', "srem")]
             }
-            // As in Redis, adding an existing member again is no event.
+            // As in Redis, adding an existing member again causes no event.
             WatchEvent::Update { .. } => &[],
             _ => &[(b's', "sadd")],
         }
@@ -399,8 +399,9 @@ impl KeyEndTracker {
         }
     }
 
-    /// Records that the next change in the feed is not a write of the current transaction. It is
-    /// the expiry of an old record, which the transaction then replaces.
+    /// Records that the next change in the feed is not a write of the current transaction, but the
+    /// expiry of an old record which the transaction then replaces. Announcements do not cover that
+    /// expiry, so it needs a notification of its own.
     pub(super) fn mark_next(&mut self) {
         self.is_marked = true;
     }
@@ -449,8 +450,8 @@ impl KeyEndTracker {
         }
     }
 
-    /// Returns true if the announcement `it` shows that its key had become empty. That is so if it
-    /// is the event `new`, for a collection that had lost elements before.
+    /// Returns true if the announcement `it` proves that its key had become empty: it is the event
+    /// `new`, for a collection that had lost elements before.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
         let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
         (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"

@@ -51,7 +51,8 @@ const UNNUMBERED: u8 = u8::MAX;
 /// The name of the setting that selects the classes of notifications.
 pub(crate) const NOTIFY: &str = "notify-keyspace-events";
 
-/// The tables whose changes this node follows, and the clients that want to know of them.
+/// The tables whose change feeds this node reads, and the clients that get notifications or
+/// invalidations from those feeds.
 pub(crate) struct Notifier {
     node: Node,
     tables: Mutex<BTreeMap<String, Arc<FollowedTable>>>,
@@ -380,8 +381,8 @@ impl FollowedTable {
         let key = Arc::from(last.key);
         self.publish_emptied(notifier, endings, Some(&key));
         self.publish_announced(notifier, endings, announced);
-        // `endings` is updated only while the table has notifications. Without them, it would never
-        // forget the key again, so do not add the key.
+        // `endings` is updated only while the table has a database number, and so has
+        // notifications. Without a number, a key that is added here would never be removed.
         if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
             endings.deleted(&self.table, &key);
         }
@@ -438,7 +439,7 @@ impl FollowedTable {
         if is_news && database != UNNUMBERED {
             self.publish_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
-            // As in Redis, a command is one event, also if it changes several records.
+            // As in Redis, one command causes one event, even if it changes several records.
             let has_records = is_element || self.table.read_transaction(|at| at.has_parts(&key));
             let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
             if !names.is_empty() && (notice.is_none() || notice != batch.latest) {

@@ -390,8 +390,8 @@ impl Session {
         ClientContext { yield_policy: yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
-    /// Returns a client context that only asks for keyspace events, and only if notifications are
-    /// on.
+    /// Returns a client context that enables keyspace notifications in this mode, if they are on.
+    /// The context has no user and no ticket.
     #[inline]
     pub(crate) fn announcing(&self, announces: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();

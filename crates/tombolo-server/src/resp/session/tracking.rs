@@ -175,7 +175,8 @@ impl Tracking {
         self.notifier.catch_up(table);
         for key in keys {
             let is_own = written.is_some_and(|own| match table.last_write(&key) {
-                // A script need not write the keys that it names.
+                // A script need not write the keys that it declares. So a change is the script's
+                // own only if it has exactly this receipt.
                 last if is_script => last == Some(own),
                 Some(last) => last.origin() == own.origin() && last.sequence() <= own.sequence(),
                 None => true,

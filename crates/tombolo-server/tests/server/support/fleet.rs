@@ -1,4 +1,7 @@
-//! Servers with data directories that are stopped and started again.
+//! A cluster of servers with data directories, which a test can stop, restart and partition.
+//!
+//! Methods take the names of nodes in one string. For example, `Fleet::new("n1 n2 n3")` starts
+//! three nodes, `fleet.isolate("n3")` cuts one off, and `fleet["n1"]` is a running [`Server`].
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -13,7 +16,7 @@ use tombolo_server::resp::Settings;
 
 use super::{Client, Server, until};
 
-/// A cluster. A node such as `n1@eu/a` has a zone.
+/// A cluster under test. A name such as `n1@eu/a` starts the node `n1` in the zone `eu/a`.
 pub struct Fleet {
     running: BTreeMap<String, Server>,
     /// The latest address of each node, also of those that are stopped.
@@ -148,7 +151,7 @@ impl Index<&str> for Fleet {
     }
 }
 
-/// Repeats a command until it is not refused.
+/// Repeats a command until its reply is not an error, and returns that reply.
 #[track_caller]
 pub fn insist(client: &mut Client, line: &str) -> Value {
     let mut reply = Value::Null;

@@ -109,7 +109,8 @@ impl Server {
         Server { address, http, sentinel, node, stop, serving, runtime, _runtime }
     }
 
-    /// Keeps the thread of the ports busy, while the node goes on.
+    /// Keeps the thread that serves the ports busy for `time`, while the node's own threads
+    /// continue.
     pub fn stall(&self, time: Duration) {
         task::block_on(self.runtime.spawn(async move { std::thread::sleep(time) })).unwrap();
     }

@@ -1,7 +1,8 @@
-//! Commands on hashes, sets, sorted sets, lists and bitmaps for the comparison with Redis. The
-//! words in capitals are placeholders.
+//! Command templates for the comparison with Redis in `beside_redis.rs`, with one list for each
+//! data type. A word in capitals is a placeholder, which the test replaces with a random value.
 
-/// Commands on every type under the same few keys, so that types often meet.
+/// Commands of every type on the same few keys, so that a command often meets a key of another
+/// type.
 pub(crate) const MIXED: &[&str] = &[
     "set KEY VALUE",
     "get KEY",
