@@ -312,12 +312,12 @@ pub(crate) async fn conflicts(
         // Truncate after each table rather than at the end, which bounds the memory. The sort is
         // stable, so entries of the same millisecond keep the order of their log.
         conflicts.sort_by_key(|one| std::cmp::Reverse(one.at));
-        fit(&mut conflicts, limit, |one| {
+        truncate_listing(&mut conflicts, limit, |one| {
             let versions = one.kept.iter().chain(&one.lost);
             one.key.len() + versions.filter_map(|it| it.value.as_ref()).map(Vec::len).sum::<usize>()
         });
         unresolved.sort_by_key(|one| std::cmp::Reverse(one.since));
-        fit(&mut unresolved, limit, |one| {
+        truncate_listing(&mut unresolved, limit, |one| {
             let values = one.siblings.iter().filter_map(|it| it.value.as_ref());
             one.key.len() + values.map(Vec::len).sum::<usize>()
         });
@@ -363,7 +363,7 @@ async fn readable_unresolved_keys(
 
 /// Truncates a list to `limit` entries and [`MAX_LIST_BYTES`]. `bytes` returns the size of an
 /// entry.
-fn fit<T>(listed: &mut Vec<T>, limit: usize, bytes: impl Fn(&T) -> usize) {
+fn truncate_listing<T>(listed: &mut Vec<T>, limit: usize, bytes: impl Fn(&T) -> usize) {
     listed.truncate(limit);
     let mut taken = 0;
     let over = listed.iter().position(|one| {
@@ -437,13 +437,13 @@ pub struct ConflictsView {
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_LIST_BYTES, fit};
+    use super::{MAX_LIST_BYTES, truncate_listing};
 
     #[test]
     fn a_listing_is_cut_to_its_number_and_its_bytes_but_never_to_nothing() {
         let listing = |sizes: &[usize], limit| {
             let mut listed = sizes.to_vec();
-            fit(&mut listed, limit, |size| *size);
+            truncate_listing(&mut listed, limit, |size| *size);
             listed.len()
         };
         assert_eq!(listing(&[1, 2, 3], 2), 2);

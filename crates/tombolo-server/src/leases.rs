@@ -63,7 +63,7 @@ impl LeaseView {
 
 /// The options of a listing, as the client has given them.
 #[derive(Default)]
-pub(crate) struct ListOptions<'a> {
+pub(crate) struct LeaseListOptions<'a> {
     /// The name of the only user whose leases are listed.
     pub(crate) user: Option<&'a [u8]>,
     /// The `next` of the previous page.
@@ -100,7 +100,7 @@ pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, AdminFailure> {
 /// Lists one page of the leases of a table.
 pub(crate) async fn list(
     table: &RawTable,
-    options: ListOptions<'_>,
+    options: LeaseListOptions<'_>,
     user_names: &BTreeMap<u64, String>,
 ) -> Result<LeasesView, AdminFailure> {
     let mut unexamined = options.limit.unwrap_or(DEFAULT_LIST_LIMIT);

@@ -52,18 +52,19 @@ pub(crate) async fn create(
     number: Option<u8>,
 ) -> Result<(), AdminFailure> {
     let admin = node.admin();
-    let usual = default_number(name).filter(|usual| table_name(node, *usual) == name);
-    if let Some(usual) = usual.filter(|usual| number.is_some_and(|number| number != *usual)) {
+    let implied = default_number(name).filter(|implied| table_name(node, *implied) == name);
+    if let Some(implied) = implied.filter(|implied| number.is_some_and(|number| number != *implied))
+    {
         let text = format!(
-            "the name {name} is reserved for database {usual}; choose another name, or omit INDEX"
+            "the name {name} is reserved for database {implied}; choose another name, or omit INDEX"
         );
         return Err(AdminFailure::Bad(text));
     }
-    let Some(number) = number.or(usual) else {
+    let Some(number) = number.or(implied) else {
         return Ok(admin.create_strict(name, config, None).await?);
     };
-    let has_it = admin.strict_table_of(number).as_deref() == Some(name);
-    if let Some(table) = node.raw_table(name).filter(|it| has_it && it.config() == *config) {
+    let has_number = admin.strict_table_of(number).as_deref() == Some(name);
+    if let Some(table) = node.raw_table(name).filter(|it| has_number && it.config() == *config) {
         match table.barrier(ADMIN_TIMEOUT).await {
             Err(WriteError::TableDropped) => {}
             passed => {

@@ -715,12 +715,12 @@ mod tests {
                 let target = &rule[1..];
                 for (spec, switch) in all.iter().zip(&mut switches) {
                     let command = spec.name.split('|').next().unwrap();
-                    let is_meant = match target.strip_prefix('@') {
+                    let is_targeted = match target.strip_prefix('@') {
                         Some("all") => true,
                         Some(name) => spec.is_in(Category::find(name.as_bytes()).unwrap()),
                         None => target == spec.name || target == command,
                     };
-                    if is_meant {
+                    if is_targeted {
                         *switch = rule.starts_with('+');
                     }
                 }
@@ -735,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn no_command_of_this_server_is_listed() {
+    fn no_implemented_command_is_listed_as_redis_only() {
         assert!(REDIS_ONLY_COMMANDS.is_sorted());
         assert_eq!(REDIS_ONLY_COMMANDS.iter().find(|name| named(name.as_bytes()).is_some()), None);
         assert!(is_redis_only("debug|sleep") && is_redis_only("debug") && !is_redis_only("get"));

@@ -423,19 +423,19 @@ fn httl(
 
 /// Expiry that a command gives to fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NewExpiry {
+enum FieldExpiryChange {
     Unchanged,
     Never,
     At(SystemTime),
 }
 
-impl NewExpiry {
+impl FieldExpiryChange {
     /// Returns the new expiry of a field that had the expiry `before`.
     fn after(self, before: Option<SystemTime>) -> Option<SystemTime> {
         match self {
-            NewExpiry::Unchanged => before,
-            NewExpiry::Never => None,
-            NewExpiry::At(when) => Some(when),
+            FieldExpiryChange::Unchanged => before,
+            FieldExpiryChange::Never => None,
+            FieldExpiryChange::At(when) => Some(when),
         }
     }
 }
@@ -462,11 +462,11 @@ fn hgetdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
 fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let [options, wanted] = options_and_fields(args, 2, 1)?;
     let expiry = match options[..] {
-        [] => NewExpiry::Unchanged,
-        [option] if option.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
+        [] => FieldExpiryChange::Unchanged,
+        [option] if option.eq_ignore_ascii_case(b"persist") => FieldExpiryChange::Never,
         [option, time] => {
             let kind = ExpiryUnit::from_arg(option).ok_or(Failure::Syntax)?;
-            NewExpiry::At(parse_time(time, kind, txn.now(), args)?)
+            FieldExpiryChange::At(parse_time(time, kind, txn.now(), args)?)
         }
         _ => return Err(Failure::Syntax),
     };
@@ -484,7 +484,7 @@ fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
         if is_there && before != after {
             hash.set_expiry(field, after)?;
         }
-        has_changed |= is_there && (before != after || matches!(expiry, NewExpiry::At(_)));
+        has_changed |= is_there && (before != after || matches!(expiry, FieldExpiryChange::At(_)));
     }
     if has_changed {
         announce_expiry(txn, args.at(1), expiry.after(None));
@@ -499,7 +499,7 @@ struct HsetexOptions {
     exist: Option<bool>,
     /// Condition on the key: true if it must exist (XX), false if it must not (NX).
     key_exists: Option<bool>,
-    expiry: NewExpiry,
+    expiry: FieldExpiryChange,
 }
 
 impl HsetexOptions {
@@ -518,11 +518,11 @@ impl HsetexOptions {
                 b"fxx" => exist.replace(true).is_none(),
                 b"nx" => key_exists.replace(false).is_none(),
                 b"xx" => key_exists.replace(true).is_none(),
-                b"keepttl" => expiry.replace(NewExpiry::Unchanged).is_none(),
+                b"keepttl" => expiry.replace(FieldExpiryChange::Unchanged).is_none(),
                 other => match (ExpiryUnit::from_arg(other), remaining.next()) {
                     (Some(kind), Some(time)) => {
                         let when = parse_time(time, kind, now, args)?;
-                        expiry.replace(NewExpiry::At(when)).is_none()
+                        expiry.replace(FieldExpiryChange::At(when)).is_none()
                     }
                     _ => false,
                 },
@@ -533,7 +533,7 @@ impl HsetexOptions {
                 return Err(Failure::option(arg, known));
             }
         }
-        Ok(HsetexOptions { exist, key_exists, expiry: expiry.unwrap_or(NewExpiry::Never) })
+        Ok(HsetexOptions { exist, key_exists, expiry: expiry.unwrap_or(FieldExpiryChange::Never) })
     }
 }
 
@@ -573,7 +573,7 @@ fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
         };
     }
     txn.announce(b'h', "hset", key);
-    if let NewExpiry::At(when) = expiry {
+    if let FieldExpiryChange::At(when) = expiry {
         announce_expiry(txn, key, Some(when));
     }
     reply.integer(1);
@@ -582,7 +582,7 @@ fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 
 #[cfg(test)]
 mod tests {
-    use super::{Failure, HsetexOptions, NewExpiry, has_condition, options_and_fields};
+    use super::{Failure, FieldExpiryChange, HsetexOptions, has_condition, options_and_fields};
     use crate::commands::expiry::from_unix_millis;
     use crate::protocol::with_args;
 
@@ -594,9 +594,10 @@ mod tests {
 
     #[test]
     fn options_of_hsetex_stand_before_the_fields_or_behind_them() {
-        let plain = HsetexOptions { exist: None, key_exists: None, expiry: NewExpiry::Never };
+        let plain =
+            HsetexOptions { exist: None, key_exists: None, expiry: FieldExpiryChange::Never };
         assert_eq!(parsed("hsetex k fields 1 fnx ex").unwrap(), plain);
-        let expiry = NewExpiry::At(from_unix_millis(6_000));
+        let expiry = FieldExpiryChange::At(from_unix_millis(6_000));
         let expected = HsetexOptions { exist: Some(false), key_exists: Some(true), expiry };
         assert_eq!(parsed("hsetex k EX 5 FNX XX FIELDS 1 f v").unwrap(), expected);
         assert_eq!(parsed("hsetex k xx fields 1 f v fnx ex 5").unwrap(), expected);

@@ -134,26 +134,26 @@ fn strlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 
 /// Change of the expiry by GETEX.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NewExpiry<'a> {
+enum GetexExpiry<'a> {
     Unchanged,
     Never,
     At(ExpiryUnit, &'a [u8]),
 }
 
-impl<'a> NewExpiry<'a> {
-    fn parse(args: Args<'a>) -> Result<NewExpiry<'a>, Failure> {
-        let mut new = NewExpiry::Unchanged;
+impl<'a> GetexExpiry<'a> {
+    fn parse(args: Args<'a>) -> Result<GetexExpiry<'a>, Failure> {
+        let mut new = GetexExpiry::Unchanged;
         let mut remaining = args.from(2);
         while let Some(arg) = remaining.next() {
             // As in Redis an option may be repeated, but not combined with another one.
             new = match (new, ExpiryUnit::from_arg(arg)) {
-                (NewExpiry::At(..), None) => return Err(Failure::Syntax),
-                (_, None) if arg.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
-                (NewExpiry::At(other, _), Some(kind)) if other != kind => {
+                (GetexExpiry::At(..), None) => return Err(Failure::Syntax),
+                (_, None) if arg.eq_ignore_ascii_case(b"persist") => GetexExpiry::Never,
+                (GetexExpiry::At(other, _), Some(kind)) if other != kind => {
                     return Err(Failure::Syntax);
                 }
-                (NewExpiry::Unchanged | NewExpiry::At(..), Some(kind)) => {
-                    NewExpiry::At(kind, remaining.next().ok_or(Failure::Syntax)?)
+                (GetexExpiry::Unchanged | GetexExpiry::At(..), Some(kind)) => {
+                    GetexExpiry::At(kind, remaining.next().ok_or(Failure::Syntax)?)
                 }
                 _ => return Err(Failure::Syntax),
             };
@@ -163,7 +163,7 @@ impl<'a> NewExpiry<'a> {
 }
 
 fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let new = NewExpiry::parse(args)?;
+    let new = GetexExpiry::parse(args)?;
     let found = txn.string(args.at(1), |text| {
         reply.bulk_or_null(text.map(StringValue::bytes));
         text.map(StringValue::expires)
@@ -171,9 +171,9 @@ fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     // Redis validates the expiry only if the key exists.
     let Some(before) = found else { return Ok(()) };
     let after = match new {
-        NewExpiry::Unchanged => before,
-        NewExpiry::Never => None,
-        NewExpiry::At(kind, time) => Some(kind.parse_positive(time, txn.now(), args)?),
+        GetexExpiry::Unchanged => before,
+        GetexExpiry::Never => None,
+        GetexExpiry::At(kind, time) => Some(kind.parse_positive(time, txn.now(), args)?),
     };
     // Skip a write that changes nothing, because the client would wait for its acknowledgement by
     // other nodes.
@@ -181,8 +181,8 @@ fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
         txn.set_expiry(args.at(1), after)?;
     }
     match new {
-        NewExpiry::At(..) => txn.announce(b'g', "expire", args.at(1)),
-        NewExpiry::Never if before.is_some() => txn.announce(b'g', "persist", args.at(1)),
+        GetexExpiry::At(..) => txn.announce(b'g', "expire", args.at(1)),
+        GetexExpiry::Never if before.is_some() => txn.announce(b'g', "persist", args.at(1)),
         _ => {}
     }
     Ok(())
@@ -956,21 +956,24 @@ impl CommonSubsequence {
 
 #[cfg(test)]
 mod tests {
-    use super::{Condition, ExpiryUnit, NewExpiry, SetOptions, byte_range};
+    use super::{Condition, ExpiryUnit, GetexExpiry, SetOptions, byte_range};
     use crate::commands::expiry::from_unix_millis;
     use crate::protocol::with_args;
 
     #[test]
     fn options_of_getex_are_those_of_redis() {
         with_args("getex k EX 10 ex 20", |args| {
-            assert_eq!(NewExpiry::parse(args).unwrap(), NewExpiry::At(ExpiryUnit::Seconds, b"20"));
+            assert_eq!(
+                GetexExpiry::parse(args).unwrap(),
+                GetexExpiry::At(ExpiryUnit::Seconds, b"20")
+            );
         });
         with_args("getex k persist PERSIST", |args| {
-            assert_eq!(NewExpiry::parse(args).unwrap(), NewExpiry::Never);
+            assert_eq!(GetexExpiry::parse(args).unwrap(), GetexExpiry::Never);
         });
         for line in ["ex", "ex 1 px 1", "persist ex 1", "ex 1 persist", "keepttl", "nx"] {
             let refusal = with_args(&format!("getex k {line}"), |args| {
-                NewExpiry::parse(args).unwrap_err().to_string()
+                GetexExpiry::parse(args).unwrap_err().to_string()
             });
             assert_eq!(refusal, "ERR syntax error", "{line}");
         }
@@ -1036,7 +1039,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_those_of_redis() {
+    fn byte_ranges_are_those_of_redis() {
         let cases = [
             (0, 3, "This"),
             (-3, -1, "ing"),

@@ -84,7 +84,7 @@ pub struct Executor<'e> {
     script_began: SideEffectsMark,
     /// The time and memory limits, which all scripts of this executor share. The first script
     /// creates them.
-    limits: Option<Box<lua::Limits<'e>>>,
+    limits: Option<Box<lua::ScriptLimits<'e>>>,
     /// The client's permissions. `None` if the client is unrestricted.
     user: Option<Box<User>>,
     /// Number of the database that the running script has selected.
@@ -237,16 +237,18 @@ impl<'e> Executor<'e> {
         let messages = self.side_effects.messages.len();
         // A command that removes data may use memory beyond the node's limit, which the meter's
         // supervisor grants. Only a long run has a supervisor, so test for that first.
-        let borrows = transaction.meter().and_then(Meter::supervisor).is_some()
+        let may_exceed_memory = transaction.meter().and_then(Meter::supervisor).is_some()
             && self.begin_removal(transaction, spec, args);
         let result = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
-        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::supervisor) {
+        if may_exceed_memory
+            && let Some(supervisor) = transaction.meter().and_then(Meter::supervisor)
+        {
             // Tell the supervisor how much of the extra memory stays in use. The reply of a single
             // command may stay beyond the limit until it is sent, so it counts as 0. Inside `EXEC`
             // or a script, the reply counts against the client's own memory. A script counts it
             // twice, because the script's reply buffer may have twice the size of the reply.
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
-            overseer.end_removal(copies * (reply.len() - start));
+            supervisor.end_removal(copies * (reply.len() - start));
         }
         if result.is_err() {
             reply.truncate(start);
@@ -299,12 +301,14 @@ impl<'e> Executor<'e> {
     /// instead.
     #[cold]
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
-        let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
+        let may_exceed_memory = self.host.commands.checked_as(spec, args).0.has(REMOVES)
             && (self.is_exec || self.is_script || transaction.is_strict() || !spec.is_chunkable());
-        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::supervisor) {
-            overseer.begin_removal();
+        if may_exceed_memory
+            && let Some(supervisor) = transaction.meter().and_then(Meter::supervisor)
+        {
+            supervisor.begin_removal();
         }
-        borrows
+        may_exceed_memory
     }
 
     /// Returns true if a command is a write that needs the slower path: it creates keyspace
@@ -582,7 +586,7 @@ impl<'e> Executor<'e> {
         transaction.charge(self.header.sources.len() as u64, script.text.source.len())?;
         let limits = self.limits.take().unwrap_or_else(|| {
             let meter = transaction.meter().cloned();
-            Box::new(lua::Limits::new(meter, self.header.time_limit, self.host.is_killed))
+            Box::new(lua::ScriptLimits::new(meter, self.header.time_limit, self.host.is_killed))
         });
         let start = reply.len();
         let began = self.side_effects.mark();
@@ -604,7 +608,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         script: &Script<'_>,
         only_reads: bool,
-        limits: &lua::Limits<'_>,
+        limits: &lua::ScriptLimits<'_>,
         reply: &mut Reply,
     ) -> CommandResult {
         // The SELECT of an earlier script has no effect.

@@ -339,6 +339,6 @@ mod tests {
             assert!(locks(1, halves) && !locks(2, halves));
             assert!(waiters.ahead((0, b"k"), None, at(halves + 1)).is_none());
         }
-        assert!(locks(2, 11), "the first mover has fallen silent");
+        assert!(locks(2, 11), "the first lock has expired");
     }
 }

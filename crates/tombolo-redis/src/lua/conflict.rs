@@ -20,7 +20,7 @@ use mlua::Value;
 use super::compiler::ScriptText;
 use super::engine::{Purpose, with_engine};
 use super::errors::failure_text;
-use super::limit::Limits;
+use super::limit::ScriptLimits;
 
 /// The work that a call may do: a base amount, and an amount for each byte of its input. A unit is
 /// about one Lua instruction.
@@ -71,7 +71,7 @@ pub fn resolve_conflict(
     );
     let time = Duration::from_nanos(TIME_BUDGET[0] + TIME_BUDGET[1] * input as u64);
     let call = || {
-        let limits = Limits::for_conflict(time);
+        let limits = ScriptLimits::for_conflict(time);
         let called = with_engine(Purpose::Conflicts, &limits, library.len(), |engine| {
             let (succeeded, result) = engine.run_pure(text, function, key, values, budget)?;
             Ok(if succeeded { resolution(&result) } else { Err(failed(&failure_text(&result).0)) })

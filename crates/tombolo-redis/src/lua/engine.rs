@@ -28,7 +28,7 @@ use super::compiler::{
     FunctionCache, LibraryHeader, ScriptHeader, ScriptText, WRONG_NAME, compile,
 };
 use super::errors::{ErrorReply, current_location, failure_text, is_reply, text, text_of};
-use super::limit::{self, Limits};
+use super::limit::{self, ScriptLimits};
 use super::value::{self, ReplyWriter, TypeFields, strings};
 use super::{json, patterns};
 use crate::protocol::{
@@ -101,19 +101,19 @@ pub fn sha1_of(source: &[u8]) -> String {
     String::from_utf8(digits.as_flattened().to_vec()).expect("digits are ASCII")
 }
 
-/// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of the
+/// Calls `run_in_engine` with this thread's Lua engine, within `limits`. `input` is the size of the
 /// script's text and arguments in bytes, for which the engine gets extra memory.
 pub(super) fn with_engine<R>(
     purpose: Purpose,
-    limits: &Limits<'_>,
+    limits: &ScriptLimits<'_>,
     input: usize,
-    use_it: impl FnOnce(&Engine) -> mlua::Result<R>,
+    run_in_engine: impl FnOnce(&Engine) -> mlua::Result<R>,
 ) -> Result<R, String> {
     limits.apply(|| {
         let run = || {
             let ready = IDLE_ENGINES.with(|ready| ready[purpose as usize].take());
             let engine = ready.map_or_else(|| Engine::new(purpose).map(Box::new), Ok)?;
-            let result = engine.prepare(input).and_then(|()| use_it(&engine));
+            let result = engine.prepare(input).and_then(|()| run_in_engine(&engine));
             if engine.lua.used_memory() < MAX_REUSED_MEMORY && engine.drop_garbage().is_ok() {
                 IDLE_ENGINES.with(|ready| ready[purpose as usize].set(Some(engine)));
             }
@@ -162,11 +162,11 @@ impl RunState {
         let grant = limit::grant(input)?;
         lua.set_memory_limit(self.before.get() + grant)?;
         let step = (MAX_COPIED_BETWEEN_CHECKS / grant).clamp(4, MAX_HOOK_INTERVAL);
-        if self.step.get() == step { Ok(()) } else { self.watch_every(lua, step) }
+        if self.step.get() == step { Ok(()) } else { self.set_check_interval(lua, step) }
     }
 
     /// Checks the limits after each `step` instructions from now on.
-    fn watch_every(&self, lua: &Lua, step: usize) -> mlua::Result<()> {
+    fn set_check_interval(&self, lua: &Lua, step: usize) -> mlua::Result<()> {
         self.step.set(step);
         // The hook is for all threads of the state, because a script can run in a coroutine.
         let triggers = HookTriggers::new().every_nth_instruction(step as u32);
@@ -354,8 +354,8 @@ impl Engine {
                     // by a reference. A reference contains the library's version. The text alone
                     // does not tell whether the library was loaded again since, which must reset
                     // its variables.
-                    let stays = script.text.text_of.is_some();
-                    self.run_function.call((body, name, keys, arguments, stays))
+                    let keeps_variables = script.text.text_of.is_some();
+                    self.run_function.call((body, name, keys, arguments, keeps_variables))
                 }
             })?;
         if !succeeded {
@@ -384,7 +384,7 @@ impl Engine {
         // the instruction count may depend on earlier calls.
         lua.gc_stop();
         lua.set_memory_limit(lua.used_memory() + memory)?;
-        self.state.watch_every(lua, limit::WORK_PER_CHECK as usize)?;
+        self.state.set_check_interval(lua, limit::WORK_PER_CHECK as usize)?;
         limit::allow_work(work);
         let keys = strings(lua, [key].into_iter())?;
         let ended =
@@ -514,7 +514,7 @@ const ARG_OVERHEAD: usize = 32;
 /// # Errors
 ///
 /// The text of the error reply, if the script is not valid.
-pub fn check(source: &[u8], limits: &Limits<'_>) -> Result<(), String> {
+pub fn check(source: &[u8], limits: &ScriptLimits<'_>) -> Result<(), String> {
     let text = ScriptText { source, text_of: None, is_library: false };
     let compile =
         || with_engine(Purpose::Clients, limits, source.len(), |engine| engine.compile(text));
@@ -528,7 +528,7 @@ pub fn check(source: &[u8], limits: &Limits<'_>) -> Result<(), String> {
 /// The error of the script, or [`Failure::NeedsLongRun`] if this node lacks its text.
 pub(crate) fn run(
     script: &Script<'_>,
-    limits: &Limits<'_>,
+    limits: &ScriptLimits<'_>,
     execute: &mut Execute<'_>,
     reply: &mut Reply,
 ) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use tombolo_data::Meter;
 use super::compiler::{LibraryHeader, ScriptText};
 use super::engine::{Engine, Purpose, with_engine};
 use super::errors::failure_text;
-use super::limit::{self, Limits, TIME_IS_OVER};
+use super::limit::{self, ScriptLimits, TIME_IS_OVER};
 use crate::timeouts::LIBRARY_LOAD_TIMEOUT;
 
 /// The error of a library that exceeds [`LIBRARY_LOAD_TIMEOUT`].
@@ -33,12 +33,12 @@ pub struct Library {
     /// The name in the first line of the source.
     pub name: String,
     /// The functions, in the order of their registration.
-    pub functions: Vec<Function>,
+    pub functions: Vec<LibraryFunction>,
 }
 
 /// A function that a library has registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Function {
+pub struct LibraryFunction {
     /// The name by which FCALL calls the function.
     pub name: String,
     /// A text for FUNCTION LIST.
@@ -55,7 +55,7 @@ impl Library {
     /// The text of the error reply, if the library is not valid.
     pub fn load(source: &[u8], meter: Option<Meter>) -> Result<Library, String> {
         let header = LibraryHeader::parse(source)?;
-        let limits = Limits::new(meter, Some(LIBRARY_LOAD_TIMEOUT), &|| false);
+        let limits = ScriptLimits::new(meter, Some(LIBRARY_LOAD_TIMEOUT), &|| false);
         let load = || {
             with_engine(Purpose::Clients, &limits, source.len(), |engine| {
                 functions_of(engine, source)
@@ -79,7 +79,10 @@ impl Library {
     }
 }
 
-fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
+fn functions_of(
+    engine: &Engine,
+    source: &[u8],
+) -> mlua::Result<Result<Vec<LibraryFunction>, String>> {
     let body = match engine.compile(ScriptText { source, text_of: None, is_library: true })? {
         Ok(body) => body,
         Err(failure) => return Ok(Err(failure.to_string())),
@@ -102,7 +105,7 @@ fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Funct
 
 /// Reads the description of a registered function. The library may have changed that table after
 /// registering it, so everything is checked again.
-fn described(function: &Table) -> mlua::Result<Function> {
+fn described(function: &Table) -> mlua::Result<LibraryFunction> {
     let text = |name: &str| match function.raw_get::<Option<LuaString>>(name)? {
         Some(text) if text.as_bytes().len() > MAX_TEXT_LEN => {
             Err(Error::runtime(format!("a {name} can have at most {MAX_TEXT_LEN} bytes")))
@@ -121,12 +124,12 @@ fn described(function: &Table) -> mlua::Result<Function> {
         }
     }
     let name = text("function_name")?.unwrap_or_default();
-    Ok(Function { name, description: text("description")?, flags })
+    Ok(LibraryFunction { name, description: text("description")?, flags })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Function, Library};
+    use super::{Library, LibraryFunction};
 
     fn refusal(source: &str) -> String {
         Library::load(source.as_bytes(), None).unwrap_err()
@@ -138,7 +141,7 @@ mod tests {
                       redis.register_function('f', function() return one end)\n\
                       redis.register_function{function_name='g', callback=function() end,\
                       description='reads', flags={'no-writes'}}";
-        let function = |name: &str, description: Option<&str>, flags: &[&str]| Function {
+        let function = |name: &str, description: Option<&str>, flags: &[&str]| LibraryFunction {
             name: name.to_owned(),
             description: description.map(str::to_owned),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),

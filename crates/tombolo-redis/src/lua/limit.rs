@@ -2,8 +2,8 @@
 //! them.
 //!
 //! Lua calls a hook every few hundred instructions at most, and each Rust library function calls
-//! [`spend`] in its loops. Both check the [`Limits`] of the thread's running script. Once a limit
-//! is exceeded, every further check fails too, so `pcall` cannot keep a script alive.
+//! [`spend`] in its loops. Both check the [`ScriptLimits`] of the thread's running script. Once a
+//! limit is exceeded, every further check fails too, so `pcall` cannot keep a script alive.
 //!
 //! # Time
 //!
@@ -17,7 +17,7 @@
 //!
 //! A node must reserve the memory that Lua may use, but most scripts need little. So a script
 //! begins with the first of the [`MEMORY_GRANTS`]. If Lua runs out of memory,
-//! [`Limits::with_growing_memory`] runs the script again with the next grant.
+//! [`ScriptLimits::with_growing_memory`] runs the script again with the next grant.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -61,7 +61,7 @@ pub(super) const WORK_PER_CHECK: u64 = 64;
 pub(super) const TIME_IS_OVER: &str = "the script took too long and was ended";
 pub(super) const NO_MEMORY: &str = "the script needs too much memory and was ended";
 
-scoped_thread_local!(static RUNNING: for<'a> &'a Limits<'a>);
+scoped_thread_local!(static RUNNING: for<'a> &'a ScriptLimits<'a>);
 
 /// Reason why a script must end. No script can catch it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,11 +72,11 @@ pub(super) enum StopReason {
     Killed,
     Stack,
     /// A conflict function has used up its budget of work.
-    Spent,
+    WorkExhausted,
     /// A conflict function has used up its CPU time before its budget of work.
-    Overdue,
+    CpuTimeExhausted,
     /// Lua has run out of memory, and another attempt can get more.
-    Outgrown,
+    NeedsMoreMemory,
 }
 
 impl StopReason {
@@ -86,15 +86,15 @@ impl StopReason {
             StopReason::TimeOver => TIME_IS_OVER,
             StopReason::Killed => "Script killed by user with SCRIPT KILL.",
             StopReason::Stack => "stack overflow",
-            StopReason::Spent => "it has used up its budget of instructions",
-            StopReason::Overdue => "it has used up its budget of CPU time",
-            StopReason::Outgrown => NO_MEMORY,
+            StopReason::WorkExhausted => "it has used up its budget of instructions",
+            StopReason::CpuTimeExhausted => "it has used up its budget of CPU time",
+            StopReason::NeedsMoreMemory => NO_MEMORY,
         }
     }
 }
 
 /// The limits that all scripts of one call share.
-pub struct Limits<'a> {
+pub struct ScriptLimits<'a> {
     meter: Option<Meter>,
     time: Option<Duration>,
     is_killed: &'a dyn Fn() -> bool,
@@ -104,7 +104,7 @@ pub struct Limits<'a> {
     /// The thread's CPU time at its first reading, from which the used time counts.
     first_reading: Cell<Option<Duration>>,
     /// True once the used time has been reset for a repeated attempt, which happens at most once;
-    /// see [`Limits::with_growing_memory`].
+    /// see [`ScriptLimits::with_growing_memory`].
     has_refunded: Cell<bool>,
     /// True once the deadline has been extended to [`SHORT_SCRIPT_COMPILE_TIME`], which happens at
     /// most once for each call.
@@ -131,7 +131,7 @@ struct Progress {
     written: usize,
 }
 
-impl<'a> Limits<'a> {
+impl<'a> ScriptLimits<'a> {
     /// Creates the limits for the scripts of one call.
     ///
     /// `time` is CPU time, so a busy machine does not make a script time out. With `None`, there is
@@ -141,8 +141,8 @@ impl<'a> Limits<'a> {
         meter: Option<Meter>,
         time: Option<Duration>,
         is_killed: &'a dyn Fn() -> bool,
-    ) -> Limits<'a> {
-        Limits {
+    ) -> ScriptLimits<'a> {
+        ScriptLimits {
             meter,
             time,
             is_killed,
@@ -160,10 +160,10 @@ impl<'a> Limits<'a> {
     }
 
     /// Creates the limits of a conflict function, which gets only one attempt.
-    pub(super) fn for_conflict(time: Duration) -> Limits<'static> {
-        Limits {
+    pub(super) fn for_conflict(time: Duration) -> ScriptLimits<'static> {
+        ScriptLimits {
             run: Cell::new(MEMORY_GRANTS.len() - 1),
-            ..Limits::new(None, Some(time), &|| false)
+            ..ScriptLimits::new(None, Some(time), &|| false)
         }
     }
 
@@ -209,7 +209,7 @@ impl<'a> Limits<'a> {
         loop {
             self.stop.set(None);
             let result = run();
-            if self.stop.get() != Some(StopReason::Outgrown) {
+            if self.stop.get() != Some(StopReason::NeedsMoreMemory) {
                 return result;
             }
             // If the script has already used over an eighth of its time, repeating it twice could
@@ -261,8 +261,8 @@ impl<'a> Limits<'a> {
             self.work.set(Some(left.saturating_sub(units)));
             let is_overdue = self.is_clock_check_due() && self.time < Some(self.used_time());
             return (units > left)
-                .then_some(StopReason::Spent)
-                .or(is_overdue.then_some(StopReason::Overdue));
+                .then_some(StopReason::WorkExhausted)
+                .or(is_overdue.then_some(StopReason::CpuTimeExhausted));
         }
         let is_due = self.time.is_some() && self.is_clock_check_due();
         if let Some(meter) = self.short() {
@@ -400,7 +400,7 @@ pub(super) fn inspect_failure(text: &str) {
             limits.halt();
         }
         None if limits.run.get() + 1 < MEMORY_GRANTS.len() => {
-            limits.stop.set(limits.stop.get().or(Some(StopReason::Outgrown)));
+            limits.stop.set(limits.stop.get().or(Some(StopReason::NeedsMoreMemory)));
         }
         None => {}
     });
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn a_script_gains_time_for_new_keys_and_records_only() {
         let seconds = |key: fn(usize) -> usize, written: usize| {
-            let limits = Limits::new(None, Some(Duration::from_secs(4)), &|| false);
+            let limits = ScriptLimits::new(None, Some(Duration::from_secs(4)), &|| false);
             (0..41_000).for_each(|at| limits.record_command(Some(&key(at).to_le_bytes()), written));
             limits.allowed_time().unwrap().as_secs()
         };

@@ -33,5 +33,5 @@ pub use compiler::only_reads;
 pub use conflict::resolve_conflict;
 pub(crate) use engine::{CallKind, Script, run};
 pub use engine::{check, sha1_of};
-pub use library::{Function as LibraryFunction, Library};
-pub use limit::Limits;
+pub use library::{Library, LibraryFunction};
+pub use limit::ScriptLimits;

@@ -29,21 +29,21 @@ pub(super) fn install(lua: &Lua, library: &Table) -> mlua::Result<()> {
 type Arguments<A, B> = (Value, Value, A, B);
 
 /// A search of a text.
-struct Search {
+struct PatternSearch {
     text: LuaString,
     matcher: Matcher,
     is_anchored: bool,
 }
 
-impl Search {
-    fn new(lua: &Lua, text: LuaString, pattern: &[u8]) -> mlua::Result<Search> {
+impl PatternSearch {
+    fn new(lua: &Lua, text: LuaString, pattern: &[u8]) -> mlua::Result<PatternSearch> {
         // In Lua 5.1 a pattern ends at a zero byte.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
         limit::spend(4 * pattern.len() as u64)?;
         let unanchored = pattern.strip_prefix(b"^");
         let matcher = Matcher::parse(unanchored.unwrap_or(pattern));
         let matcher = matcher.map_err(|text| misuse(lua, text))?;
-        Ok(Search { text, matcher, is_anchored: unanchored.is_some() })
+        Ok(PatternSearch { text, matcher, is_anchored: unanchored.is_some() })
     }
 
     fn find_from(&mut self, from: usize) -> mlua::Result<Option<Range<usize>>> {
@@ -150,7 +150,7 @@ fn find(lua: &Lua, arguments: Arguments<Option<f64>, bool>) -> mlua::Result<Mult
             None => Value::Nil.into_lua_multi(lua),
         };
     }
-    let mut search = Search::new(lua, text, &pattern)?;
+    let mut search = PatternSearch::new(lua, text, &pattern)?;
     let Some(found) = search.find_from(from)? else { return Value::Nil.into_lua_multi(lua) };
     (found.start + 1, found.end, search.captures(lua, 0, &found)?).into_lua_multi(lua)
 }
@@ -159,7 +159,7 @@ fn first_match(lua: &Lua, arguments: Arguments<Option<f64>, ()>) -> mlua::Result
     let (text, pattern, position, ()) = arguments;
     let text = string(lua, text, 1, "match")?;
     let from = offset(position, &text);
-    let mut search = Search::new(lua, text, &string(lua, pattern, 2, "match")?.as_bytes())?;
+    let mut search = PatternSearch::new(lua, text, &string(lua, pattern, 2, "match")?.as_bytes())?;
     let Some(found) = search.find_from(from)? else { return Value::Nil.into_lua_multi(lua) };
     search.captures(lua, 1, &found)
 }
@@ -172,7 +172,7 @@ fn next_match(lua: &Lua, arguments: Arguments<usize, ()>) -> mlua::Result<MultiV
     let pattern = string(lua, pattern, 2, "gmatch")?.as_bytes();
     // In `gmatch`, a leading `^` is a literal: an anchor would end the iteration.
     let escape: &[u8] = if pattern.starts_with(b"^") { b"%" } else { b"" };
-    let mut search = Search::new(lua, text, &[escape, &pattern].concat())?;
+    let mut search = PatternSearch::new(lua, text, &[escape, &pattern].concat())?;
     let Some(found) = search.find_from(from)? else { return from.into_lua_multi(lua) };
     (found.end.max(found.start + 1), search.captures(lua, 1, &found)?).into_lua_multi(lua)
 }
@@ -185,7 +185,7 @@ fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(Lu
     let (text, pattern, by, max) = arguments;
     let text = string(lua, text, 1, "gsub")?;
     let bytes = text.as_bytes();
-    let mut search = Search::new(lua, text, &string(lua, pattern, 2, "gsub")?.as_bytes())?;
+    let mut search = PatternSearch::new(lua, text, &string(lua, pattern, 2, "gsub")?.as_bytes())?;
     let possible = if search.is_anchored { 1 } else { usize::MAX };
     let max = max.map_or(possible, |max| possible.min(max as usize));
     let mut pieces: Option<Table> = None;
@@ -303,7 +303,7 @@ enum PatternItem {
     Open(usize),
     Close(usize),
     /// The text of an earlier capture: `%1`.
-    Again(usize),
+    BackReference(usize),
     /// Text between two bytes that balance each other: `%b()`.
     Balanced(u8, u8),
     /// The position at which a run of a class begins: `%f[set]`.
@@ -374,7 +374,7 @@ impl Matcher {
                     let number = usize::from(digit.wrapping_sub(b'1'));
                     let closed = self.captures.get(number).filter(|capture| capture.is_closed);
                     return closed
-                        .map(|_| PatternItem::Again(number))
+                        .map(|_| PatternItem::BackReference(number))
                         .ok_or("invalid capture index");
                 }
                 letter => ByteClass::escaped(letter),
@@ -419,7 +419,7 @@ impl Matcher {
             let matched = self.match_item(next, text, at).map(|end| (next, end));
             // Captures need no undoing, because all items after a backtracking point are matched
             // again.
-            let Some((item, end)) = matched.or_else(|| self.choose_again(text)) else {
+            let Some((item, end)) = matched.or_else(|| self.backtrack(text)) else {
                 return Ok(None);
             };
             next = item + 1;
@@ -443,7 +443,7 @@ impl Matcher {
             PatternItem::Shortest(_) => self.choices.push((item, at..at)),
             PatternItem::Open(capture) => self.captures[capture].span.start = at,
             PatternItem::Close(capture) => self.captures[capture].span.end = at,
-            PatternItem::Again(capture) => {
+            PatternItem::BackReference(capture) => {
                 let capture = self.captures.get(capture).filter(|capture| !capture.is_position)?;
                 let earlier = &text[capture.span.clone()];
                 self.work += earlier.len();
@@ -470,7 +470,7 @@ impl Matcher {
 
     /// Backtracks to the last repeated item that can match another length. Returns that item and
     /// its new end.
-    fn choose_again(&mut self, text: &[u8]) -> Option<(usize, usize)> {
+    fn backtrack(&mut self, text: &[u8]) -> Option<(usize, usize)> {
         loop {
             let (item, taken) = self.choices.pop()?;
             let end = match self.items[item] {
@@ -521,7 +521,7 @@ mod tests {
             let call = || lua.load(CALLS).call::<String>((&*text, &*pattern, at)).unwrap();
             let expected = call();
             install(&lua, &lua.globals().get("string").unwrap()).unwrap();
-            prop_assert_eq!(limit::Limits::new(None, None, &|| false).apply(call), expected);
+            prop_assert_eq!(limit::ScriptLimits::new(None, None, &|| false).apply(call), expected);
         }
     }
 }

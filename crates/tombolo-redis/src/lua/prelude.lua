@@ -137,7 +137,7 @@ function unpack(list, ...)
   return unpack_raw(list, ...)
 end
 
-local get_meta, get_raw, whole = getmetatable, rawget, math.modf
+local get_meta, get_raw, truncate = getmetatable, rawget, math.modf
 
 -- Moving one element can rehash the entire table, so Lua's library is only allowed to move a few.
 -- Longer moves are done by this function, in which the time limit is checked. Each index from
@@ -157,14 +157,14 @@ end
 
 -- Returns `position` as an integer if an insert or a removal there needs `move`. Returns false or
 -- nil if the position is near the end of the list, so that Lua's library can do the work.
-local function far(list, position)
+local function distant_position(list, position)
   position = type(list) == 'table' and tonumber(position)
-  return position and not (#list - position <= 64 and position < 2^31) and (whole(position))
+  return position and not (#list - position <= 64 and position < 2^31) and (truncate(position))
 end
 
 function table.insert(list, ...)
   check_writable(list)
-  local position = select('#', ...) == 2 and far(list, (...))
+  local position = select('#', ...) == 2 and distant_position(list, (...))
   if not position then
     return insert(list, ...)
   end
@@ -173,7 +173,7 @@ function table.insert(list, ...)
 end
 
 function table.remove(list, at)
-  local position = far(list, at)
+  local position = distant_position(list, at)
   if not position then
     return remove(list, at)
   elseif position >= 1 and position <= #list then
@@ -260,7 +260,7 @@ function redis.log(level, ...)
     local kind = type(given[at])
     words[#words + 1] = (kind == 'string' or kind == 'number') and given[at] or nil
   end
-  host.log((whole(level)), concat(words, ' '))
+  host.log((truncate(level)), concat(words, ' '))
 end
 
 function redis.setresp(version)

@@ -241,7 +241,7 @@ fn count<T>(mut items: impl Iterator<Item = mlua::Result<T>>) -> mlua::Result<us
 #[cfg(test)]
 mod tests {
     use super::super::json;
-    use super::super::limit::Limits;
+    use super::super::limit::ScriptLimits;
     use super::*;
     use crate::lua::builtins as msgpack;
     use mlua::Function;
@@ -255,7 +255,7 @@ mod tests {
             // The 8,192 bytes are for the Lua library that `convert` creates.
             let memory_limit = lua.used_memory() + growth * input.len() + 8_192;
             lua.set_memory_limit(memory_limit).unwrap();
-            let converted = Limits::new(None, None, &|| false).apply(|| convert(&lua, input));
+            let converted = ScriptLimits::new(None, None, &|| false).apply(|| convert(&lua, input));
             outcomes.push(converted.is_ok());
             // The error itself may take a little memory.
             assert!(lua.used_memory() <= memory_limit + 1_024, "with a growth of {growth}");

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn infinity_is_a_word() {
+    fn infinity_is_accepted_only_if_spelled_out() {
         assert_eq!(parse_float(b"-inf"), Some(f64::NEG_INFINITY));
         assert_eq!(parse_float(b"1e400"), None);
         assert_eq!(parse_float(b"nan"), None);

@@ -403,8 +403,8 @@ fn read_producers<E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
     visit: ItemVisitor<'_, E>,
 ) -> Result<(), E> {
-    let remembering = DedupLimits { seconds: input.length()?, messages: input.length()? };
-    input.valid((remembering.seconds > 0 && remembering.messages > 0).then_some(()))?;
+    let dedup_limits = DedupLimits { seconds: input.length()?, messages: input.length()? };
+    input.valid((dedup_limits.seconds > 0 && dedup_limits.messages > 0).then_some(()))?;
     let mut producers = Vec::new();
     input.many(|input| {
         let producer = input.string()?;
@@ -422,7 +422,7 @@ fn read_producers<E: From<ReadError>>(
     });
     let messages = &messages.collect::<Vec<_>>();
     let counts = [input.length()?, input.length()?];
-    visit_producers(Producers { dedup_limits: remembering, messages, counts }, visit)
+    visit_producers(Producers { dedup_limits, messages, counts }, visit)
 }
 
 fn read_id(input: &mut Input<'_, impl Read>) -> Result<StreamId, ReadError> {

@@ -357,12 +357,9 @@ impl StreamEncoder {
     }
 }
 
-fn write_producers(
-    out: &mut Vec<u8>,
-    Producers { dedup_limits: remembering, messages, counts }: Producers<'_>,
-) {
-    write_length(out, remembering.seconds);
-    write_length(out, remembering.messages);
+fn write_producers(out: &mut Vec<u8>, Producers { dedup_limits, messages, counts }: Producers<'_>) {
+    write_length(out, dedup_limits.seconds);
+    write_length(out, dedup_limits.messages);
     let producers = || messages.chunk_by(|(one, _), (other, _)| one.producer == other.producer);
     write_length(out, producers().count() as u64);
     for own in producers() {

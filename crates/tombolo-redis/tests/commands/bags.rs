@@ -163,7 +163,7 @@ fn a_large_revocation_is_indexed_in_steps_and_only_once() {
     database.meter = None;
 
     revoke(&mut database, third);
-    while database.upkeep_step() {}
+    while database.gc_step() {}
     assert!(Work::of(|| assert_eq!(database.run("scard room"), ":0 ")).visits < 10);
 }
 
@@ -251,7 +251,7 @@ enum Step {
     Wait(u64),
     Revoke(usize),
     ProcessDownAndUp,
-    Upkeep,
+    CollectGarbage,
 }
 
 const LEASES: usize = 3;
@@ -265,12 +265,12 @@ fn keys() -> [Vec<u8>; 3] {
 }
 
 fn change() -> impl Strategy<Value = Change> + Clone {
-    let place = || (prop::option::weighted(0.75, 0..LEASES), 0..3_usize, 0..3_usize);
+    let target = || (prop::option::weighted(0.75, 0..LEASES), 0..3_usize, 0..3_usize);
     prop_oneof![
-        8 => place().prop_map(|(owner, key, it)| Change::Add { owner, key, members: it..it + 1 }),
-        1 => place().prop_map(|(owner, key, _)| Change::Add { owner, key, members: 0..MANY }),
-        5 => place().prop_map(|(owner, key, member)| Change::Remove { owner, key, member }),
-        2 => place().prop_map(|(owner, key, _)| Change::Delete { owner, key }),
+        8 => target().prop_map(|(owner, key, it)| Change::Add { owner, key, members: it..it + 1 }),
+        1 => target().prop_map(|(owner, key, _)| Change::Add { owner, key, members: 0..MANY }),
+        5 => target().prop_map(|(owner, key, member)| Change::Remove { owner, key, member }),
+        2 => target().prop_map(|(owner, key, _)| Change::Delete { owner, key }),
         2 => (0..3_usize, 1..4_u64).prop_map(|(key, seconds)| Change::Expire { key, seconds }),
         2 => (0..LEASES).prop_map(Change::Revoke),
     ]
@@ -284,7 +284,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (1..3_u64).prop_map(Step::Wait),
         2 => (0..LEASES).prop_map(Step::Revoke),
         1 => Just(Step::ProcessDownAndUp),
-        2 => Just(Step::Upkeep),
+        2 => Just(Step::CollectGarbage),
     ]
 }
 
@@ -426,7 +426,7 @@ impl Model {
                 database.transact(|at| model.check(at));
                 database.set_up(true);
             }
-            Step::Upkeep => _ = database.upkeep_step(),
+            Step::CollectGarbage => _ = database.gc_step(),
         }
     }
 }

@@ -44,7 +44,7 @@ fn a_pop_whose_reply_is_too_large_loses_no_element() {
 #[test]
 fn an_exec_that_exceeds_the_memory_fails_as_a_whole() {
     let mut database = Database::new();
-    database.room = 1_000;
+    database.free_memory = 1_000;
     let lines = ["set a 1", "setrange b 2000 x", "mset c 1 d 2"];
     let failure = database.call(&exec(), &lines).unwrap_err();
     assert_eq!(failure.to_string(), Failure::MemoryFull.to_string());

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use tombolo_redis::lua::{self, Library, Limits};
+use tombolo_redis::lua::{self, Library, ScriptLimits};
 use tombolo_redis::{CallHeader, protocol::Protocol};
 
 use crate::support::{Database, quote};
@@ -66,19 +66,19 @@ fn long_lists_are_moved_as_lua_does_it() {
 
 #[test]
 fn the_compiler_can_be_killed() {
-    let asked = Cell::new(0);
-    let is_killed = || asked.replace(asked.get() + 1) > 0;
-    let limits = Limits::new(None, Some(Duration::from_secs(3_600)), &is_killed);
+    let polls = Cell::new(0);
+    let is_killed = || polls.replace(polls.get() + 1) > 0;
+    let limits = ScriptLimits::new(None, Some(Duration::from_secs(3_600)), &is_killed);
     let source = format!("local a return {}a", "a and ".repeat(400_000));
     assert!(lua::check(source.as_bytes(), &limits).unwrap_err().contains("killed"));
 }
 
 #[test]
 fn nothing_that_a_script_does_is_seen_by_the_next() {
-    let look = "math.random() return {#redis, #_G, #string, cjson.encode(1/3), \
+    let inspect = "math.random() return {#redis, #_G, #string, cjson.encode(1/3), \
                 collectgarbage('setpause', 200), type(redis.call('get', 'none')), \
                 math.random(1e9), tostring(rawget(_G, 1)), ('').x == nil}";
-    let before = eval(look);
+    let before = eval(inspect);
     for script in [
         "table.insert(redis, 'x')",
         "table.insert(_G, 'x')",
@@ -90,7 +90,7 @@ fn nothing_that_a_script_does_is_seen_by_the_next() {
         "math.randomseed(7)",
     ] {
         eval(script);
-        assert_eq!(eval(look), before, "{script}");
+        assert_eq!(eval(inspect), before, "{script}");
     }
 }
 

@@ -120,9 +120,9 @@ fn is_flat(run: fn(&mut Database, &str) -> String) {
 
 #[test]
 fn the_table_has_every_command_on_data() {
-    let excused = table().filter_map(|line| line.strip_prefix('~')?.split_once(": "));
-    let excused = excused.flat_map(|(_, names)| names.split(' '));
-    let listed: BTreeSet<_> = flat_lines().map(|line| spec_of(line).name).chain(excused).collect();
+    let exempt = table().filter_map(|line| line.strip_prefix('~')?.split_once(": "));
+    let exempt = exempt.flat_map(|(_, names)| names.split(' '));
+    let listed: BTreeSet<_> = flat_lines().map(|line| spec_of(line).name).chain(exempt).collect();
     let on_data = TABLE.all().iter().filter(|it| matches!(it.run, Run::Data(_) | Run::Blocking(_)));
     assert_eq!(listed, on_data.map(|spec| spec.name).collect());
 }

@@ -99,10 +99,10 @@ fn line() -> impl Strategy<Value = String> {
         |(key, all): (&'static str, &'static str)| all.split(';').map(move |it| (key, it));
     let templates: Vec<_> = COMMANDS.into_iter().flat_map(of_type).collect();
     let key = || select(COMMANDS.map(|(key, _)| key).to_vec());
-    let stray = prop::option::weighted(0.15, key());
-    (select(templates), stray, key(), 0..4_usize, prop::bool::weighted(0.2)).prop_map(
-        |((key, template), stray, other, number, is_long)| {
-            fill(template, [stray.unwrap_or(key), other], number, is_long)
+    let other_key = prop::option::weighted(0.15, key());
+    (select(templates), other_key, key(), 0..4_usize, prop::bool::weighted(0.2)).prop_map(
+        |((key, template), other_key, other, number, is_long)| {
+            fill(template, [other_key.unwrap_or(key), other], number, is_long)
         },
     )
 }

@@ -140,8 +140,8 @@ fn mixed() -> impl Strategy<Value = Vec<String>> {
 pub fn with_keys((line, keys): (&str, [&str; 2])) -> String {
     let command = command(line);
     let mut words: Vec<String> = command.args().from(0).map(quote).collect();
-    for (place, at) in spec_of(line).key_positions(command.args()).enumerate() {
-        words[at] = keys[place.min(1)].to_owned();
+    for (index, at) in spec_of(line).key_positions(command.args()).enumerate() {
+        words[at] = keys[index.min(1)].to_owned();
     }
     words.join(" ")
 }

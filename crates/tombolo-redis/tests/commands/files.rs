@@ -202,11 +202,11 @@ fn a_stream_that_contradicts_itself_is_refused() {
 
 #[test]
 fn every_cut_and_every_changed_bit_is_refused() {
-    let whole = mixed();
-    for at in 0..whole.len() {
-        assert!(read(&whole[..at]).is_err());
+    let intact = mixed();
+    for at in 0..intact.len() {
+        assert!(read(&intact[..at]).is_err());
         for bit in 0..8 {
-            let mut damaged = whole.clone();
+            let mut damaged = intact.clone();
             damaged[at] ^= 1 << bit;
             // A flipped bit may turn the version into one before 5, which has no checksum. The
             // reader then stops early, and its caller finds bytes after the end.
@@ -231,11 +231,11 @@ fn a_changed_stream_with_a_right_checksum_is_read_or_refused() {
 
 #[test]
 fn lengths_that_a_file_only_claims_take_no_memory() {
-    let most = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
+    let max_length = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
     for before in [&b"\x00\x01k"[..], b"\x01\x01k", b"\x0f\x01k", b"\x00\x01k\xc3"] {
-        assert!(read(&file("REDIS0009", &[before, most])).is_err());
+        assert!(read(&file("REDIS0009", &[before, max_length])).is_err());
     }
-    let bomb = read(&file("REDIS0009", &[b"\x00\x01k\xc3\x02", most, b"\0\0"]));
+    let bomb = read(&file("REDIS0009", &[b"\x00\x01k\xc3\x02", max_length, b"\0\0"]));
     assert!(matches!(bomb, Err(ReadError::TooLarge { .. })));
     assert!(matches!(read(b"*1\r\n$4\r\nPING\r\n"), Err(ReadError::NotRdb)));
 }

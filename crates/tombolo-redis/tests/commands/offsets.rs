@@ -208,7 +208,7 @@ fn a_backup_is_restored_with_its_times_whatever_the_offsets_are() {
             let (piece, _) = Piece::decode(&bytes).unwrap();
             let mut comparison = target.transact(|at| {
                 let now = millis_at(at.now());
-                at.value(key, |held| Comparison::begin(&piece, held, now))
+                at.value(key, |stored| Comparison::begin(&piece, stored, now))
             });
             comparison.add(&piece);
             assert_eq!(comparison.state(), KeyState::Same);

@@ -44,8 +44,8 @@ fn a_scan_of_a_small_sorted_set_is_by_score() {
 
 #[test]
 fn the_order_holds_up_to_the_limits_of_redis_and_survives_a_dump() {
-    let descending = |most: usize| (0..most).rev().map(|number| number.to_string());
-    let texts = |most| descending(most).map(|number| format!("m{number}")).collect::<Vec<_>>();
+    let descending = |count: usize| (0..count).rev().map(|number| number.to_string());
+    let texts = |count| descending(count).map(|number| format!("m{number}")).collect::<Vec<_>>();
     let mut database = Database::new();
     for name in texts(512).iter().chain(texts(512).iter().rev()) {
         database.run(&format!("hset h {name} v"));

@@ -55,8 +55,8 @@ fn a_removal_in_chunks_has_the_same_result_as_an_undivided_one() {
     for (add, lines) in &cases {
         for line in lines.split(';') {
             untried.remove(spec_of(line).name);
-            let [mut whole, mut divided] = [Database::new(), Database::new()];
-            for database in [&mut whole, &mut divided] {
+            let [mut undivided, mut divided] = [Database::new(), Database::new()];
+            for database in [&mut undivided, &mut divided] {
                 database.run(&format!("eval \"for i = 1, 4500 do redis.call({add}) end\" 0"));
                 database.pressure = MemoryPressure::Over;
             }
@@ -66,9 +66,9 @@ fn a_removal_in_chunks_has_the_same_result_as_an_undivided_one() {
                 let response = divided.transact(|at| ChunkedRemoval::serve(at, &TABLE, call));
                 removal.apply_response(&response, &mut reply).unwrap();
             }
-            assert_eq!(show(reply.bytes()), whole.run(line), "{line}");
-            assert!((1..5).contains(&(divided.writes - whole.writes)), "{line}");
-            assert!(divided.content() == whole.content(), "{line}");
+            assert_eq!(show(reply.bytes()), undivided.run(line), "{line}");
+            assert!((1..5).contains(&(divided.writes - undivided.writes)), "{line}");
+            assert!(divided.content() == undivided.content(), "{line}");
         }
     }
     assert_eq!(untried, ["flushdb"].into(), "the server divides a flush");

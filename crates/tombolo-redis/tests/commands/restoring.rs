@@ -24,7 +24,7 @@ fn a_short_dump_with_millions_of_members_fails_on_the_memory_limit() {
         [&[18, 1, 2, 0xc3][..], &length(packed.len()), &length(9 + 264 * references), &packed]
             .concat();
     let mut database = Database::new();
-    database.room = 1 << 20;
+    database.free_memory = 1 << 20;
     database.run("set k old");
     assert_eq!(database.run(&restore(&list)), format!("-{} ", Failure::MemoryFull));
     assert_eq!(database.run("get k"), "$3 old ");

@@ -78,7 +78,7 @@ pub struct Database {
     reader: Reader,
     keyspace: Keyspace,
     /// Memory limit of a transaction, in bytes.
-    pub room: usize,
+    pub free_memory: usize,
     /// The memory pressure. A test panics if a commit is refused because of it.
     pub pressure: MemoryPressure,
     /// The time of the next command.
@@ -113,7 +113,7 @@ impl Database {
             table,
             reader,
             keyspace: Keyspace::new(TableRules::of(config)),
-            room: usize::MAX,
+            free_memory: usize::MAX,
             pressure: MemoryPressure::None,
             now: NOW,
             meter: None,
@@ -129,7 +129,7 @@ impl Database {
     }
 
     /// Runs one step of garbage collection. Returns true if the current pass has more to do.
-    pub fn upkeep_step(&mut self) -> bool {
+    pub fn gc_step(&mut self) -> bool {
         self.table.gc(self.now, self.now, SweepScope::All)
     }
 
@@ -138,7 +138,7 @@ impl Database {
         // One pass of the sweep visits only a part of the records.
         for _ in 0..100 {
             self.now = self.now.plus(1_000);
-            while self.upkeep_step() {}
+            while self.gc_step() {}
         }
         let mut after = Default::default();
         while self.writer(&mut NoPeers).notify_expiries(&mut after) {}
@@ -160,7 +160,7 @@ impl Database {
             outbox,
             now: self.now,
             pressure: self.pressure,
-            memory_limit: self.room,
+            memory_limit: self.free_memory,
             has_stalled: false,
         }
     }

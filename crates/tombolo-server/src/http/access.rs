@@ -29,7 +29,7 @@ use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
 use super::budget::{ConnectionBudget, MemoryShare};
-use super::connection::Connection;
+use super::connection::ConnectionActivity;
 use super::request::KeyOrValue;
 use super::response::ApiError;
 use super::state::{Access, ApiState};
@@ -63,7 +63,7 @@ impl ApiState {
         let headers = request.headers();
         let claim = self.settings.access.decide(request.method(), headers, peer)?;
         let default = |user| (DEFAULT_USER.to_owned(), user);
-        let Claim::Credentials { name, password } = claim else {
+        let PresentedCredentials::Credentials { name, password } = claim else {
             // If `default` has a password, only requests from this machine may omit it, even with
             // `Access::open`.
             let is_local = peer.to_canonical().is_loopback();
@@ -137,7 +137,11 @@ pub(super) async fn check(
     // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
     // and block health probes.
     if !matches!(identified, Some(Ok(_))) {
-        request.extensions().get::<Arc<Connection>>().into_iter().for_each(|it| it.mark_idle());
+        request
+            .extensions()
+            .get::<Arc<ConnectionActivity>>()
+            .into_iter()
+            .for_each(|it| it.mark_idle());
     }
     let Some(identified) = identified else { return next.run(request).await };
     match identified {
@@ -199,7 +203,7 @@ enum AuthFailure {
 
 /// The credentials that a request presents, before they are verified.
 #[derive(Debug, PartialEq, Eq)]
-enum Claim {
+enum PresentedCredentials {
     Credentials {
         name: String,
         password: Vec<u8>,
@@ -214,7 +218,7 @@ impl Access {
         method: &Method,
         headers: &HeaderMap,
         peer: IpAddr,
-    ) -> Result<Claim, AuthFailure> {
+    ) -> Result<PresentedCredentials, AuthFailure> {
         // Browsers add credentials to cross-site requests, so the origin is checked before the
         // password.
         if method == Method::POST && is_foreign(headers) {
@@ -226,7 +230,7 @@ impl Access {
         if let Some(credentials) = credentials(headers) {
             return Ok(credentials);
         }
-        self.admit_without_password(headers, peer).map(|()| Claim::Nobody)
+        self.admit_without_password(headers, peer).map(|()| PresentedCredentials::Nobody)
     }
 
     /// Refuses a request without a password if it comes from another machine or names an unknown
@@ -240,7 +244,7 @@ impl Access {
         // A hostile site can point its own domain at this machine (DNS rebinding). Only the `Host`
         // header then reveals that the request is not meant for this node.
         match headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes())) {
-            Some(host) if !self.knows(&host) => Err(AuthFailure::Foreign(format!(
+            Some(host) if !self.is_known_host(&host) => Err(AuthFailure::Foreign(format!(
                 "refused a request for the host {host:?}, which is not a known name of this node; \
                  use the node's IP address, or send the password"
             ))),
@@ -248,7 +252,7 @@ impl Access {
         }
     }
 
-    fn knows(&self, host: &str) -> bool {
+    fn is_known_host(&self, host: &str) -> bool {
         // DNS rebinding needs a name, so any IP address is safe.
         if host.parse::<SocketAddr>().is_ok() {
             return true;
@@ -265,16 +269,16 @@ impl Access {
 
 /// The user and the password in the header `Authorization`. A token counts as the password of the
 /// user `default`.
-fn credentials(headers: &HeaderMap) -> Option<Claim> {
+fn credentials(headers: &HeaderMap) -> Option<PresentedCredentials> {
     let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
         let password = value.trim().as_bytes().to_vec();
-        return Some(Claim::Credentials { name: DEFAULT_USER.to_owned(), password });
+        return Some(PresentedCredentials::Credentials { name: DEFAULT_USER.to_owned(), password });
     }
     // Malformed base64 becomes an empty password, which is refused as a wrong one.
     let decoded = STANDARD.decode(value.trim()).unwrap_or_default();
     let (name, password) = split_user(&decoded);
-    Some(Claim::Credentials { name, password })
+    Some(PresentedCredentials::Credentials { name, password })
 }
 
 /// Splits `user:password`. By RFC 7617 a password may contain colons, and a user name may not.
@@ -500,7 +504,11 @@ impl Caller {
 mod tests {
     use super::*;
 
-    fn decide(access: &Access, peer: &str, headers: &[(&str, &str)]) -> Result<Claim, AuthFailure> {
+    fn decide(
+        access: &Access,
+        peer: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<PresentedCredentials, AuthFailure> {
         let named = |(name, value): &(&str, &str)| {
             (name.parse::<header::HeaderName>().unwrap(), value.parse().unwrap())
         };
@@ -512,8 +520,11 @@ mod tests {
         Access { hosts: vec!["node-1".into()], ..Access::default() }
     }
 
-    fn claim(name: &str, password: &str) -> Result<Claim, AuthFailure> {
-        Ok(Claim::Credentials { name: name.to_owned(), password: password.as_bytes().to_vec() })
+    fn claim(name: &str, password: &str) -> Result<PresentedCredentials, AuthFailure> {
+        Ok(PresentedCredentials::Credentials {
+            name: name.to_owned(),
+            password: password.as_bytes().to_vec(),
+        })
     }
 
     #[test]
@@ -521,10 +532,10 @@ mod tests {
         let access = known_as_node_1();
         assert_eq!(decide(&access, "10.0.0.2", &[]), Err(AuthFailure::NoPassword));
         for peer in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
-            assert_eq!(decide(&access, peer, &[]), Ok(Claim::Nobody));
+            assert_eq!(decide(&access, peer, &[]), Ok(PresentedCredentials::Nobody));
         }
         let open = Access { open: true, ..Access::default() };
-        assert_eq!(decide(&open, "10.0.0.2", &[]), Ok(Claim::Nobody));
+        assert_eq!(decide(&open, "10.0.0.2", &[]), Ok(PresentedCredentials::Nobody));
         let cases = [
             ("Bearer a:b", claim("default", "a:b")),
             ("basic YW55OmE6Yg==", claim("any", "a:b")),
@@ -544,7 +555,7 @@ mod tests {
         let decision = |host| decide(&access, "127.0.0.1", &[("host", host)]);
         for known in ["127.0.0.1:7380", "[::1]:7380", "[::1]", "10.1.2.3", "LOCALHOST:1", "node-1"]
         {
-            assert_eq!(decision(known), Ok(Claim::Nobody), "{known}");
+            assert_eq!(decision(known), Ok(PresentedCredentials::Nobody), "{known}");
         }
         for foreign in ["evil.example", "evil.example:7380", "localhost.evil.example", ""] {
             assert!(matches!(decision(foreign), Err(AuthFailure::Foreign(_))), "{foreign}");

@@ -25,7 +25,7 @@ use tombolo_platform::task;
 use tombolo_redis::DATABASES;
 
 use super::access::Caller;
-use super::connection::Connection;
+use super::connection::ConnectionActivity;
 use super::request::{RestoreQuery, TableQuery, query_of};
 use super::response::{self, ApiError, ApiResult, bad, stream};
 use super::state::ApiState;
@@ -301,7 +301,7 @@ fn check_numbers(
 /// Returns a function that reports progress of the request's transfer, so that its connection is
 /// not closed at the maximum age.
 fn progress_of(request: &Request) -> impl Fn() + use<> {
-    let connection = request.extensions().get::<Arc<Connection>>().cloned();
+    let connection = request.extensions().get::<Arc<ConnectionActivity>>().cloned();
     move || connection.iter().for_each(|connection| connection.advance())
 }
 

@@ -3,8 +3,8 @@
 //! Health probes must get through, however many other clients there are. Otherwise Kubernetes would
 //! restart a node because 256 clients have connected and sent nothing. So at the limit, the
 //! connection that has been idle for the longest time is closed in favour of the new one. If none
-//! is idle, the new connection gets one of a few *spare* slots, whose time limits are just long
-//! enough for a probe.
+//! is idle, the new connection gets one of a few extra *probe slots*, whose time limits are just
+//! long enough for a probe.
 //!
 //! A connection is idle from the end of one response to the next request. It also counts as idle
 //! while it serves a public or unauthenticated request.
@@ -44,7 +44,7 @@ use crate::socket::{AcceptFailures, Socket};
 use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE};
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
-const SPARE_CONNECTIONS: usize = 16;
+const PROBE_CONNECTIONS: usize = 16;
 
 /// The response to a client on another machine that does not use TLS. It is JSON like every error,
 /// so that `tombolo` shows its text.
@@ -63,8 +63,8 @@ pub(super) struct ConnectionLimits {
 
 const REGULAR_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: HTTP_HEAD_TIMEOUT, max_age: HTTP_MAX_AGE };
-/// Time limits of the spare connections: just long enough for a health probe.
-pub(super) const SPARE_LIMITS: ConnectionLimits =
+/// Time limits of the connections in probe slots: just long enough for a health probe.
+pub(super) const PROBE_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };
 
 /// Serves `router` on every connection until `shutdown`.
@@ -78,14 +78,14 @@ pub(super) async fn serve(
     max_connections: usize,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
-    let regular = Arc::new(Semaphore::new(max_connections));
-    let spare = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
+    let regular_slots = Arc::new(Semaphore::new(max_connections));
+    let probe_slots = Arc::new(Semaphore::new(PROBE_CONNECTIONS));
     let idle = IdleConnections::default();
     let mut failures = AcceptFailures::new("HTTP");
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            accepted = accept_with_slot(&listener, &regular, &spare, &idle) => accepted,
+            accepted = accept_with_slot(&listener, &regular_slots, &probe_slots, &idle) => accepted,
         };
         let (stream, peer, limits, permit) = match accepted {
             Ok(accepted) => accepted,
@@ -95,7 +95,7 @@ pub(super) async fn serve(
             }
         };
         let end = CancellationToken::new();
-        let connection = Connection::new(&idle, &end);
+        let connection = ConnectionActivity::new(&idle, &end);
         let ends = end.clone();
         let budget = ConnectionBudget::new(node.account(move || ends.cancel()));
         let router = router
@@ -136,26 +136,26 @@ pub(super) async fn serve(
 /// meanwhile, so that clients cannot use up the file descriptors.
 async fn accept_with_slot(
     listener: &Listener,
-    regular: &Arc<Semaphore>,
-    spare: &Arc<Semaphore>,
+    regular_slots: &Arc<Semaphore>,
+    probe_slots: &Arc<Semaphore>,
     idle: &IdleConnections,
 ) -> io::Result<(Stream, SocketAddr, ConnectionLimits, OwnedSemaphorePermit)> {
     let (stream, peer) = listener.accept().await?;
-    if regular.available_permits() == 0 {
+    if regular_slots.available_permits() == 0 {
         // Let the connections that were just accepted read their requests first. Otherwise they
         // would look idle, and could be closed.
         tokio::task::yield_now().await;
-        if idle.end_longest() {
+        if idle.close_longest_idle() {
             // Yield again, because the slot is freed only when the task of the closed connection
             // has run.
             tokio::task::yield_now().await;
         }
     }
-    // With `biased`, a spare slot is taken only while all regular slots are occupied.
+    // With `biased`, a probe slot is taken only while all regular slots are occupied.
     let (limits, permit) = tokio::select! {
         biased;
-        permit = Arc::clone(regular).acquire_owned() => (REGULAR_LIMITS, permit),
-        permit = Arc::clone(spare).acquire_owned() => (SPARE_LIMITS, permit),
+        permit = Arc::clone(regular_slots).acquire_owned() => (REGULAR_LIMITS, permit),
+        permit = Arc::clone(probe_slots).acquire_owned() => (PROBE_LIMITS, permit),
     };
     Ok((stream, peer, limits, permit.map_err(io::Error::other)?))
 }
@@ -200,7 +200,7 @@ pub(super) struct IdleConnections(Arc<Mutex<IdleQueue>>);
 
 impl IdleConnections {
     /// Ends the connection that has been idle for the longest time. Returns false if none is idle.
-    fn end_longest(&self) -> bool {
+    fn close_longest_idle(&self) -> bool {
         let longest = lock(&self.0).waiting.pop_first();
         longest.inspect(|(_, end)| end.cancel()).is_some()
     }
@@ -215,7 +215,7 @@ struct IdleQueue {
 }
 
 /// The idle state of one connection. It is shared with the connection's requests.
-pub(super) struct Connection {
+pub(super) struct ConnectionActivity {
     idle: IdleConnections,
     end: CancellationToken,
     number: AtomicU64,
@@ -223,10 +223,10 @@ pub(super) struct Connection {
     has_advanced: AtomicBool,
 }
 
-impl Connection {
+impl ConnectionActivity {
     /// Adds an idle connection, which must end when `end` is cancelled.
-    pub(super) fn new(idle: &IdleConnections, end: &CancellationToken) -> Arc<Connection> {
-        let connection = Connection {
+    pub(super) fn new(idle: &IdleConnections, end: &CancellationToken) -> Arc<ConnectionActivity> {
+        let connection = ConnectionActivity {
             idle: idle.clone(),
             end: end.clone(),
             number: AtomicU64::new(0),
@@ -266,7 +266,7 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for ConnectionActivity {
     fn drop(&mut self) {
         self.mark_busy();
     }
@@ -274,7 +274,7 @@ impl Drop for Connection {
 
 /// Middleware that marks a connection as busy until its response has been sent.
 async fn track_activity(
-    State(connection): State<Arc<Connection>>,
+    State(connection): State<Arc<ConnectionActivity>>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -286,7 +286,7 @@ async fn track_activity(
 /// A response body that marks its connection as idle again once it has been sent.
 struct IdleOnDropBody {
     body: Body,
-    connection: Arc<Connection>,
+    connection: Arc<ConnectionActivity>,
 }
 
 impl Drop for IdleOnDropBody {
@@ -332,7 +332,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_lives_for_as_long_as_its_transfer_advances() {
-        let connection = Connection::new(&IdleConnections::default(), &CancellationToken::new());
+        let connection =
+            ConnectionActivity::new(&IdleConnections::default(), &CancellationToken::new());
         let max_age = Duration::from_millis(2);
         let mut over = pin!(connection.wait_until_expired(max_age));
         for _ in 0..10 {

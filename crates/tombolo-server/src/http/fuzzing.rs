@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_node::Node;
 
 use super::access::ClientAddress;
-use super::connection::{SPARE_LIMITS, serve_connection};
+use super::connection::{PROBE_LIMITS, serve_connection};
 use super::{Access, ApiState, Settings, router};
 use crate::resp::fuzzing::SecretRecord;
 
@@ -34,17 +34,23 @@ pub fn connection(bytes: &[u8]) {
     let (runtime, router, secret) = &*SERVER;
     let mut replies = Vec::new();
     runtime.block_on(async {
-        let (mut far, near) = duplex(64 << 10);
+        let (mut client_end, server_end) = duplex(64 << 10);
         let request = async {
             // The server may have closed the connection already.
-            _ = far.write_all(bytes).await;
-            _ = far.shutdown().await;
-            _ = far.read_to_end(&mut replies).await;
+            _ = client_end.write_all(bytes).await;
+            _ = client_end.shutdown().await;
+            _ = client_end.read_to_end(&mut replies).await;
         };
-        let over = tokio::time::sleep(SPARE_LIMITS.max_age);
+        let over = tokio::time::sleep(PROBE_LIMITS.max_age);
         tokio::join!(
             request,
-            serve_connection(near, SPARE_LIMITS, over, router.clone(), CancellationToken::new())
+            serve_connection(
+                server_end,
+                PROBE_LIMITS,
+                over,
+                router.clone(),
+                CancellationToken::new()
+            )
         );
     });
     secret.check(&replies);

@@ -233,11 +233,11 @@ fn certificates(text: &mut MetricsText, certificates: &[CertificateStatus]) {
     let name = "tombolo_certificate_expiry_timestamp_seconds";
     text.family(name, "Unix time at which the certificate expires.");
     for certificate in certificates {
-        let whom = &certificate.shown_to;
+        let shown_to = &certificate.shown_to;
         let seconds = millis(certificate.expires) / 1_000;
         match certificate.is_ca {
-            true => text.sample(name, &[("shown_to", whom), ("ca", &true)], seconds),
-            false => text.sample(name, &[("shown_to", whom)], seconds),
+            true => text.sample(name, &[("shown_to", shown_to), ("ca", &true)], seconds),
+            false => text.sample(name, &[("shown_to", shown_to)], seconds),
         }
     }
 }
@@ -569,9 +569,9 @@ impl MetricsCache {
             }
             // Pause for three times the last rendering time, so that other work gets 75% of the
             // thread.
-            let rested = rendered.ended + (rendered.ended - rendered.began) * 3;
-            if rested > requested {
-                sleep_until(rested).await;
+            let pause_end = rendered.ended + (rendered.ended - rendered.began) * 3;
+            if pause_end > requested {
+                sleep_until(pause_end).await;
             }
         }
         let began = Instant::now();
@@ -686,10 +686,10 @@ mod tests {
     async fn calls_that_wait_together_share_a_text_and_later_ones_get_a_new_one() {
         let metrics_cache = MetricsCache::default();
         // Hold the lock, as a call does while it renders the metrics.
-        let making = metrics_cache.0.lock().await;
+        let rendering = metrics_cache.0.lock().await;
         let over = async {
             tokio::time::sleep(Duration::from_millis(2)).await;
-            drop(making);
+            drop(rendering);
         };
         let text = |text: &'static str| metrics_cache.text(|| text.to_owned());
         let (one, other, ()) = tokio::join!(text("one"), text("other"), over);

@@ -40,7 +40,7 @@ use super::request::{
 use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{DigestPartView, DigestView, RecoveredView};
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
-use crate::leases::{self, ListOptions};
+use crate::leases::{self, LeaseListOptions};
 use crate::permissions::key_name_of;
 use crate::resp::{self, conflict_functions, table_creation};
 use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
@@ -60,7 +60,7 @@ pub(super) async fn create_table(
 ) -> ApiResult {
     let config = changes(&query)?.into_config();
     let spec = TableSpec::new(&query.name, config, query.index).map_err(bad)?;
-    check_may_choose(&caller, spec.name(), &spec.config().policy)?;
+    check_may_set_policy(&caller, spec.name(), &spec.config().policy)?;
     let server = caller.state.settings.activity.server();
     if let Some(server) = &server {
         let created = server.pending_tables().wait_for(spec.name(), spec.number()).await;
@@ -83,15 +83,15 @@ pub(super) async fn alter_table(
     let mut changes = changes(&query)?;
     if let Some(policy) = &mut changes.policy {
         admin::table(caller.node(), &query.name)?;
-        check_may_choose(&caller, &query.name, policy)?;
+        check_may_set_policy(&caller, &query.name, policy)?;
         conflict_functions::prepare(caller.node(), &query.name, policy).await?;
     }
     admin::alter(caller.node(), &query.name, changes).await?;
     table_response(&caller, &query.name)
 }
 
-fn check_may_choose(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
-    if !conflict_functions::may_choose(caller.permissions(), table, policy) {
+fn check_may_set_policy(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
+    if !conflict_functions::may_set_policy(caller.permissions(), table, policy) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             conflict_functions::LUA_PERMISSIONS_NEEDED,
@@ -238,7 +238,7 @@ fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, 
 
 pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
     let table = leases::table(caller.node(), &query.table)?;
-    let options = ListOptions {
+    let options = LeaseListOptions {
         user: query.user.as_deref().map(str::as_bytes),
         after: query.after.as_deref().map(str::as_bytes),
         limit: query.limit,

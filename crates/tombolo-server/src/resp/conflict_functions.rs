@@ -30,7 +30,7 @@ const DIGEST_DIGITS: usize = 20;
 const MAX_CACHED_DECISION_BYTES: usize = 16 << 20;
 const DECISION_OVERHEAD: usize = 160;
 
-/// The error for a user that fails [`may_choose`].
+/// The error for a user that fails [`may_set_policy`].
 pub(crate) const LUA_PERMISSIONS_NEEDED: &str = "setting a Lua conflict function requires the \
     permissions to run FUNCTION LOAD, and to read and write all keys of the table";
 
@@ -87,7 +87,11 @@ fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
 
 /// Returns true if a user may give `table` this policy. A Lua function reads and replaces any value
 /// in conflict without ACL checks, so the user needs `FUNCTION LOAD` and all keys of the table.
-pub(crate) fn may_choose(permissions: RecordPermissions<'_>, table: &str, policy: &Policy) -> bool {
+pub(crate) fn may_set_policy(
+    permissions: RecordPermissions<'_>,
+    table: &str,
+    policy: &Policy,
+) -> bool {
     let load = permissions.commands.named(b"function|load");
     !matches!(policy, Policy::Lua(_))
         || permissions.has_all_keys(table)

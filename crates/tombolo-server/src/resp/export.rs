@@ -43,7 +43,7 @@ pub(crate) type ExportChunks = mpsc::Receiver<io::Result<Vec<u8>>>;
 pub(crate) struct ExportRequest {
     /// True if the client accepts a file that ends with a mark, instead of starting with its
     /// length.
-    pub(crate) knows_mark: bool,
+    pub(crate) accepts_end_mark: bool,
     /// True if the client expects no commands after the file.
     pub(crate) wants_only_file: bool,
     pub(crate) wants_only_functions: bool,

@@ -150,18 +150,18 @@ fn set_procedures(node: &Arc<Node>) -> Arc<WaitQueues> {
     // The node owns its procedures, so a strong reference would be a cycle that keeps it running.
     let weak = Arc::downgrade(node);
     node.set_interpreter(conflict_functions::LuaInterpreter::new(Arc::downgrade(node)));
-    let waiters = Arc::<WaitQueues>::default();
-    let [for_calls, for_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
+    let wait_queues = Arc::<WaitQueues>::default();
+    let [for_calls, for_updates] = [Arc::clone(&wait_queues), Arc::clone(&wait_queues)];
     node.set_procedure(PROCEDURE, move |transaction, call| {
         execute::procedure(&weak, &TABLE, &for_calls, transaction, call)
     });
-    node.set_procedure(WaitQueueUpdate::PROCEDURE, move |at, errand| {
-        for_errands.run(errand, at.now())
+    node.set_procedure(WaitQueueUpdate::PROCEDURE, move |at, update| {
+        for_updates.run(update, at.now())
     });
     node.set_procedure(ChunkedRemoval::PROCEDURE, |at, call| {
         ChunkedRemoval::serve(at, &TABLE, call)
     });
-    waiters
+    wait_queues
 }
 
 /// Opens database 0, and then accepts connections and does the periodic work until `shutdown`.
@@ -173,7 +173,7 @@ async fn listen(
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
     let kept = Arc::new(node.clone());
-    let waiters = set_procedures(&kept);
+    let wait_queues = set_procedures(&kept);
     // An embedded node cannot execute Redis commands, so prefer this server as the leader.
     node.admin().prefer_as_leader();
     let port = listener.local_addr().map_or(0, |address| address.port());
@@ -183,7 +183,8 @@ async fn listen(
     let Some(table) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
-    let server = Arc::new(ServerState::new(node, &TABLE, table, settings, port, sentinel, waiters));
+    let server =
+        Arc::new(ServerState::new(node, &TABLE, table, settings, port, sentinel, wait_queues));
     server.settings().activity.attach(&server);
 
     let mut connections = TaskSet::default();
@@ -234,10 +235,10 @@ async fn listen(
 /// Does the housekeeping that is due once a second. `totals` has the counters of a second ago.
 fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.counters().end_second(totals);
-    server.uses().end_second();
+    server.usage_detector().end_second();
     server.notifier().refresh();
     server.notifier().trim_caches();
-    server.waiters().expire(tombolo_node::cluster_time());
+    server.wait_queues().expire(tombolo_node::cluster_time());
     server.peak_memory();
     server.notifier().invalidate_unserved();
 }
@@ -280,7 +281,7 @@ struct Listeners {
 }
 
 impl Listeners {
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let of_sentinel = async {
             match &self.sentinel {
                 Some(listener) => listener.accept().await,
@@ -291,12 +292,12 @@ impl Listeners {
             accepted = self.data.accept() => (accepted, false),
             accepted = of_sentinel => (accepted, true),
         };
-        accepted.map(|(stream, _)| Accepted { stream, is_sentinel })
+        accepted.map(|(stream, _)| AcceptedConnection { stream, is_sentinel })
     }
 }
 
 /// A new connection.
-struct Accepted {
+struct AcceptedConnection {
     stream: Stream,
     /// True if the client has connected to the Sentinel port.
     is_sentinel: bool,
@@ -411,8 +412,8 @@ async fn open_default(
             match unless_opened.await {
                 // Close a Sentinel connection without a reply. All client libraries then try the
                 // next Sentinel, but not all of them do so after an error reply.
-                Ok(Accepted { is_sentinel: true, .. }) => {}
-                Ok(Accepted { stream, .. }) => {
+                Ok(AcceptedConnection { is_sentinel: true, .. }) => {}
+                Ok(AcceptedConnection { stream, .. }) => {
                     let why =
                         lock(&logged_reason).as_ref().map(|why| format!("-TRYAGAIN {why}\r\n"));
                     refuse(stream, why.as_deref().unwrap_or(JOINING_REPLY)).await;
@@ -430,7 +431,7 @@ async fn open_default(
 /// Registers a new connection and spawns its task, or refuses it. `seen_at` is the monotonic time
 /// since which the connection may have waited in the port's backlog.
 fn admit(
-    Accepted { stream, is_sentinel }: Accepted,
+    AcceptedConnection { stream, is_sentinel }: AcceptedConnection,
     seen_at: Duration,
     server: &Arc<ServerState>,
     closing: &CancellationToken,

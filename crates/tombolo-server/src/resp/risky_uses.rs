@@ -125,7 +125,7 @@ fn sets_lock(args: Args<'_>) -> bool {
 /// The risky uses that this node has seen from its clients.
 pub(crate) struct UsageDetector {
     /// For each command number, the kind of risky use that the command can indicate.
-    signs: Vec<Option<UseSignal>>,
+    signals: Vec<Option<UseSignal>>,
     /// Seconds since the start, counted from 1. A connection reports each use at most once a
     /// second.
     second: AtomicU64,
@@ -135,15 +135,15 @@ pub(crate) struct UsageDetector {
 
 impl UsageDetector {
     pub(crate) fn new(commands: &CommandTable) -> UsageDetector {
-        let signs = commands.all().iter().map(|spec| UseSignal::of(spec.name)).collect();
-        UsageDetector { signs, second: AtomicU64::new(1), seen: Mutex::default() }
+        let signals = commands.all().iter().map(|spec| UseSignal::of(spec.name)).collect();
+        UsageDetector { signals, second: AtomicU64::new(1), seen: Mutex::default() }
     }
 
     /// Returns the use that a client's command indicates. The command's arity must have been
     /// checked.
     #[inline]
     pub(crate) fn detect(&self, spec: &Spec, args: Args<'_>) -> Option<RiskyUse> {
-        let is_lock = match self.signs[usize::from(spec.number)]? {
+        let is_lock = match self.signals[usize::from(spec.number)]? {
             UseSignal::Pop => return Some(RiskyUse::Queues),
             UseSignal::Set => args.len() > 3 && sets_lock(args),
             UseSignal::SetNx => is_named_lock(args.at(1)),
@@ -154,7 +154,7 @@ impl UsageDetector {
 
     /// Returns the use that a script indicates by calling a command, whose arguments are not known.
     pub(crate) fn detect_in_script(&self, spec: &Spec) -> Option<RiskyUse> {
-        matches!(self.signs[usize::from(spec.number)], Some(UseSignal::Pop))
+        matches!(self.signals[usize::from(spec.number)], Some(UseSignal::Pop))
             .then_some(RiskyUse::Queues)
     }
 
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_use_is_named_for_an_hour_after_its_latest_sign() {
+    async fn a_use_is_listed_for_an_hour_after_it_was_last_seen() {
         let any_port = "127.0.0.1:0".parse().unwrap();
         let node = Node::builder().name("n1").listen(any_port).start().await.unwrap();
         crate::resp::internal_tables::internal_table(&node, "jobs").await.unwrap();

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use tombolo_data::Allowance;
 use tombolo_node::{Ack, Node, RawTable, Receipt, Subscriber, Value, cluster_time};
 use tombolo_redis::ScriptSource;
-use tombolo_redis::lua::{self, Limits};
+use tombolo_redis::lua::{self, ScriptLimits};
 use tombolo_redis::protocol::{Args, Failure};
 use tombolo_redis::spec::{self, CommandResult, Route, ScriptKind, Spec};
 
@@ -188,8 +188,8 @@ impl ScriptStore<'_> {
     /// Returns true if a script is stored, and is not close to expiring. Renewing the TTL on every
     /// call would cost more than most scripts.
     fn is_fresh(&self, text: &[u8]) -> bool {
-        let is_far = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
-        self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far))
+        let is_far_from_expiry = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
+        self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far_from_expiry))
     }
 
     /// Finds the script with this `text`, usually without computing its SHA1.
@@ -245,7 +245,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
     let node = session.server().node();
     let Some(site) = node.site_nodes().filter(|_| session.table().config().is_zonal()) else {
-        session.writes_mut().wrote(&table, receipt);
+        session.writes_mut().record_write(&table, receipt);
         return Ok(());
     };
     // With zonal tables, wait only for the nodes of this site, and only briefly. If another node
@@ -254,7 +254,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
     let _ = table
         .acknowledged(receipt, Ack::Count(1 + neighbours.count()), SCRIPT_SITE_ACK_TIMEOUT)
         .await;
-    session.writes_mut().settled(&table, Some(receipt));
+    session.writes_mut().record_settled_write(&table, Some(receipt));
     Ok(())
 }
 
@@ -327,7 +327,7 @@ async fn compile(session: &mut Session, table: &RawTable, text: &[u8]) -> Comman
         let is_killed = || kill.poll_killed(server.node());
         table.read_long(|at| {
             let meter = at.meter().inspect(|meter| meter.begin(Allowance::LONG)).cloned();
-            lua::check(&text, &Limits::new(meter, Some(server.script_time()), &is_killed))
+            lua::check(&text, &ScriptLimits::new(meter, Some(server.script_time()), &is_killed))
         })
     };
     session.run_blocking(compile).await?.ok_or(Failure::Loading)?.map_err(Failure::Other)

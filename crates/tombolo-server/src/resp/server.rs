@@ -83,7 +83,7 @@ pub(crate) struct ServerState {
     libraries: Libraries,
     /// The queues of blocked clients, such as those in `BLPOP`, for the tables that this node
     /// leads. They include the clients of other nodes.
-    waiters: Arc<WaitQueues>,
+    wait_queues: Arc<WaitQueues>,
     /// Limits the number of concurrent exports. Each occupies a thread, and keeps old values of
     /// overwritten keys in memory.
     exports: Arc<Semaphore>,
@@ -108,7 +108,7 @@ impl ServerState {
         settings: Settings,
         port: u16,
         sentinel: Option<Sentinel>,
-        waiters: Arc<WaitQueues>,
+        wait_queues: Arc<WaitQueues>,
     ) -> Self {
         let users = Users::new(
             node.clone(),
@@ -131,7 +131,7 @@ impl ServerState {
             has_set_policy: AtomicBool::new(false),
             clients,
             users,
-            waiters,
+            wait_queues,
             exports: Arc::new(Semaphore::new(MAX_EXPORTS)),
             counters: ServerCounters::default(),
             statistics: Statistics::new(commands),
@@ -196,8 +196,8 @@ impl ServerState {
     }
 
     #[inline]
-    pub(crate) fn waiters(&self) -> &WaitQueues {
-        &self.waiters
+    pub(crate) fn wait_queues(&self) -> &WaitQueues {
+        &self.wait_queues
     }
 
     #[inline]
@@ -211,7 +211,7 @@ impl ServerState {
     }
 
     #[inline]
-    pub(crate) fn uses(&self) -> &UsageDetector {
+    pub(crate) fn usage_detector(&self) -> &UsageDetector {
         &self.uses
     }
 
@@ -373,7 +373,7 @@ impl ServerState {
         if self.lacks_logged_number(&table, number) {
             strict_tables::log_number(&self.node, &table, number).await?;
         }
-        self.notifier.opened(&table);
+        self.notifier.follow_opened(&table);
         Ok(table)
     }
 

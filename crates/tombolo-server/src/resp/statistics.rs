@@ -65,7 +65,7 @@ impl Statistics {
     }
 
     /// Adds calls of one command, which took `time` together.
-    pub(crate) fn ran(&self, number: u16, calls: u64, time: Duration) {
+    pub(crate) fn record_calls(&self, number: u16, calls: u64, time: Duration) {
         let stats = self.of(number);
         let nanos = time.as_nanos() as u64;
         stats.calls.fetch_add(calls, Relaxed);
@@ -74,12 +74,12 @@ impl Statistics {
     }
 
     /// Counts calls that a script has made. Their time is attributed to the script.
-    pub(crate) fn ran_in_script(&self, number: u16, calls: u64) {
+    pub(crate) fn record_script_calls(&self, number: u16, calls: u64) {
         self.of(number).calls.fetch_add(calls, Relaxed);
     }
 
     /// Counts an error reply by its code, the first word.
-    pub(crate) fn replied(&self, error: &str) {
+    pub(crate) fn record_error(&self, error: &str) {
         let code = error.split(' ').next().unwrap_or_default();
         // A script can make up any code, and it becomes the name of a field of INFO.
         let is_plain =
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_of_a_second_is_kept() {
+    fn the_longest_latency_of_each_second_is_kept() {
         let monitor = LatencyMonitor::default();
         assert!(!monitor.wants(Duration::from_secs(9)), "it is off");
         monitor.threshold.store(5, Relaxed);

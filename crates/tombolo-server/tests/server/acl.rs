@@ -12,9 +12,8 @@ use std::{
 
 use crate::support::wire::Wire;
 use crate::support::{
-    Client, Server, cut, heal, pair, server, until,
+    Client, Server, cut, heal, pair, server, until, wait_until_healthy,
     web::{self, request},
-    whole,
 };
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
@@ -217,7 +216,7 @@ fn three_nodes_have_the_same_users() {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let mut admin = servers[0].connect();
     admin.ask("acl setuser app on >secret ~* +get", "+OK|");
     // The reply to `ACL SETUSER` comes only once the other nodes have the user.
@@ -398,15 +397,15 @@ fn http_has_the_same_users() {
     assert_eq!((code, found["records"].as_array().unwrap().len()), (200, 1), "{found}");
     assert_eq!(get("/api/v1/record?table=default&key=app:a").1["value"], "1");
     assert_eq!(get("/api/v1/status").0, 200);
-    let refused = |answer| web::refused(answer, 403, &["user reader has no permission"]);
+    let refused = |response| web::refused(response, 403, &["user reader has no permission"]);
     refused(get("/api/v1/record?table=default&key=other"));
     assert_eq!(get("/api/v1/conflicts").0, 200);
     refused(get("/api/v1/backup"));
     refused(get("/api/v1/slowlog"));
     refused(get("/api/v1/record/members?table=default&key=other"));
     let set = r#"{"table": "default", "key": "app:a", "value": "2"}"#;
-    let answer = request(server.http, "POST", "/api/v1/records/set", reader, set);
-    refused((answer.0, serde_json::from_str(&answer.1).unwrap()));
+    let response = request(server.http, "POST", "/api/v1/records/set", reader, set);
+    refused((response.0, serde_json::from_str(&response.1).unwrap()));
     // The credentials are `reader:wrong` in base64.
     let wrong = "Authorization: Basic cmVhZGVyOndyb25n\r\n";
     assert_eq!(request(server.http, "GET", "/api/v1/status", wrong, "").0, 401);
@@ -415,7 +414,7 @@ fn http_has_the_same_users() {
 }
 
 #[test]
-fn rights_apply_to_the_text_of_typed_keys() {
+fn permissions_apply_to_the_text_of_typed_keys() {
     let (server, mut admin) = server();
     admin.ask("acl setuser reader on >secret ~app:* alldbs +@read", "+OK|");
     admin.ask("tombolo create flags encoding typed", "+OK|");
@@ -461,7 +460,7 @@ fn the_first_change_on_another_side_brings_back_no_user_of_the_file() {
     let one = Server::start(file.settings());
     let two = Server::named("n2", &[&one], file.settings(), true);
     let servers = [one, two];
-    whole(&servers);
+    wait_until_healthy(&servers);
     cut(&servers);
     servers[0].connect().ask("acl deluser eve", ":1|");
     servers[0].connect().ask("acl setuser bob resetpass >new", "+OK|");

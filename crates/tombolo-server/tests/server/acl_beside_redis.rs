@@ -258,9 +258,9 @@ fn users_have_the_permissions_that_redis_gives_them() {
             admin.ask("acl log reset", "+OK|");
         }
         for step in steps {
-            let place = usize::from(!step.by_admin);
-            let expected = call(&mut model[place], &step);
-            prop_assert_eq!(call(&mut node[place], &step), expected, "{:?}", step);
+            let index = usize::from(!step.by_admin);
+            let expected = call(&mut model[index], &step);
+            prop_assert_eq!(call(&mut node[index], &step), expected, "{:?}", step);
         }
         Ok(())
     });
@@ -279,8 +279,8 @@ fn every_command_is_in_the_categories_of_redis() {
     let mut model = redis.connect();
     let mut node = server.connect();
     let words = |client: &mut Client, command: &str| {
-        let answer = client.call(command);
-        let words = answer.as_array().expect("a list").iter();
+        let response = client.call(command);
+        let words = response.as_array().expect("a list").iter();
         words.map(|word| word.as_str().expect("a word").to_owned()).collect::<BTreeSet<_>>()
     };
     let known = &words(&mut model, "command list") & &words(&mut node, "command list");

@@ -97,10 +97,10 @@ fn a_restore_gives_its_text_to_a_table_that_was_declared_before_any_library_was_
     // The setting `tables` creates the table like this, without a digest in its policy.
     let unbound = TableConfig { policy: Policy::Lua("union".into()), ..status(&source).config };
     block_on(fleet["n1"].node.raw_table_with("t", unbound.clone())).unwrap();
-    for (dry_run, declaration) in [(true, unbound), (false, status(&source).config)] {
+    for (dry_run, config) in [(true, unbound), (false, status(&source).config)] {
         let report = restore(&fleet["n1"], &file, options(dry_run, false));
         assert_eq!((report.kept_policy, report.missing_function), (None, None));
-        assert_eq!(status(&fleet["n1"]).config, declaration);
+        assert_eq!(status(&fleet["n1"]).config, config);
     }
     let mut client = write_conflict(&fleet);
     until("the values are merged", || client.call("get k") == "ab");

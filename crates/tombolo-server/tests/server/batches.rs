@@ -84,7 +84,7 @@ fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
     let limited = Settings { max_reply: 1_000, ..Settings::default() };
     let two = Server::named("n2", &[&one], limited, false);
     let servers = [one, two];
-    crate::support::whole(&servers);
+    crate::support::wait_until_healthy(&servers);
     let value = "v".repeat(400);
     let replies =
         pipeline(&servers[1], &(format!("rpush l {value};").repeat(10) + &"lpop l;".repeat(10)));

@@ -14,7 +14,7 @@ use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS, STREA
 use crate::support::{
     Client, Server,
     redis::{Redis, is_wanted, reply},
-    strict_trio, until, whole,
+    strict_trio, until, wait_until_healthy,
 };
 use proptest::{
     collection::vec,
@@ -258,7 +258,7 @@ fn compare_all(commands: &'static [&str]) {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     compare(&redis, &servers, commands, 100);
 }
 
@@ -281,7 +281,7 @@ fn strings_are_those_of_redis() {
 }
 
 #[test]
-fn types_meet_as_in_redis() {
+fn commands_on_keys_of_other_types_reply_as_in_redis() {
     compare_all(MIXED);
 }
 
@@ -360,8 +360,8 @@ fn a_dump_goes_to_redis_and_comes_back() {
     // Redis compresses long values in its dumps.
     let long = [VALUES.concat().repeat(9), "ab".repeat(40_000)];
     for value in VALUES.iter().copied().chain(long.iter().map(String::as_str)) {
-        carry(value, &mut there, &mut here);
-        carry(value, &mut here, &mut there);
+        move_by_dump(value, &mut there, &mut here);
+        move_by_dump(value, &mut here, &mut there);
     }
 }
 
@@ -378,15 +378,15 @@ fn a_dump_of_any_type_goes_to_redis_and_comes_back() {
     for count in [1, 20, 600] {
         let numbers = (0..count).map(|number| (number * number * 1_000 - 70_000).to_string());
         let mut values: Vec<String> = numbers.collect();
-        carry_members(&values, &mut there, &mut here);
+        move_collections_by_dump(&values, &mut there, &mut here);
         values.extend(VALUES.iter().map(|value| value.to_string()));
-        carry_members(&values, &mut there, &mut here);
-        carry_members(&values, &mut here, &mut there);
+        move_collections_by_dump(&values, &mut there, &mut here);
+        move_collections_by_dump(&values, &mut here, &mut there);
     }
 }
 
 /// Makes a key of each type on one server, and moves it to the other by DUMP and RESTORE.
-fn carry_members(values: &[String], from: &mut Client, to: &mut Client) {
+fn move_collections_by_dump(values: &[String], from: &mut Client, to: &mut Client) {
     from.ask("flushall", "+OK|");
     let plain = values.iter().map(String::as_bytes);
     let scored = plain.clone().flat_map(|value| [&b"-2.5"[..], value]);
@@ -417,7 +417,7 @@ fn carry_members(values: &[String], from: &mut Client, to: &mut Client) {
 }
 
 /// Sets a value on one server, and moves it to the other by DUMP and RESTORE.
-fn carry(value: &str, from: &mut Client, to: &mut Client) {
+fn move_by_dump(value: &str, from: &mut Client, to: &mut Client) {
     from.command(&[b"SET", b"k", value.as_bytes()]);
     from.expect("+OK\r\n");
     from.ask("dump nothing", "$-1|");
@@ -444,8 +444,8 @@ fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str], case
         failure_persistence: None,
         ..Config::default()
     };
-    let story = (any::<bool>(), vec(step(commands), 1..120));
-    let difference = TestRunner::new(config).run(&story, |(pipelined, steps)| {
+    let scenario = (any::<bool>(), vec(step(commands), 1..120));
+    let difference = TestRunner::new(config).run(&scenario, |(pipelined, steps)| {
         let mut model = redis.connect();
         model.ask("flushall", "+OK|");
         let mut nodes = servers.each_ref().map(Server::connect);

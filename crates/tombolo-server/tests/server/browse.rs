@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::support::{Server, cut, heal, pair, until, web, whole};
+use crate::support::{Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 use web::{get, post, refused};
@@ -39,15 +39,15 @@ impl Events {
 }
 
 fn table(server: &Server, name: &str, kind: &str) {
-    let (code, answer) =
+    let (code, response) =
         post(server.http, "/api/v1/tables/create", json!({ "name": name, "kind": kind }));
-    assert_eq!(code, 200, "{answer}");
+    assert_eq!(code, 200, "{response}");
 }
 
 fn set(server: &Server, table: &str, key: &str, value: &str) {
     let body = json!({ "table": table, "key": key, "value": value });
-    let (code, answer) = post(server.http, "/api/v1/records/set", body);
-    assert_eq!(code, 200, "{answer}");
+    let (code, response) = post(server.http, "/api/v1/records/set", body);
+    assert_eq!(code, 200, "{response}");
 }
 
 #[test]
@@ -82,16 +82,16 @@ fn the_live_status_begins_with_everything_and_goes_on_with_changes() {
     assert!(!first["samples"].as_array().unwrap().is_empty());
     set(&servers[1], "default", "k", "v");
     // The first event may have come before the other node had reported the new table.
-    until("the write is told", || {
+    until("the write is reported", || {
         let event = events.event();
         let changed = event["tables"].as_array().unwrap().iter();
         let changed = changed.filter(|table| table["changes"] == 1);
         changed.map(|table| &table["name"]).eq(["default"])
     });
     cut(&servers);
-    until("the split is told", || events.event()["status"]["links"] == json!([]));
+    until("the split is reported", || events.event()["status"]["links"] == json!([]));
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn collections_are_shown_with_their_type_and_elements() {
     let one = get(server.http, "/api/v1/record?table=default&key=h").1;
     assert_eq!((&one["value"], &one["bytes"]), (&json!(r#"{"f":"1"}"#), &json!(9)));
     let mut events = Events::open(server.http, "/api/v1/watch?table=default&match=h");
-    until("the content was told", || events.event()["change"] == "current");
+    until("the content was sent", || events.event()["change"] == "current");
     client.call("hincrby h f 1");
     let event = events.event();
     assert_eq!(json!([event["key"], event["member"], event["value"]]), json!(["h", "f", "2"]));
@@ -164,8 +164,9 @@ fn records_of_every_kind_are_found_by_a_pattern() {
         let long = found.iter().find(|record| record["key"] == "user:249").unwrap();
         assert_eq!((long["value"].as_str().unwrap().len(), &long["bytes"]), (1_000, &json!(2_490)));
         let id = long["id"].as_str().unwrap().replace('=', "%3D").replace('+', "%2B");
-        let (_, whole) = get(server.http, &format!("/api/v1/record?table={kind}&id={id}"));
-        assert_eq!(whole["value"].as_str().unwrap().len(), 2_490);
+        let (_, wait_until_healthy) =
+            get(server.http, &format!("/api/v1/record?table={kind}&id={id}"));
+        assert_eq!(wait_until_healthy["value"].as_str().unwrap().len(), 2_490);
     }
     refused(get(server.http, "/api/v1/records?table=set&limit=0"), 400, &["from 1 to 1000"]);
     refused(get(server.http, "/api/v1/records?table=set&cursor=x"), 400, &["cursor"]);
@@ -180,13 +181,13 @@ fn a_watch_reports_every_change_once_also_over_several_streams() {
     set(&server, "default", "user:1", "ada");
     let path = "/api/v1/watch?table=default&match=room:*";
     let mut events = Events::open(server.http, path);
-    let told = |event: Value| {
+    let describe = |event: Value| {
         let text = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
         [text("change"), text("key"), text("value")].join(" ")
     };
-    assert_eq!(told(events.event()), "insert room:1 chess");
+    assert_eq!(describe(events.event()), "insert room:1 chess");
     let cursor = events.next("id: ");
-    assert_eq!(told(events.event()), "current  ");
+    assert_eq!(describe(events.event()), "current  ");
     drop(events);
     let delete = json!({ "table": "default", "key": "room:1" });
     assert_eq!(post(server.http, "/api/v1/records/delete", delete.clone()).0, 200);
@@ -195,10 +196,10 @@ fn a_watch_reports_every_change_once_also_over_several_streams() {
         json!({ "table": "default", "key": "room:2", "value_base64": "Z28=", "ttl_ms": 90_000 });
     assert_eq!(post(server.http, "/api/v1/records/set", body).0, 200);
     let mut events = Events::open(server.http, &format!("{path}&cursor={cursor}"));
-    assert_eq!(told(events.event()), "delete room:1 chess");
+    assert_eq!(describe(events.event()), "delete room:1 chess");
     let event = events.event();
     assert!(event["expires"].as_u64().unwrap() > 0);
-    assert_eq!(told(event), "insert room:2 go");
+    assert_eq!(describe(event), "insert room:2 go");
     refused(get(server.http, "/api/v1/watch?table=default&cursor=x"), 400, &["cursor"]);
     let both = json!({ "table": "default", "key": "a", "key_base64": "YQ==", "value": "b" });
     refused(

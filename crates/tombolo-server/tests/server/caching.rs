@@ -186,19 +186,19 @@ fn a_client_is_notified_of_keys_that_are_forgotten_to_free_memory() {
 #[apply(simulated)]
 fn a_client_of_resp2_is_notified_on_another_connection() {
     let server = Server::start(Settings::default());
-    let mut told = server.connect();
-    let id = told.call("client id");
-    told.call("subscribe __redis__:invalidate");
+    let mut target = server.connect();
+    let id = target.call("client id");
+    target.call("subscribe __redis__:invalidate");
     let mut client = server.connect();
     client.ask(&format!("client tracking on redirect {id}"), "+OK|");
     client.ask("client getredir", &format!(":{id}|"));
     client.ask("get a", "$-1|");
     let mut other = server.connect();
     other.ask("set a 1", "+OK|");
-    told.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n*1\r\n$1\r\na\r\n");
+    target.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n*1\r\n$1\r\na\r\n");
     client.ask("get a", "$1|1|");
     other.ask("flushall", "+OK|");
-    told.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n");
+    target.expect("*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n");
     other.ask(
         "client tracking on redirect 999999",
         "-ERR The client ID you want redirect to does not exist|",
@@ -208,12 +208,12 @@ fn a_client_of_resp2_is_notified_on_another_connection() {
 #[apply(simulated)]
 fn a_client_learns_that_its_redirect_target_is_gone() {
     let server = Server::start(Settings::default());
-    let mut told = server.connect();
-    let id = told.call("client id");
+    let mut target = server.connect();
+    let id = target.call("client id");
     let mut client = tracking(&server, &format!("redirect {id}"));
     client.ask("get a", "_|");
     // The client does not close its end of the connection, so only the server's side is gone.
-    told.ask("quit", "+OK|");
+    target.ask("quit", "+OK|");
     server.connect().ask("set a 1", "+OK|");
     client.expect(format!(">2\r\n$21\r\ntracking-redir-broken\r\n:{id}\r\n"));
 }

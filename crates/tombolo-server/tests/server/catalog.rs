@@ -17,7 +17,7 @@ use tombolo_world::disk::Health;
 use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, Server, any_port, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
@@ -58,7 +58,7 @@ fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
     fleet.stop("n3");
-    insist(&mut fleet["n1"].connect(), LOCKS);
+    retry_until_ok(&mut fleet["n1"].connect(), LOCKS);
     fleet.database("n1", 7).ask("set lock ada nx", "+OK|");
     ["n1", "n2"].iter().for_each(|name| fleet[name].node.admin().cut("n3").unwrap());
     fleet.start("n3");
@@ -75,7 +75,7 @@ fn a_number_is_not_given_while_a_node_is_stopped_that_knows_of_no_strict_table()
     fleet.stop("n3");
     fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 has shut down", "tombolo forget n3"]);
     fleet.start("n3");
-    insist(&mut fleet["n1"].connect(), LOCKS);
+    retry_until_ok(&mut fleet["n1"].connect(), LOCKS);
 }
 
 #[apply(simulated)]
@@ -94,11 +94,11 @@ fn a_flushall_that_waits_for_a_heal_empties_a_database_that_the_majority_has_mad
     let fleet = Fleet::with("n1 n2 n3", settings);
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
-    let away = if fleet.group("n1").leader.unwrap() == "n3" { "n2" } else { "n3" };
-    fleet.isolate(away);
+    let cut_off = if fleet.group("n1").leader.unwrap() == "n3" { "n2" } else { "n3" };
+    fleet.isolate(cut_off);
     let mut worker = fleet.database("n1", 7);
     worker.ask("set job 1", "+OK|");
-    let mut operator = fleet[away].connect();
+    let mut operator = fleet[cut_off].connect();
     operator.send("flushall\r\n");
     task::sleep(Duration::from_millis(50));
     fleet.heal();
@@ -115,7 +115,7 @@ fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
     until("n1 is ready", || fleet["n1"].node.status().ready);
     fleet["n1"].connect().refused("select 7", &["TRYAGAIN"]);
     fleet.start("n2 n3");
-    assert_eq!(insist(&mut fleet.database("n1", 7), "get lock"), "ada");
+    assert_eq!(retry_until_ok(&mut fleet.database("n1", 7), "get lock"), "ada");
     assert!(!has_table(&fleet, "n1", "db7"));
 }
 
@@ -137,7 +137,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     fleet.start("n4");
     fleet.database("n4", 2).refused("select 7", &["TRYAGAIN"]);
     fleet.start("n1 n2");
-    assert_eq!(insist(&mut fleet.database("n3", 7), "get lock"), "ada");
+    assert_eq!(retry_until_ok(&mut fleet.database("n3", 7), "get lock"), "ada");
 }
 
 #[apply(simulated)]
@@ -183,8 +183,8 @@ fn a_node_that_awaits_a_strict_table_neither_denies_it_nor_leaves_it_out() {
     client.refused("select typo", &["there is no table"]);
     assert_eq!(client.call("get cart"), "full");
     fleet.start("n2");
-    insist(&mut client, "select locks");
-    assert_eq!(insist(&mut client, "get lock"), "ada");
+    retry_until_ok(&mut client, "select locks");
+    assert_eq!(retry_until_ok(&mut client, "get lock"), "ada");
 }
 
 #[apply(simulated)]
@@ -207,7 +207,7 @@ fn a_fixed_number_needs_no_absent_node_and_is_never_another_table() {
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
     fleet.isolate("n3");
-    insist(&mut fleet.database("n1", 7), "set lock ada nx");
+    retry_until_ok(&mut fleet.database("n1", 7), "set lock ada nx");
     let mut alone = fleet["n3"].connect();
     alone.refused("select 7", &["TRYAGAIN"]);
     alone.refused("tombolo create db7", &["database 7, which the settings reserve for a strict"]);
@@ -240,11 +240,11 @@ fn changes_that_a_minority_refuses_have_no_effect_later() {
     for change in changes {
         alone.refused(&format!("tombolo {change}"), &["TRYAGAIN"]);
     }
-    insist(&mut fleet["n1"].connect(), "tombolo create jobs consistency eventual");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create jobs consistency eventual");
     let before = fleet["n1"].node.raw_table("locks").unwrap().config();
     fleet.heal();
     for name in ["n1", "n2", "n3"] {
-        assert_eq!(insist(&mut fleet.database(name, 7), "get lock"), "ada");
+        assert_eq!(retry_until_ok(&mut fleet.database(name, 7), "get lock"), "ada");
         assert_eq!(fleet[name].node.raw_table("locks").unwrap().config(), before);
         assert!(!fleet[name].node.raw_table("jobs").unwrap().is_strict());
         assert!(fleet.group(name).alarms.is_empty());
@@ -255,12 +255,12 @@ fn changes_that_a_minority_refuses_have_no_effect_later() {
 fn a_drop_applies_for_a_node_that_missed_it_and_frees_the_name_and_the_number() {
     let mut fleet = locked();
     fleet.stop("n3");
-    insist(&mut fleet["n1"].connect(), "tombolo drop locks");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo drop locks");
     fleet.stop("n1 n2");
     fleet.start("n3 n2 n1");
     fleet.until_healthy();
     until("the table is gone", || !has_table(&fleet, "n3", "locks"));
-    insist(&mut fleet["n3"].connect(), LOCKS);
+    retry_until_ok(&mut fleet["n3"].connect(), LOCKS);
     fleet.database("n1", 7).ask("set lock bob nx", "+OK|");
 }
 
@@ -270,7 +270,7 @@ fn a_table_with_the_name_of_a_dropped_one_is_kept_until_the_log_knows_better() {
     fleet.stop("n3");
     let mut client = fleet["n1"].connect();
     for line in ["tombolo drop locks", "tombolo create locks", "select locks", "set key new"] {
-        insist(&mut client, line);
+        retry_until_ok(&mut client, line);
     }
     fleet.stop("n2");
     // The leader notices that it has no majority.
@@ -281,35 +281,35 @@ fn a_table_with_the_name_of_a_dropped_one_is_kept_until_the_log_knows_better() {
     fleet.stop("n1");
     fleet.start("n3");
     let advises = |what| fleet.group("n2").alarms.iter().any(|it| it.contains(what));
-    until("n2 hears of the dropped table", || advises("do not drop it"));
+    until("n2 learns of the dropped table", || advises("do not drop it"));
     assert!(!advises("tombolo drop"));
     fleet["n2"].connect().refused("select locks", &["TRYAGAIN"]);
     fleet.start("n1");
     until("the table has its name", || has_table(&fleet, "n2", "locks"));
     let mut client = fleet["n2"].connect();
-    insist(&mut client, "select locks");
-    assert_eq!(insist(&mut client, "get key"), "new");
+    retry_until_ok(&mut client, "select locks");
+    assert_eq!(retry_until_ok(&mut client, "get key"), "new");
 }
 
 #[apply(simulated)]
-fn a_namesake_from_a_partition_is_set_aside_with_its_keys() {
+fn a_table_of_the_same_name_from_a_partition_is_set_aside_with_its_keys() {
     let fleet = locked();
     fleet.isolate("n3");
     let mut alone = fleet["n3"].connect();
     for line in ["tombolo create jobs", "select jobs", "set side minority"] {
-        insist(&mut alone, line);
+        retry_until_ok(&mut alone, line);
     }
     let mut majority = fleet["n1"].connect();
     for line in ["tombolo create jobs consistency strict", "select jobs", "set side majority"] {
-        insist(&mut majority, line);
+        retry_until_ok(&mut majority, line);
     }
     fleet.heal();
     alone.expect_end();
     for server in fleet.servers() {
         let mut client = server.connect();
         for (table, side) in [("jobs", "majority"), ("jobs~shadowed", "minority")] {
-            insist(&mut client, &format!("select {table}"));
-            assert_eq!(insist(&mut client, "get side"), side);
+            retry_until_ok(&mut client, &format!("select {table}"));
+            assert_eq!(retry_until_ok(&mut client, "get side"), side);
         }
     }
     assert!(fleet.group("n2").alarms[0].contains("tombolo drop jobs~shadowed"));
@@ -346,22 +346,22 @@ fn a_strict_table_does_not_end_the_wait_of_the_others_for_the_expected_nodes() {
     let mut fleet = locked();
     fleet.expect = Some(3);
     for has_table in [true, false] {
-        insist(&mut fleet["n1"].connect(), "set session open");
+        retry_until_ok(&mut fleet["n1"].connect(), "set session open");
         fleet.stop("n1 n2");
-        assert_eq!(insist(&mut fleet["n3"].connect(), "del session"), 1);
+        assert_eq!(retry_until_ok(&mut fleet["n3"].connect(), "del session"), 1);
         fleet.stop("n3");
         fleet.start("n1 n2");
         task::sleep(Duration::from_secs(10));
         let mut client = fleet["n1"].connect();
         client.refused("get session", &["LOADING"]);
         if has_table {
-            insist(&mut client, "select 7");
-            assert_eq!(insist(&mut client, "get lock"), "ada");
+            retry_until_ok(&mut client, "select 7");
+            assert_eq!(retry_until_ok(&mut client, "get lock"), "ada");
             client.refused("function list", &["LOADING"]);
         }
         fleet.start("n3");
         fleet.until_healthy();
-        assert_eq!(insist(&mut fleet["n1"].connect(), "get session"), Value::Null);
+        assert_eq!(retry_until_ok(&mut fleet["n1"].connect(), "get session"), Value::Null);
         fleet["n1"].connect().call("tombolo drop locks");
     }
 }
@@ -379,8 +379,8 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
     fleet.start("n1 n2");
     for name in ["n1", "n2"] {
         let mut client = fleet[name].connect();
-        insist(&mut client, "select 7");
-        assert_eq!(insist(&mut client, "get lock"), "ada");
+        retry_until_ok(&mut client, "select 7");
+        assert_eq!(retry_until_ok(&mut client, "get lock"), "ada");
         for line in ["function list", "function dump", "function delete late", "fcall_ro two 0"] {
             client.refused(line, &["LOADING"]);
         }
@@ -394,7 +394,7 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
     assert!(client.line().starts_with("-LOADING"));
     fleet.start("n3");
     fleet.until_healthy();
-    assert_eq!(insist(&mut client, "fcall one 0"), 1);
+    assert_eq!(retry_until_ok(&mut client, "fcall one 0"), 1);
     client.refused("fcall two 0", &["Function not found"]);
 }
 
@@ -414,8 +414,8 @@ fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_t
         let learner = start(Node::builder().name("n2").expect(2));
         let _voter = start(voter().join([learner.node.status().address]));
         let mut client = learner.connect();
-        insist(&mut client, "select 7");
-        assert_eq!(insist(&mut client, "get lock"), "ada");
+        retry_until_ok(&mut client, "select 7");
+        assert_eq!(retry_until_ok(&mut client, "get lock"), "ada");
     }
 }
 

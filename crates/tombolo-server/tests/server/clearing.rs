@@ -1,6 +1,6 @@
 //! Deleting a large collection, which is one write; see rule "Range tombstones".
 
-use crate::support::{Client, Server, cut, heal, pair, until, whole};
+use crate::support::{Client, Server, cut, heal, pair, until, wait_until_healthy};
 use serde_json::json;
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
@@ -71,7 +71,7 @@ fn the_delete_removes_what_it_saw_and_frees_it_during_a_partition() {
     clients[0].ask("del k", ":1|");
     until("only the marker is left", || table(&servers[0]).len() == 1);
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("the marker is gone", || servers.iter().all(|it| table(it).len() == 2));
     for client in &mut clients {
         assert_eq!(client.call("hmget k f1 added f2 f3"), json!(["again", "new", null, null]));

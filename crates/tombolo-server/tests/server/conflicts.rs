@@ -4,7 +4,7 @@
 //! `TOMBOLO` subcommands, for example to resolve a conflict, undo a resolution or approve a blocked
 //! merge, and checks that both nodes end with the same data.
 
-use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
+use crate::support::{Client, Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
 use tombolo_node::Ack;
 use tombolo_server::resp::Settings;
@@ -53,7 +53,7 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
     clients[0].ask("set k one", "+OK|");
     clients[1].ask("set k two", "+OK|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have the alarm", || {
         servers.iter().all(|server| metric(server, "unresolved") == "1")
     });
@@ -105,7 +105,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
     clients[1].ask("set k second", "+OK|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     both_read(&mut clients, "k", &json!("second"));
     let mut noted = Value::Null;
     until("it is noted", || {
@@ -144,14 +144,14 @@ fn a_blocked_table_previews_its_merge_and_merges_on_approval() {
     clients[1].ask("del before", ":1|");
     heal(&servers);
     until("n1 has looked", || !table(&mut clients[0])["pending_merges"][0]["preview"].is_null());
-    let held = table(&mut clients[0])["pending_merges"][0].clone();
-    assert_eq!((&held["peer"], &held["blocked"]), (&json!("n2"), &json!(true)));
+    let blocked = table(&mut clients[0])["pending_merges"][0].clone();
+    assert_eq!((&blocked["peer"], &blocked["blocked"]), (&json!("n2"), &json!(true)));
     let preview = json!({
-        "looked": held["preview"]["looked"],
+        "looked": blocked["preview"]["looked"],
         "adds": 1, "updates": 0, "deletes": 1, "conflicts": 1,
         "added": ["two"], "deleted": ["before"], "conflicting": ["both"],
     });
-    assert_eq!(held["preview"], preview);
+    assert_eq!(blocked["preview"], preview);
     assert_eq!(metric(&servers[0], "merge_blocked"), "1");
     let summary = clients[0].call("tombolo status")["summary"].clone();
     assert!(summary.as_str().unwrap().contains("is blocked"), "{summary}");
@@ -163,7 +163,7 @@ fn a_blocked_table_previews_its_merge_and_merges_on_approval() {
     both_read(&mut clients, "two", &json!("2"));
     both_read(&mut clients, "one", &json!("1"));
     both_read(&mut clients, "before", &Value::Null);
-    whole(&servers);
+    wait_until_healthy(&servers);
     assert_eq!(metric(&servers[0], "merge_blocked"), "0");
 }
 
@@ -198,7 +198,7 @@ fn bags_of_two_sides_are_united() {
     bags[1].insert_object(b"k", b"two", None).unwrap();
     bags[1].remove_object(b"k", b"common").unwrap();
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both are united", || bags.iter().all(|bag| bag.objects(b"k") == [b"one", b"two"]));
     clients[0]
         .refused("tombolo resolve t k VALUE x", &["in a bag", "add the new value separately"]);
@@ -239,8 +239,8 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
             .iter_mut()
             .all(|client| client.call("tombolo converged t")["t"]["converged"] == true)
     });
-    let members = clients[0].call("tombolo converged")["t"]["nodes"].clone();
-    assert_eq!(members[0]["node"], "n2");
+    let nodes = clients[0].call("tombolo converged")["t"]["nodes"].clone();
+    assert_eq!(nodes[0]["node"], "n2");
     clients[0].refused("tombolo converged nothing", &["no table \"nothing\"", "default"]);
     assert_eq!(clients[0].call("tombolo progress"), json!([]));
     cut(&servers);

@@ -7,8 +7,8 @@
 //! one node down, and check that readers already see the result in the meantime.
 
 use crate::conflicts::declared;
-use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, cut, heal, server, typed, until, web, whole};
+use crate::support::fleet::{Fleet, retry_until_ok};
+use crate::support::{Client, cut, heal, server, typed, until, wait_until_healthy, web};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tombolo::{Definition, Table};
@@ -90,13 +90,13 @@ fn a_worker_learns_of_nodes_and_conflicts_and_resolves_only_what_it_has_seen() {
     cut(&servers);
     one.ask("set k one ex 1000", "+OK|");
     two.ask("set k two ex 1000", "+OK|");
-    let [worker, stranger] = &mut listeners;
-    assert_eq!([&worker.reply()[3], &stranger.reply()[3]], ["down n2"; 2]);
+    let [worker, outsider] = &mut listeners;
+    assert_eq!([&worker.reply()[3], &outsider.reply()[3]], ["down n2"; 2]);
     heal(&servers);
-    whole(&servers);
-    assert_eq!([&worker.reply()[3], &stranger.reply()[3]], ["up n2"; 2]);
+    wait_until_healthy(&servers);
+    assert_eq!([&worker.reply()[3], &outsider.reply()[3]], ["up n2"; 2]);
     assert_eq!(worker.reply().as_array().unwrap()[2..], ["__tombolo__:conflict:t", "k"]);
-    assert_eq!(stranger.call("ping")[0], "pong");
+    assert_eq!(outsider.call("ping")[0], "pong");
     let siblings = one.call("tombolo siblings k");
     let [first, second] = [0, 1].map(|at| siblings[at]["dot"].as_str().unwrap());
     assert_eq!(one.call(&format!("tombolo resolve t k value half if {first}")), Value::Null);
@@ -120,7 +120,7 @@ fn a_worker_learns_of_each_of_many_conflicts_or_loses_its_connection() {
         client.ask(&format!("mset {}", pairs.join(" ")), "+OK|");
     }
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     tombolo_platform::task::sleep(Duration::from_secs(20));
     if clients[0].call("publish marks end") != 0 {
         let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
@@ -251,9 +251,9 @@ fn keys_deleted_by_the_function(consistency: &str, gone: usize) -> (Fleet, [Clie
     for (client, values) in clients.iter_mut().zip([["a", "a", "a"], ["-", "b", "!"]]) {
         let pairs: Vec<_> = (0..gone).map(|key| format!("gone{key} {}", values[0])).collect();
         for some_pairs in pairs.chunks(1_000) {
-            insist(client, &format!("mset {}", some_pairs.join(" ")));
+            retry_until_ok(client, &format!("mset {}", some_pairs.join(" ")));
         }
-        insist(client, &format!("mset kept {} bad {}", values[1], values[2]));
+        retry_until_ok(client, &format!("mset kept {} bad {}", values[1], values[2]));
     }
     fleet.servers().for_each(|server| server.node.admin().heal());
     for (client, server) in clients.iter_mut().zip(fleet.servers()) {
@@ -286,7 +286,10 @@ fn all_reads_agree_about_a_key_that_the_function_deleted() {
         }
         let script = "redis.call('set', 'new', 'x') return {redis.call('dbsize'), \
                       redis.call('keys', 'gone*')}";
-        assert_eq!(insist(&mut clients[1], &format!("eval \"{script}\" 0")), json!([3, []]));
+        assert_eq!(
+            retry_until_ok(&mut clients[1], &format!("eval \"{script}\" 0")),
+            json!([3, []])
+        );
         clients[1].ask("multi", "+OK|");
         for line in ["set gone0 back", "dbsize", "keys gone*"] {
             clients[1].ask(line, "+QUEUED|");
@@ -301,16 +304,16 @@ fn no_command_counts_a_key_that_the_function_deleted() {
         let (_fleet, mut clients) = keys_deleted_by_the_function(consistency, 5);
         let client = &mut clients[node];
         for line in ["touch gone0", "expire gone0 -1", "copy gone0 other", "persist gone0"] {
-            assert_eq!(insist(client, line), 0, "{line}");
+            assert_eq!(retry_until_ok(client, line), 0, "{line}");
         }
         client.refused("rename gone0 other", &["no such key"]);
-        assert_eq!(insist(client, "getdel gone0"), Value::Null);
+        assert_eq!(retry_until_ok(client, "getdel gone0"), Value::Null);
         let script = "eval \"return redis.call('del', KEYS[1])\" 1 gone4";
         for line in ["del gone1", "unlink gone2", "delex gone3", script] {
-            assert_eq!(insist(client, line), 0, "{line}");
+            assert_eq!(retry_until_ok(client, line), 0, "{line}");
         }
         // The function fails for `bad`, which therefore exists.
-        assert_eq!(insist(client, "del kept bad"), 2);
+        assert_eq!(retry_until_ok(client, "del kept bad"), 2);
         for key in ["gone1", "gone2", "gone3", "gone4", "kept", "bad"] {
             assert_eq!(client.call(&format!("tombolo siblings {key}")), json!([]), "{key}");
         }
@@ -323,7 +326,7 @@ fn len_does_not_count_a_key_that_the_function_deleted() {
     let definition = Definition::<Table<String, String>>::new("t").plain();
     let table = block_on(typed(&fleet["n1"].node).open(definition)).unwrap();
     assert_eq!(table.len(), 2);
-    assert_eq!(insist(&mut clients[0], "del kept bad"), 2);
+    assert_eq!(retry_until_ok(&mut clients[0], "del kept bad"), 2);
     assert_eq!(table.as_ref().len(), 3, "the siblings are still stored");
     assert!(table.is_empty());
 }

@@ -13,13 +13,13 @@ use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
 use crate::backups::backup;
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, Server, until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-fn spec(name: &str, declaration: TableConfig, number: u8) -> TableSpec {
-    TableSpec::new(name, declaration, Some(number)).unwrap()
+fn spec(name: &str, config: TableConfig, number: u8) -> TableSpec {
+    TableSpec::new(name, config, Some(number)).unwrap()
 }
 
 fn rooms() -> TableSpec {
@@ -36,7 +36,7 @@ fn declaring(tables: impl Into<Vec<TableSpec>>) -> Settings {
     Settings { tables: tables.into(), ..Settings::default() }
 }
 
-fn declaration(fleet: &Fleet, node: &str, table: &str) -> TableConfig {
+fn config(fleet: &Fleet, node: &str, table: &str) -> TableConfig {
     fleet[node].node.raw_table(table).unwrap().config()
 }
 
@@ -57,13 +57,13 @@ fn declared_tables_exist_before_the_first_client() {
         fleet.start("n1 n2 n3");
         for name in NODES {
             let mut client = fleet[name].connect();
-            insist(&mut client, "select 4");
-            insist(&mut client, &format!("sadd hall {name}"));
-            insist(&mut client, "select 7");
+            retry_until_ok(&mut client, "select 4");
+            retry_until_ok(&mut client, &format!("sadd hall {name}"));
+            retry_until_ok(&mut client, "select 7");
         }
         for name in NODES {
             assert_eq!([4, 7].map(|number| table_of(&fleet, name, number)), ["rooms", "locks"]);
-            assert_eq!(declaration(&fleet, name, "rooms"), *rooms().config());
+            assert_eq!(config(&fleet, name, "rooms"), *rooms().config());
             assert!(!fleet.tables(name).iter().any(|table| table.starts_with("db")));
             until("all members", || fleet.database(name, 4).call("scard hall") == 3);
         }
@@ -88,12 +88,12 @@ fn the_cluster_wins_over_the_configuration() {
     let mut fleet = Fleet::new("n1 n2");
     fleet.database("n1", 5).ask("set k v", "+OK|");
     fleet["n1"].connect().ask("tombolo create rooms ttl 900000", "+OK|");
-    let before = declaration(&fleet, "n1", "rooms");
+    let before = config(&fleet, "n1", "rooms");
     fleet.settings = declaring([rooms(), spec("late", TableConfig::default(), 5)]);
     fleet.start("n3");
     assert_eq!([4, 5].map(|number| table_of(&fleet, "n3", number)), ["rooms", "db5"]);
     assert_eq!(fleet.database("n3", 5).call("get k"), "v");
-    assert_eq!(declaration(&fleet, "n3", "rooms"), before);
+    assert_eq!(config(&fleet, "n3", "rooms"), before);
     fleet["n3"].connect().ask("select late", "+OK|");
 }
 
@@ -112,7 +112,7 @@ fn nodes_with_different_configurations_agree_and_become_ready() {
     let owners = NODES.map(|name| table_of(&fleet, name, 4));
     assert!(owners[0] != "db4" && owners.iter().all(|it| *it == owners[0]), "{owners:?}");
     fleet.until_healthy();
-    assert_eq!(declaration(&fleet, "n1", "rooms"), declaration(&fleet, "n2", "rooms"));
+    assert_eq!(config(&fleet, "n1", "rooms"), config(&fleet, "n2", "rooms"));
 }
 
 #[apply(simulated)]
@@ -123,8 +123,8 @@ fn a_strict_table_that_must_wait_delays_no_other_and_gets_no_stand_in() {
     fleet.settings = declaring([locks(), rooms()]);
     fleet.start("n2");
     let mut client = fleet["n2"].connect();
-    insist(&mut client, "select 4");
-    insist(&mut client, "sadd hall ada");
+    retry_until_ok(&mut client, "select 4");
+    retry_until_ok(&mut client, "sadd hall ada");
     client.refused("select 7", &["LOADING table locks is being created", "n3 is down"]);
     assert!(!fleet["n2"].node.status().ready);
     fleet.heal();
@@ -134,7 +134,7 @@ fn a_strict_table_that_must_wait_delays_no_other_and_gets_no_stand_in() {
 #[apply(simulated)]
 fn a_node_without_a_majority_serves_its_other_declared_tables_after_a_restart() {
     let mut fleet = Fleet::with("n1 n2 n3", declaring([locks(), rooms()]));
-    insist(&mut fleet.database("n1", 7), "set lock ada");
+    retry_until_ok(&mut fleet.database("n1", 7), "set lock ada");
     fleet.until_voters("n1", "n1 n2 n3");
     fleet.stop("n3 n2 n1");
     fleet.start("n1");
@@ -167,7 +167,7 @@ fn a_declared_table_keeps_its_eviction_policy() {
     fleet.database("n1", 2);
     let stored = || fleet["n1"].node.raw_table("tombolo:settings")?.get(b"maxmemory-policy");
     until("the setting applies", || stored().is_some_and(|it| *it == *b"allkeys-lfu"));
-    assert_eq!(declaration(&fleet, "n1", "cache").evict, Evict::VolatileTtl);
+    assert_eq!(config(&fleet, "n1", "cache").evict, Evict::VolatileTtl);
 }
 
 #[apply(simulated)]
@@ -197,10 +197,10 @@ fn restore_by_http(server: &Server, file: &[u8], query: &str) -> Value {
         file.len()
     ));
     client.send(file);
-    let mut answer = String::new();
-    client.stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+    let mut response = String::new();
+    client.stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 #[apply(simulated)]
@@ -214,19 +214,19 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
     fleet.wipe("n1");
     fleet.settings = declaring([rooms(), spec("other", TableConfig::default(), 6)]);
     fleet.start("n1");
-    insist(&mut fleet["n1"].connect(), "tombolo create codes ttl 900000 index 5");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create codes ttl 900000 index 5");
     let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));
     let [mut of_codes, mut of_other] = [5, 6].map(|number| fleet.database("n1", number));
 
-    let answer = restore_by_http(&fleet["n1"], &file, "exact=false");
+    let response = restore_by_http(&fleet["n1"], &file, "exact=false");
     assert_eq!(owners(), ["rooms", "codes", "other"]);
-    let warnings = answer["warnings"].as_array().unwrap();
+    let warnings = response["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].as_str().unwrap().starts_with("database 6 is the table other"));
 
-    let answer = restore_by_http(&fleet["n1"], &file, "exact=true");
+    let response = restore_by_http(&fleet["n1"], &file, "exact=true");
     assert_eq!(owners(), ["rooms", "codes", "db6"]);
-    assert_eq!(answer["warnings"], json!([]));
+    assert_eq!(response["warnings"], json!([]));
     assert_eq!(fleet.database("n1", 6).call("get k"), "saved");
     // The connection is closed, because the clients of database 6 would otherwise use two tables.
     of_other.expect_end();
@@ -238,9 +238,9 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
 fn backup_by_http(server: &Server, query: &str) -> Vec<u8> {
     let mut client = Client::connect(server.http);
     client.send(format!("GET /api/v1/backup?{query} HTTP/1.0\r\nHost: {}\r\n\r\n", server.http));
-    let mut answer = Vec::new();
-    client.stream.read_to_end(&mut answer).unwrap();
-    answer.split_off(answer.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4)
+    let mut response = Vec::new();
+    client.stream.read_to_end(&mut response).unwrap();
+    response.split_off(response.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4)
 }
 
 #[apply(simulated)]
@@ -250,7 +250,7 @@ fn a_table_that_is_restored_alone_gets_its_number_if_that_is_free() {
             let mut fleet = Fleet::new("n1");
             let mut admin = fleet["n1"].connect();
             crate::deciding::load(&mut admin, crate::deciding::UNION);
-            insist(&mut admin, &format!("tombolo create t {options} index 4"));
+            retry_until_ok(&mut admin, &format!("tombolo create t {options} index 4"));
             admin.ask("tombolo create unwanted index 6", "+OK|");
             fleet.database("n1", 4).ask("set k saved", "+OK|");
             let file = backup_by_http(&fleet["n1"], saved);
@@ -258,7 +258,7 @@ fn a_table_that_is_restored_alone_gets_its_number_if_that_is_free() {
             fleet.wipe("n1");
             fleet.start("n1");
             let mut operator = fleet["n1"].connect();
-            insist(&mut operator, "tombolo create other index 5");
+            retry_until_ok(&mut operator, "tombolo create other index 5");
             operator.ask("tombolo create newer index 4", "+OK|");
             let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));
 

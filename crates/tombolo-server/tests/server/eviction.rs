@@ -1,6 +1,6 @@
 //! `maxmemory-policy` in a cluster.
 
-use crate::support::{Client, Server, cut, heal, pair, trio, until, whole};
+use crate::support::{Client, Server, cut, heal, pair, trio, until, wait_until_healthy};
 use std::time::Duration;
 use tombolo_node::Evict;
 use tombolo_platform::task;
@@ -10,8 +10,8 @@ use tombolo_world::{apply, simulated};
 fn policy(server: &Server, database: &str) -> String {
     let mut client = server.connect();
     client.ask(&format!("select {database}"), "+OK|");
-    let answer = client.call("config get maxmemory-policy");
-    answer[1].as_str().unwrap().to_owned()
+    let response = client.call("config get maxmemory-policy");
+    response[1].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -22,7 +22,7 @@ fn the_policy_covers_every_numbered_database_on_every_node() {
     client.ask("select 1\r\nconfig set maxmemory-policy allkeys-lfu", "+OK|+OK|");
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     for (server, unused) in servers.iter().zip(["7", "8", "9"]) {
         for database in ["0", "1", "5", unused] {
             assert_eq!(policy(server, database), "allkeys-lfu", "{database}");
@@ -57,7 +57,7 @@ fn a_policy_at_the_start_applies_once() {
     assert_eq!([policy(&one, "1"), policy(&one, "2")], ["allkeys-lru"; 2]);
     two.connect().ask("config set maxmemory-policy volatile-lru", "+OK|");
     let servers = [Server::named("n3", &[&one], with(Evict::AllKeysLru), false), one, two];
-    whole(&servers);
+    wait_until_healthy(&servers);
     assert_eq!([policy(&servers[0], "1"), policy(&servers[0], "4")], ["volatile-lru"; 2]);
 }
 
@@ -89,7 +89,7 @@ fn keys_that_are_read_on_a_follower_survive_a_flood() {
 /// `session0` expires first, but n2 lacks one of its fields. So n1 could evict it only by deleting
 /// it for all nodes, and prefers a session that a sync can restore.
 #[apply(simulated)]
-fn a_session_that_can_return_is_evicted_before_one_that_cannot() {
+fn a_session_that_a_sync_can_restore_is_evicted_before_one_that_it_cannot() {
     let servers = pair();
     let mut client = servers[0].connect();
     client.ask("tombolo alter default max_memory 200000 evict volatile-ttl", "+OK|");

@@ -17,7 +17,9 @@ use crate::conflicts::declared;
 use crate::deciding::{UNION, load};
 use crate::support::fleet::Fleet;
 use crate::support::redis::{Redis, is_wanted};
-use crate::support::{Client, Server, cut, heal, pair, server, strict_trio, until, whole};
+use crate::support::{
+    Client, Server, cut, heal, pair, server, strict_trio, until, wait_until_healthy,
+};
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
@@ -244,7 +246,7 @@ fn make_stream(client: &mut Client) {
     );
 }
 
-fn carry(from: &mut Client, to: &mut Client, key: &str) {
+fn copy_by_dump(from: &mut Client, to: &mut Client, key: &str) {
     from.send("dump s\r\n");
     to.command(&[b"restore", key.as_bytes(), b"0", &from.bulk(), b"replace"]);
     to.expect("+OK\r\n");
@@ -255,14 +257,14 @@ fn a_stream_keeps_its_groups_in_a_dump() {
     let servers = pair();
     let mut client = servers[1].connect();
     make_stream(&mut client);
-    carry(&mut servers[0].connect(), &mut client, "copy");
+    copy_by_dump(&mut servers[0].connect(), &mut client, "copy");
     let full = "full count 0";
     let before = client.call(&format!("xinfo stream s {full}"));
     assert!(before.to_string().contains("eve"));
     assert_eq!(client.call(&format!("xinfo stream copy {full}")), before);
     // A stream without entries exists, too.
     run(&mut client, "xtrim s maxlen 0");
-    carry(&mut servers[0].connect(), &mut client, "copy");
+    copy_by_dump(&mut servers[0].connect(), &mut client, "copy");
     client.refused("xadd copy 250-1 f v", &["equal or smaller"]);
 }
 
@@ -275,7 +277,7 @@ fn a_stream_of_redis_is_restored_with_its_groups() {
     let (_server, mut here) = server();
     let mut there = redis.connect();
     make_stream(&mut there);
-    carry(&mut there, &mut here, "s");
+    copy_by_dump(&mut there, &mut here, "s");
     let next = "xreadgroup group work bob count 2 streams s >";
     let again = "xreadgroup group work ada streams s 0";
     for question in ["xrange s - +", "xinfo groups s", "xpending s work", next, again] {
@@ -294,10 +296,10 @@ fn a_dump_after_a_partition_skips_no_entry_that_a_group_has_yet_to_deliver() {
     run(&mut one, "xreadgroup group g ada streams s >");
     run(&mut two, "xgroup delconsumer s g ada");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("the sides have merged", || one.call("xlen s") == 2);
     let (_other, mut other) = server();
-    carry(&mut one, &mut other, "s");
+    copy_by_dump(&mut one, &mut other, "s");
     assert_eq!(other.call("xpending s g"), json!([1, "2-1", "2-1", [["ada", "1"]]]));
     let read = other.call("xreadgroup group g bob count 1 streams s >");
     assert_eq!(read, json!([["s", [["1-1", ["from", "two"]]]]]));
@@ -315,7 +317,7 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
     let library = LIBRARY.replace("redis", "server");
     client.command(&[b"function", b"load", library.as_bytes()]);
     assert_eq!(client.line(), "$4");
-    let whole = export(&mut server.connect());
+    let wait_until_healthy = export(&mut server.connect());
     for (name, has_expiry, has_library) in [
         ("redis-6.2", false, false),
         ("redis-7.0.15", false, false),
@@ -327,9 +329,9 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
         client.ask(&format!("replconf rdb-for {name}"), "+OK|");
         let file = export(&mut client);
         let [hash, log] = ["h", "log"].map(|key| (0, key.to_owned()));
-        assert_eq!(file.keys[&log].1.last(), whole.keys[&log].1.last(), "{name}");
-        assert_eq!(file.keys[&hash] == whole.keys[&hash], has_expiry, "{name}");
-        assert_eq!(file.libraries == whole.libraries, has_library, "{name}");
+        assert_eq!(file.keys[&log].1.last(), wait_until_healthy.keys[&log].1.last(), "{name}");
+        assert_eq!(file.keys[&hash] == wait_until_healthy.keys[&hash], has_expiry, "{name}");
+        assert_eq!(file.libraries == wait_until_healthy.libraries, has_library, "{name}");
         assert_eq!(file.left_out.len(), usize::from(!has_expiry) + usize::from(!has_library));
     }
     server.connect().refused("replconf rdb-for redis-4.0", &["Redis 5 or later"]);
@@ -470,7 +472,7 @@ fn write_both(servers: &[Server; 2], clients: &mut [Client; 2], [older, newer]: 
         std::thread::sleep(Duration::from_millis(20));
     }
     heal(servers);
-    whole(servers);
+    wait_until_healthy(servers);
 }
 
 #[test]
@@ -608,7 +610,7 @@ fn an_export_names_a_hash_that_raced_with_an_alteration() {
         clients[0].ask(&format!("tombolo alter t {options}"), "+OK|");
         clients[1].ask("hset h f v", ":1|");
         heal(&servers);
-        whole(&servers);
+        wait_until_healthy(&servers);
         until("n1 has the hash", || !servers[0].node.raw_table("t").unwrap().is_empty());
         let content = export(&mut servers[0].connect());
         assert!(!content.keys.contains_key(&(4, "h".into())));

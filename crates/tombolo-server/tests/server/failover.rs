@@ -7,8 +7,8 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::{Fleet, insist};
-use crate::support::{Server, cut, until, web, whole};
+use crate::support::fleet::{Fleet, retry_until_ok};
+use crate::support::{Server, cut, until, wait_until_healthy, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -46,7 +46,7 @@ fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_p
     let one = Server::built(Node::builder().name("n1"), Settings::default(), false);
     let builder = Node::builder().name("n2").join([one.node.status().address]);
     let servers = [one, Server::serving(builder, Settings::default(), false, Some(Duration::ZERO))];
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("n2 is the master", || passing(&servers, "master") == "n2");
     assert_eq!(servers[1].connect_to_sentinel().call("sentinel master shop")[7], "n2");
 }
@@ -54,7 +54,7 @@ fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_p
 #[apply(simulated)]
 fn a_zonal_table_gives_no_further_master() {
     let fleet = Fleet::new("n1@a n2@b n3@c");
-    insist(&mut fleet["n1"].connect(), "tombolo create trial consistency zonal");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create trial consistency zonal");
     fleet.until_healthy();
     assert_eq!(risks(&fleet), ["zonal_without_site_scope"]);
     until_masters(&fleet, "n1");
@@ -68,9 +68,9 @@ fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
     let mut fleet = Fleet::scoped("n1@a n2@b n3@c", Settings::default(), FailoverScope::Site);
     until_masters(&fleet, "n1 n2 n3");
     assert_eq!(risks(&fleet), ["master_per_site", "small_site"]);
-    insist(&mut fleet["n1"].connect(), "tombolo alter default consistency zonal");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo alter default consistency zonal");
     // The internal tables are `eventual`, but must not be listed as a risk.
-    insist(&mut fleet["n1"].connect(), "acl setuser app");
+    retry_until_ok(&mut fleet["n1"].connect(), "acl setuser app");
     assert_eq!(risks(&fleet), ["small_site"]);
     fleet.stop("n3");
     fleet.scope = FailoverScope::Cluster;
@@ -82,7 +82,7 @@ fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
 #[apply(simulated)]
 fn a_strict_table_does_not_take_the_master_from_the_other_tables() {
     let mut fleet = Fleet::new("n1 n2 n3");
-    insist(&mut fleet["n1"].connect(), LOCKS);
+    retry_until_ok(&mut fleet["n1"].connect(), LOCKS);
     fleet.until_voters("n3", "n1 n2 n3");
     fleet.stop("n1 n2");
     let locks = fleet["n3"].node.raw_table("locks").unwrap();
@@ -107,13 +107,13 @@ fn nodes_whose_settings_make_database_0_strict_need_the_voters() {
 #[apply(simulated)]
 fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
     let fleet = Fleet::new("n1 n2 n3");
-    insist(&mut fleet["n1"].connect(), LOCKS);
+    retry_until_ok(&mut fleet["n1"].connect(), LOCKS);
     fleet.until_voters("n3", "n1 n2 n3");
     sleep(Duration::from_secs(2));
     let leader = fleet.group("n1").leader.unwrap();
     let follower = if leader == "n1" { "n2" } else { "n1" };
     fleet[follower].node.admin().cut(&leader).unwrap();
-    until("the follower steps aside", || {
+    until("the follower is no candidate", || {
         fleet[follower].node.lacks_majority().is_some_and(|why| why.contains("strict tables"))
     });
     assert_eq!(passing(fleet.servers(), "majority").split(' ').count(), 2);
@@ -128,12 +128,12 @@ fn a_site_keeps_its_master_while_it_fetches_an_ordered_table_from_another_site()
     let eu = start("n1", "eu", Vec::new());
     let us = start("n2", "us", vec![eu.node.status().address]);
     let servers = [eu, us];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let mut writer = servers[0].connect();
-    insist(&mut writer, "set before 1");
+    retry_until_ok(&mut writer, "set before 1");
     cut(&servers);
     for key in 0..100 {
-        insist(&mut writer, &format!("set {key} {}", "x".repeat(5_000)));
+        retry_until_ok(&mut writer, &format!("set {key} {}", "x".repeat(5_000)));
     }
     servers.iter().for_each(|server| server.node.admin().heal());
     let fetched = servers[1].node.raw_table("default").unwrap();

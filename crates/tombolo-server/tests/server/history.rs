@@ -42,10 +42,10 @@ fn records(server: &Server) -> usize {
 #[test]
 fn dead_keys_are_freed_while_a_node_is_down() {
     let servers = trio();
-    let [leader, follower, absent] = &servers;
-    absent.node.admin().cut("n1").unwrap();
-    absent.node.admin().cut("n2").unwrap();
-    until("the member is away", || leader.node.status().links.len() == 1);
+    let [leader, follower, down] = &servers;
+    down.node.admin().cut("n1").unwrap();
+    down.node.admin().cut("n2").unwrap();
+    until("the node is down", || leader.node.status().links.len() == 1);
     let mut listener = follower.connect();
     listener.ask("config set notify-keyspace-events Ex", "+OK|");
     let mut client = leader.connect();
@@ -56,7 +56,7 @@ fn dead_keys_are_freed_while_a_node_is_down() {
     std::thread::sleep(std::time::Duration::from_secs(3));
     churn(&mut client);
     for server in [leader, follower] {
-        until("only a few leftovers wait", || records(server) < live.len() + MANY / 2);
+        until("little garbage is left", || records(server) < live.len() + MANY / 2);
         until("no dead key counts", || server.connect().call("dbsize") == live.len());
     }
 
@@ -64,7 +64,7 @@ fn dead_keys_are_freed_while_a_node_is_down() {
     send_all(&mut client, &["hset last a 1 b 2 c 3".into(), "pexpire last 1".into()]);
     while listener.reply()[2] != "last" {}
 
-    absent.node.admin().heal();
+    down.node.admin().heal();
     until("nothing is left", || servers.iter().all(|server| records(server) == live.len()));
 }
 
@@ -89,7 +89,7 @@ fn no_live_key_is_evicted_and_no_write_refused_for_a_dead_key() {
 }
 
 #[test]
-fn sums_are_folded_without_a_change_that_clients_notice() {
+fn counter_shards_are_compacted_without_a_change_that_clients_notice() {
     let mut leader = Server::start(Settings::default());
     let follower = Server::named("n2", &[&leader], Settings::default(), true);
     let mut client = serving(&follower);
@@ -115,7 +115,7 @@ fn sums_are_folded_without_a_change_that_clients_notice() {
         drop(leader);
         leader = Server::named("n1", &[&follower], Settings::default(), true);
     }
-    until("each number has one sum", || records(&follower) == 307);
+    until("each counter has one shard", || records(&follower) == 307);
     assert_eq!(reads.map(|read| client.call(read)).to_vec(), before);
     watcher.ask("multi", "+OK|");
     watcher.ask("set end 1", "+QUEUED|");

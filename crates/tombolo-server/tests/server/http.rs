@@ -3,7 +3,7 @@
 //! These tests check what each route does: status, tables, conflicts, merges and fault injection.
 //! `routes.rs` checks the permissions and the memory budget of all routes.
 
-use crate::support::{Server, cut, heal, pair, until, web, whole};
+use crate::support::{Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
@@ -15,8 +15,8 @@ fn server() -> Server {
 
 fn declare(servers: &[Server], table: &Value) {
     for server in servers {
-        let (code, answer) = post(server.http, "/api/v1/tables/create", table.clone());
-        assert_eq!(code, 200, "{answer}");
+        let (code, response) = post(server.http, "/api/v1/tables/create", table.clone());
+        assert_eq!(code, 200, "{response}");
     }
 }
 
@@ -84,7 +84,7 @@ fn tables_are_created_and_altered() {
     let (code, table) = create(wanted.clone());
     assert_eq!(code, 200, "{table}");
     wanted.as_object().unwrap().iter().for_each(|(field, value)| assert_eq!(table[field], *value));
-    assert_eq!(create(wanted).0, 200, "it is there and declared equally");
+    assert_eq!(create(wanted).0, 200, "the table exists with the same configuration");
     refused(
         create(json!({ "name": "t", "kind": "bag" })),
         409,
@@ -119,8 +119,8 @@ fn tables_are_created_and_altered() {
     refused(alter(json!({ "name": "t", "policy": "lww" })), 400, &["not a policy"]);
     refused(alter(json!({ "name": "t" })), 400, &["nothing to alter"]);
     refused(alter(json!({ "name": "x", "policy": "newest" })), 404, &["\"x\"", "default, t"]);
-    let declaration = server.node.raw_table("t").unwrap().config().to_string();
-    assert_eq!(declaration, "kind=ordered_set policy=newest owner_down=hide");
+    let config = server.node.raw_table("t").unwrap().config().to_string();
+    assert_eq!(config, "kind=ordered_set policy=newest owner_down=hide");
 }
 
 /// Starts two nodes whose table `t` has one conflict, in the key `k`.
@@ -132,7 +132,7 @@ fn conflict(policy: &str) -> [Server; 2] {
     tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
     put(&servers[1], "t", b"k\xff", b"two");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     servers
 }
 
@@ -248,10 +248,10 @@ fn a_list_has_the_newest_conflicts_and_counts_the_rest() {
 }
 
 #[apply(simulated)]
-fn joins_are_previewed_approved_and_chosen() {
+fn merges_are_previewed_approved_and_chosen() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t", "policy": "newest", "merge": "manual" }));
-    let held = |server: &Server| {
+    let blocked = |server: &Server| {
         let tables = get(server.http, "/api/v1/tables").1["tables"].clone();
         tables.as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap()["pending_merges"]
             .clone()
@@ -269,8 +269,8 @@ fn joins_are_previewed_approved_and_chosen() {
     put(&servers[0], "t", b"one", b"1");
     put(&servers[1], "t", b"\xff", b"2");
     heal(&servers);
-    until("n1 has looked", || !held(&servers[0])[0]["preview"].is_null());
-    let shown = held(&servers[0])[0].clone();
+    until("n1 has looked", || !blocked(&servers[0])[0]["preview"].is_null());
+    let shown = blocked(&servers[0])[0].clone();
     assert_eq!((&shown["peer"], &shown["blocked"]), (&json!("n2"), &json!(true)));
     assert_eq!(shown["preview"]["adds"], 1);
     assert_eq!(shown["preview"]["added"][0]["key_base64"], "/w==");
@@ -278,7 +278,7 @@ fn joins_are_previewed_approved_and_chosen() {
     assert_eq!(approve("t").0, 200);
     both_hold(&servers, b"one", Some(b"1"));
     both_hold(&servers, b"\xff", Some(b"2"));
-    whole(&servers);
+    wait_until_healthy(&servers);
     let (_, status) = get(servers[0].http, "/api/v1/status");
     let synced = status["tables"].as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap();
     assert_eq!(
@@ -290,7 +290,7 @@ fn joins_are_previewed_approved_and_chosen() {
     put(&servers[0], "t", b"one", b"again");
     put(&servers[1], "t", b"exclusive", b"3");
     heal(&servers);
-    until("both sides know", || servers.iter().all(|it| held(it)[0]["blocked"] == true));
+    until("both sides know", || servers.iter().all(|it| blocked(it)[0]["blocked"] == true));
     assert_eq!(choose(0, "t").0, 200);
     both_hold(&servers, b"exclusive", None);
     both_hold(&servers, b"one", Some(b"again"));
@@ -305,11 +305,11 @@ fn equal_tables_converge_and_have_one_digest() {
     }
     let path = "/api/v1/converged?table=t";
     until("both are equal", || get(servers[0].http, path).1["tables"]["t"]["converged"] == true);
-    let members = get(servers[0].http, "/api/v1/converged").1["tables"]["t"]["nodes"].clone();
+    let nodes = get(servers[0].http, "/api/v1/converged").1["tables"]["t"]["nodes"].clone();
     let equal = json!([
         { "node": "n2", "known": true, "lacks": 0, "ahead": 0, "differs": false }
     ]);
-    assert_eq!(members, equal);
+    assert_eq!(nodes, equal);
     let digest = |server: &Server| {
         let mut digest = Value::Null;
         until("the table is at rest", || {
@@ -334,8 +334,8 @@ fn equal_tables_converge_and_have_one_digest() {
     cut(&servers);
     put(&servers[0], "t", b"alone", b"v");
     until("n2 is behind", || {
-        let standing = &get(servers[0].http, "/api/v1/converged?table=t").1["tables"]["t"];
-        standing["converged"] == false && standing["nodes"][0]["lacks"] == 1
+        let convergence = &get(servers[0].http, "/api/v1/converged?table=t").1["tables"]["t"];
+        convergence["converged"] == false && convergence["nodes"][0]["lacks"] == 1
     });
     refused(get(servers[0].http, "/api/v1/converged?table=x"), 404, &["no table \"x\""]);
     refused(get(servers[0].http, "/api/v1/digest"), 400, &["missing field `table`"]);
@@ -345,38 +345,38 @@ fn equal_tables_converge_and_have_one_digest() {
 }
 
 #[apply(simulated)]
-fn drills_cut_heal_and_rehearse() {
+fn fault_injection_cuts_heals_and_rehearses() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t" }));
-    let drill =
+    let inject =
         |path: &str| post(servers[0].http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
-    assert_eq!(drill("rehearse?on=true").1, json!({ "cuts": [], "rehearsing": true }));
+    assert_eq!(inject("rehearse?on=true").1, json!({ "cuts": [], "rehearsing": true }));
     assert_eq!(get(servers[0].http, "/api/v1/status").1["rehearsing"], true);
     // A cut lasts until both sides have healed it.
     let other = post(servers[1].http, "/api/v1/fault-injection/rehearse", json!({ "on": true }));
     assert_eq!(other.1["rehearsing"], true);
-    assert_eq!(drill("cut?peer=n2").1["cuts"], json!(["n2"]));
+    assert_eq!(inject("cut?peer=n2").1["cuts"], json!(["n2"]));
     servers[1].node.admin().cut("n1").unwrap();
     until("both are alone", || servers.iter().all(|it| it.node.status().links.is_empty()));
     put(&servers[0], "t", b"one", b"1");
     put(&servers[1], "t", b"two", b"2");
     servers[1].node.admin().heal();
-    assert_eq!(drill("heal").1["cuts"], json!([]));
+    assert_eq!(inject("heal").1["cuts"], json!([]));
     until("n1 shows what would come", || {
         let tables = get(servers[0].http, "/api/v1/tables").1["tables"].clone();
         let table = tables.as_array().unwrap().iter().find(|it| it["name"] == "t").unwrap();
         table["pending_merges"][0]["preview"]["adds"] == 1
     });
     assert_eq!(value(&servers[0], "t", b"two"), None);
-    assert_eq!(drill("rehearse?on=false").1, json!({ "cuts": [], "rehearsing": false }));
+    assert_eq!(inject("rehearse?on=false").1, json!({ "cuts": [], "rehearsing": false }));
     assert_eq!(value(&servers[0], "t", b"two"), None);
     post(servers[1].http, "/api/v1/fault-injection/rehearse", json!({ "on": false }));
     both_hold(&servers, b"two", Some(b"2"));
     both_hold(&servers, b"one", Some(b"1"));
-    refused(drill("rehearse"), 400, &["missing field `on`"]);
-    refused(drill("rehearse?on=maybe"), 400, &["on"]);
-    refused(drill("cut?peer=n9"), 404, &["there is no node `n9`", "n2"]);
-    refused(drill("cut"), 400, &["the parameter `peer` is missing"]);
+    refused(inject("rehearse"), 400, &["missing field `on`"]);
+    refused(inject("rehearse?on=maybe"), 400, &["on"]);
+    refused(inject("cut?peer=n9"), 404, &["there is no node `n9`", "n2"]);
+    refused(inject("cut"), 400, &["the parameter `peer` is missing"]);
 }
 
 #[apply(simulated)]
@@ -446,8 +446,8 @@ fn the_old_values_of_table_options_are_accepted_and_shown_as_the_new_ones() {
 fn only_fault_injection_needs_its_flag() {
     let server = Server::named("n1", &[], Settings::default(), false);
     for path in ["cut?peer=n2", "heal", "rehearse?on=true"] {
-        let answer = post(server.http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
-        refused(answer, 403, &["--fault-injection"]);
+        let response = post(server.http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
+        refused(response, 403, &["--fault-injection"]);
     }
     assert!(!server.node.status().rehearsing);
     declare(&[server], &json!({ "name": "t" }));
@@ -473,19 +473,19 @@ fn large_bodies_and_cross_site_requests_are_refused() {
     let both = post(server.http, &format!("{create}?name=x"), json!({ "name": "x" }));
     refused(both, 400, &["not in both"]);
     let large = json!({ "table": "default", "key": "k", "value": "v".repeat(2 << 20) });
-    let answer = web::request(
+    let response = web::request(
         server.http,
         "POST",
         "/api/v1/conflicts/resolve",
         "",
         &large.to_string()[..1_100_000],
     );
-    assert!(answer.0 == 400 && answer.1.contains("the limit is 1048576 bytes"), "{answer:?}");
+    assert!(response.0 == 400 && response.1.contains("the limit is 1048576 bytes"), "{response:?}");
     let foreign = "Origin: http://evil.example\r\n";
-    let answer = web::request(server.http, "POST", create, foreign, r#"{"name":"x"}"#);
-    assert!(answer.0 == 403 && answer.1.contains("cross-site request"), "{answer:?}");
+    let response = web::request(server.http, "POST", create, foreign, r#"{"name":"x"}"#);
+    assert!(response.0 == 403 && response.1.contains("cross-site request"), "{response:?}");
     assert!(server.node.raw_table("x").is_none());
     let own = format!("Origin: http://{}\r\n", server.http);
-    let answer = web::request(server.http, "POST", create, &own, r#"{"name":"x"}"#);
-    assert_eq!(answer.0, 200, "{answer:?}");
+    let response = web::request(server.http, "POST", create, &own, r#"{"name":"x"}"#);
+    assert_eq!(response.0, 200, "{response:?}");
 }

@@ -54,7 +54,7 @@ fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
 
 /// Waits until the leader has received everything that the nodes have sent so far. Each node writes
 /// to another table, and that write follows the earlier requests on the same link.
-fn pass_the_links(servers: &[Server]) {
+fn flush_links(servers: &[Server]) {
     for server in servers {
         let mut client = server.connect();
         client.ask("select 1", "+OK|");
@@ -89,7 +89,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
     for user in users {
         admin.ask(&format!("acl setuser {user} on >pw ~* +@all"), "+OK|");
     }
-    pass_the_links(servers);
+    flush_links(servers);
     while_busy(servers, || {
         let mut clients = Vec::new();
         for server in servers {
@@ -97,7 +97,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
             server.connect().send("incr left\r\n");
         }
         let posts: Vec<_> = servers.iter().map(post_write).collect();
-        pass_the_links(servers);
+        flush_links(servers);
         for server in servers {
             assert_eq!(server.connect().call("client kill user killed"), WRITES.len());
         }
@@ -107,7 +107,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
         for mut post in posts {
             assert!(post.line().starts_with("HTTP/1.1 40"));
         }
-        pass_the_links(servers);
+        flush_links(servers);
     });
     until("the others are served", || admin.call("incrby left 0") == servers.len());
     admin.ask("keys *", "*1|$4|left|");
@@ -130,17 +130,17 @@ fn a_write_is_dropped_although_large_ones_of_other_clients_wait_behind_it() {
     let servers = pair();
     let [mut admin, mut killed, mut bystander] = [(); 3].map(|()| servers[1].connect());
     let id = killed.call("client id");
-    pass_the_links(&servers);
+    flush_links(&servers);
     while_busy(&servers, || {
         killed.send("incr dropped\r\n");
-        pass_the_links(&servers);
+        flush_links(&servers);
         let received = || servers[0].node.memory().clients;
         let before = received();
         bystander.command(&[&b"SET"[..], b"large", &vec![b'v'; 5 << 20]]);
         until("the leader has it", || received() > before + (4 << 20));
         admin.ask(&format!("client kill id {id}"), ":1|");
         killed.expect_end();
-        pass_the_links(&servers);
+        flush_links(&servers);
     });
     bystander.expect("+OK\r\n");
     admin.ask("keys *", "*1|$5|large|");

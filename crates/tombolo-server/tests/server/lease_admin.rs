@@ -17,7 +17,7 @@ use tombolo_server::resp::{Settings, acl::AclFile};
 use tombolo_world::{apply, simulated};
 
 use crate::conflicts::declared;
-use crate::support::{Client, Server, cut, heal, server, typed, until, web, whole};
+use crate::support::{Client, Server, cut, heal, server, typed, until, wait_until_healthy, web};
 
 const ROOMS: &str = "kind bag owner_down hide";
 
@@ -147,8 +147,8 @@ fn an_operator_revokes_the_lease_of_any_user() {
         admins[1].ask(&format!("tombolo revoke t {} {} {}", ids[0], ids[1], ids[1]), ":1|");
         chat.ask("exists a b c", ":1|");
         let request = json!({ "table": "t", "ids": ids });
-        let answer = web::post(servers[1].http, "/api/v1/leases/revoke", request);
-        assert_eq!(answer, (200, json!({ "revoked": 1 })));
+        let response = web::post(servers[1].http, "/api/v1/leases/revoke", request);
+        assert_eq!(response, (200, json!({ "revoked": 1 })));
         until("nothing is stored", || servers.iter().all(|server| stored(server, "t") == 0));
         for id in &ids {
             chat.refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
@@ -169,7 +169,7 @@ fn an_operator_revokes_the_lease_of_a_rust_application() {
     let ids = ids_in(&admin.call("tombolo leases online user default"));
     admin.ask(&format!("tombolo revoke online {}", ids[0]), ":1|");
     assert!(!online.contains("ada"));
-    until("the program notices", || !lease.is_held());
+    until("the application notices", || !lease.is_held());
 }
 
 #[apply(simulated)]
@@ -239,7 +239,7 @@ fn a_lease_that_was_granted_across_a_partition_ends_after_the_heal() {
     chat.ask(&format!("tombolo lease renew {before}"), ":3600000|");
     join_lobby(&mut admins[1], "eve");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until_lobby_is(&mut admins, &["eve"]);
     for admin in &mut admins {
         assert_eq!(ids_in(&admin.call("tombolo leases t")).len(), 1);
@@ -275,7 +275,7 @@ fn a_lease_of_a_user_that_a_node_does_not_know_stays() {
     let one = Server::start(with_chat);
     let two = Server::named("n2", &[&one], Settings::default(), true);
     let servers = [one, two];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let mut admin = servers[1].connect();
     admin.call("hello 3");
     admin.ask(&format!("tombolo create t {ROOMS}"), "+OK|");

@@ -1,7 +1,7 @@
 //! Nodes free the records of ended leases and of lost nodes without waiting for a node that is
 //! down, and get them back if that node was only cut off.
 
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, Server, server, until};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -29,8 +29,9 @@ fn status(server: &Server) -> TableStatus {
 
 /// Takes a lease, and runs `command` with it.
 fn grant_and(client: &mut Client, command: &str) -> String {
-    let id = insist(client, &format!("tombolo lease grant {TERM}")).as_str().unwrap().to_owned();
-    insist(client, &format!("tombolo with {id} {command}"));
+    let id =
+        retry_until_ok(client, &format!("tombolo lease grant {TERM}")).as_str().unwrap().to_owned();
+    retry_until_ok(client, &format!("tombolo with {id} {command}"));
     id
 }
 
@@ -38,7 +39,7 @@ fn grant_and(client: &mut Client, command: &str) -> String {
 #[track_caller]
 fn renew(client: &mut Client, id: &str, seconds: u64) {
     for _ in 0..seconds {
-        assert_eq!(insist(client, &format!("tombolo lease renew {id}")), TERM);
+        assert_eq!(retry_until_ok(client, &format!("tombolo lease renew {id}")), TERM);
         sleep(Duration::from_secs(1));
     }
 }
@@ -47,7 +48,7 @@ fn renew(client: &mut Client, id: &str, seconds: u64) {
 fn all_reply(fleet: &Fleet, line: &str, expected: Value) {
     for server in fleet.servers() {
         let mut client = server.connect();
-        insist(&mut client, "select 4");
+        retry_until_ok(&mut client, "select 4");
         until(&format!("{line} is {expected}"), || client.call(line) == expected);
     }
 }
@@ -101,7 +102,7 @@ fn an_idle_node_that_forgot_the_others_ends_no_lease() {
         renew(&mut client, &id, FREED_AFTER);
         forget(&fleet["n3"], "n1 n2");
         forget(&fleet["n1"], "n3");
-        // Reclaimed dots that no absent node may have are dropped after a minute.
+        // After a minute, a node drops the reclaimed dots that no node which is down may have.
         renew(&mut client, &id, 90);
         assert_eq!(status(&fleet["n3"]).records, 0, "{options}");
         heal_while_renewing(&fleet, &mut client, &id);
@@ -266,7 +267,7 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     // them.
     until("the grant and the term are freed", || status(&fleet["n3"]).records == 2);
     forget(&fleet["n3"], "n1 n2");
-    // Reclaimed dots that no absent node may have are dropped after a minute.
+    // After a minute, a node drops the reclaimed dots that no node which is down may have.
     sleep(Duration::from_secs(90));
     assert_eq!(status(&fleet["n3"]).records, 2, "forgotten members are awaited too");
     fleet["n3"].node.set_max_memory(Some(1));
@@ -390,7 +391,7 @@ fn hidden_records_go_before_a_write_is_refused() {
 
 /// Starts a partition in which n1 has renewed the key `renewed` of n3, and n3 lacks that renewal.
 /// n3 has also taken the key `big` with `SETNX`, which the leader executes.
-fn cluster_with_undelivered_renewal(settings: &str) -> Fleet {
+fn cluster_with_undelivered_ttl_update(settings: &str) -> Fleet {
     let fleet = cluster(settings);
     let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
     far.ask("set renewed v ex 600", "+OK|");
@@ -405,8 +406,8 @@ fn cluster_with_undelivered_renewal(settings: &str) -> Fleet {
 }
 
 #[apply(simulated)]
-fn a_full_table_keeps_a_hidden_renewal_that_its_owner_lacks() {
-    let fleet = cluster_with_undelivered_renewal("max_memory 15000");
+fn a_full_table_keeps_a_hidden_ttl_update_that_its_owner_lacks() {
+    let fleet = cluster_with_undelivered_ttl_update("max_memory 15000");
     let mut near = fleet.database("n1", 4);
     near.ask(&format!("set near {}", "x".repeat(10_000)), "+OK|");
     near.ask("del near", ":1|");
@@ -421,8 +422,8 @@ fn a_full_table_keeps_a_hidden_renewal_that_its_owner_lacks() {
 }
 
 #[apply(simulated)]
-fn a_hidden_renewal_waits_for_a_forgotten_owner_that_lacks_it() {
-    let fleet = cluster_with_undelivered_renewal("");
+fn a_hidden_ttl_update_waits_for_a_forgotten_owner_that_lacks_it() {
+    let fleet = cluster_with_undelivered_ttl_update("");
     ["n1", "n2"].iter().for_each(|name| forget(&fleet[*name], "n3"));
     sleep(Duration::from_secs(180));
     assert!(["n1", "n2"].iter().all(|name| status(&fleet[*name]).bytes < 10_000));

@@ -6,8 +6,8 @@
 //! The tests cover that during partitions, and inside transactions and scripts.
 
 use crate::conflicts::declared;
-use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, Server, cut, heal, server, until, whole};
+use crate::support::fleet::{Fleet, retry_until_ok};
+use crate::support::{Client, Server, cut, heal, server, until, wait_until_healthy};
 use serde_json::{Value, json};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -122,7 +122,7 @@ fn records_last_as_long_as_their_lease_and_leave_nothing() {
 }
 
 #[apply(simulated)]
-fn the_far_side_hides_the_records_and_notifies_its_clients() {
+fn the_other_side_hides_the_records_and_notifies_its_clients() {
     let (servers, [mut near, mut far]) = declared(&format!("{HIDES} index 4"));
     let id = grant(&mut near, 1_000);
     near.ask(&format!("tombolo with {id} set ada here"), "+OK|");
@@ -190,7 +190,7 @@ fn a_revocation_wins_over_renewals_and_writes_beyond_a_partition() {
     renew(&mut two, &id, 1);
     two.ask(&format!("tombolo with {id} set b 1"), "+OK|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     for client in [&mut one, &mut two] {
         shows(client, "exists a b", json!(0));
         client.refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
@@ -215,7 +215,7 @@ fn a_lease_outlasts_the_node_that_gave_it_and_a_restart_of_all() {
     sleep(Duration::from_secs(21));
     fleet.start("n1 n2 n3");
     fleet.until_healthy();
-    assert_eq!(insist(&mut fleet.database("n1", 4), "mget long short"), json!(["1", null]));
+    assert_eq!(retry_until_ok(&mut fleet.database("n1", 4), "mget long short"), json!(["1", null]));
 }
 
 #[apply(simulated)]
@@ -303,7 +303,7 @@ fn each_lease_has_its_copy_of_a_member_in_a_transaction_too() {
 }
 
 #[apply(simulated)]
-fn a_lease_withdraws_only_its_own_copy_and_the_last_one_sends_the_event() {
+fn a_lease_removes_only_its_own_copy_and_the_last_one_sends_the_event() {
     for remove in ["srem lobby ada", "del hall lobby", "unlink lobby"] {
         let (servers, [mut one, mut two]) = declared(&format!("{ROOMS} index 4"));
         let [first, second] = [&mut one, &mut two].map(|client| grant(client, 600_000));
@@ -331,7 +331,7 @@ fn a_lease_withdraws_only_its_own_copy_and_the_last_one_sends_the_event() {
 }
 
 #[apply(simulated)]
-fn a_removal_during_a_partition_spares_the_copies_of_other_owners() {
+fn a_removal_during_a_partition_keeps_the_copies_of_other_owners() {
     let (servers, [mut one, mut two]) = declared(ROOMS);
     let [first, second] = [&mut one, &mut two].map(|client| grant(client, 600_000));
     one.ask(&format!("tombolo with {first} sadd lobby ada bob eve max"), ":4|");
@@ -359,7 +359,7 @@ fn a_removal_beats_a_concurrent_expire_of_a_member_with_several_copies() {
         cut(&servers);
         one.ask(&format!("tombolo with {} srem lobby ada", leases[0]), ":1|");
         one.ask(&format!("tombolo with {} srem lobby bob", leases[1]), ":1|");
-        assert_eq!(insist(&mut two, expire), 1);
+        assert_eq!(retry_until_ok(&mut two, expire), 1);
         heal(&servers);
         for client in [&mut one, &mut two] {
             until("the expiry has arrived", || client.call("ttl lobby").as_i64() > Some(0));
@@ -383,12 +383,12 @@ fn a_delete_beats_a_concurrent_expire_of_a_member_with_several_copies() {
         // The last copies reach the other node meanwhile.
         sleep(Duration::from_secs(1));
         cut(&servers);
-        insist(&mut one, delete);
+        retry_until_ok(&mut one, delete);
         one.ask("sadd marker one", ":1|");
-        assert_eq!(insist(&mut two, "expire lobby 500"), 1);
+        assert_eq!(retry_until_ok(&mut two, "expire lobby 500"), 1);
         two.ask("sadd marker two", ":1|");
         heal(&servers);
-        whole(&servers);
+        wait_until_healthy(&servers);
         for client in [&mut one, &mut two] {
             shows(client, "scard marker", json!(2));
             assert_eq!(client.call("smembers lobby"), json!([]), "{delete}");
@@ -409,10 +409,10 @@ fn check_removal_beats_expire(copies: usize, remove: impl FnOnce(&Server, &mut C
     cut(&servers);
     remove(&servers[0], &mut one);
     assert_eq!(one.call("sismember lobby ada"), 0);
-    assert_eq!(insist(&mut two, "expire lobby 500"), 1);
+    assert_eq!(retry_until_ok(&mut two, "expire lobby 500"), 1);
     two.ask("sadd marker two", ":1|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     for client in [&mut one, &mut two] {
         shows(client, "scard marker", json!(1));
         shows(client, "sismember lobby ada", json!(0));
@@ -432,14 +432,16 @@ fn a_removal_in_rust_beats_a_concurrent_expire_of_a_member_with_several_copies()
 
 #[apply(simulated)]
 fn srem_beats_a_concurrent_expire_of_a_member_with_a_hundred_copies() {
-    check_removal_beats_expire(100, |_, client| assert_eq!(insist(client, "srem lobby ada"), 1));
+    check_removal_beats_expire(100, |_, client| {
+        assert_eq!(retry_until_ok(client, "srem lobby ada"), 1)
+    });
 }
 
 #[apply(simulated)]
 fn srem_beats_a_concurrent_expire_after_its_transaction_has_added_a_copy() {
     let script = "redis.call('sadd', KEYS[1], 'ada') return redis.call('srem', KEYS[1], 'ada')";
     check_removal_beats_expire(3, |_, client| {
-        assert_eq!(insist(client, &format!("eval \"{script}\" 1 lobby")), 1);
+        assert_eq!(retry_until_ok(client, &format!("eval \"{script}\" 1 lobby")), 1);
     });
 }
 
@@ -488,12 +490,12 @@ fn a_script_sees_the_sibling_that_its_revocation_uncovers() {
     until("both values are there", || !two.call("tombolo siblings k")[1].is_null());
     let script = "redis.call('tombolo', 'lease', 'revoke', ARGV[1]) \
         return {redis.call('get', 'k'), redis.call('dbsize')}";
-    assert_eq!(insist(&mut two, &format!("eval \"{script}\" 0 {id}")), json!(["older", 1]));
+    assert_eq!(retry_until_ok(&mut two, &format!("eval \"{script}\" 0 {id}")), json!(["older", 1]));
     shows(&mut one, "get k", json!("older"));
 }
 
 #[apply(simulated)]
-fn a_script_withdraws_only_the_copy_of_its_lease() {
+fn a_script_removes_only_the_copy_of_its_lease() {
     let (_servers, [mut one, mut two]) = declared(ROOMS);
     let [first, second] = [(); 2].map(|()| grant(&mut one, 600_000));
     let script = "local function with(id, name) \

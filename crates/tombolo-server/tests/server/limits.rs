@@ -94,7 +94,7 @@ fn the_limit_of_a_reply_applies_when_another_node_leads() {
     let two =
         Server::named("n2", &[&one], Settings { max_reply: 1_000, ..Settings::default() }, false);
     let servers = [one, two];
-    crate::support::whole(&servers);
+    crate::support::wait_until_healthy(&servers);
     let refusal = ["the reply is over the limit of 1000 bytes"];
     let mut client = servers[1].connect();
     expect_nothing_lost(&mut client, 400, |client, pop| {
@@ -183,12 +183,12 @@ fn a_client_that_stalls_is_cut_off() {
     let mut half = server.connect();
     half.send("*2\r\n$3\r\nGET\r\n$4\r\nla");
     expect_close(half);
-    let mut deaf = server.connect();
-    deaf.send("get large\r\n".repeat(10));
+    let mut non_reader = server.connect();
+    non_reader.send("get large\r\n".repeat(10));
     until("the client that does not read is gone", || {
         client.call("info clients").as_str().unwrap().contains("connected_clients:1\r\n")
     });
-    expect_close(deaf);
+    expect_close(non_reader);
     // The stall timeout does not apply to an idle connection.
     thread::sleep(2 * MOMENT);
     client.ask("ping", "+PONG|");
@@ -223,19 +223,19 @@ fn busy_unauthenticated_clients_are_evicted_for_probes() {
     // minutes.
     let guesses = "GET / HTTP/1.1\r\nAuthorization: Bearer x\r\n\r\n".repeat(1_200);
     let connect = || Client::connect(server.http);
-    let places = http::Settings::default().max_connections;
-    let mut strangers: Vec<_> = (0..places).map(|_| connect()).collect();
-    strangers.iter_mut().for_each(|stranger| stranger.send(&guesses));
-    for stranger in &mut strangers {
-        assert_eq!(stranger.line(), "HTTP/1.1 401 Unauthorized");
-        stranger.stream.set_limit(Duration::ZERO);
+    let max_connections = http::Settings::default().max_connections;
+    let mut outsiders: Vec<_> = (0..max_connections).map(|_| connect()).collect();
+    outsiders.iter_mut().for_each(|outsider| outsider.send(&guesses));
+    for outsider in &mut outsiders {
+        assert_eq!(outsider.line(), "HTTP/1.1 401 Unauthorized");
+        outsider.stream.set_limit(Duration::ZERO);
     }
     assert_eq!(web::request(server.http, "GET", "/health", "", "").0, 200);
-    let is_closed = |stranger: &mut Client| {
-        let read = stranger.stream.read_to_end(&mut Vec::new());
+    let is_closed = |outsider: &mut Client| {
+        let read = outsider.stream.read_to_end(&mut Vec::new());
         !read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     };
-    until("one of them has made room", || strangers.iter_mut().any(is_closed));
+    until("one of them has made room", || outsiders.iter_mut().any(is_closed));
 }
 
 #[test]
@@ -278,9 +278,9 @@ fn unauthenticated_clients_are_evicted_and_do_not_stay() {
     let server = Server::start(settings);
     let mut client = server.connect();
     client.ask("auth secret", "+OK|");
-    let silent = server.connect();
+    let idle_client = server.connect();
     let mut guest = server.connect();
-    expect_close(silent);
+    expect_close(idle_client);
     guest.ask("auth secret", "+OK|");
     let mut third = server.connect();
     third.expect("-ERR max number of clients reached\r\n");

@@ -161,8 +161,8 @@ fn invalidations_keep_their_positions_among_the_replies_of_a_batch() {
     client.call("strlen old");
     send_together(&mut client, &format!("incr x;set new {};incr x;", "v".repeat(2_500)));
     let replies: Vec<_> = (0..4).map(|_| client.reply()).collect();
-    let place = |reply: Value| replies.iter().position(|it| *it == reply).unwrap();
-    assert!(place(invalidation("old")) < place(json!("OK")), "{replies:?}");
+    let position_of = |reply: Value| replies.iter().position(|it| *it == reply).unwrap();
+    assert!(position_of(invalidation("old")) < position_of(json!("OK")), "{replies:?}");
 }
 
 #[test]

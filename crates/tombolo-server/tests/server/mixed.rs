@@ -6,7 +6,7 @@ use tombolo_node::{Ack, Call, Node, TableConfig};
 
 use crate::support::{Server, pair, until};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
 fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_procedure() {
@@ -16,16 +16,17 @@ fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_it
     // The application's node must keep running while this thread waits for replies.
     let (_running, ended) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || own.block_on(ended));
-    let program = runtime.block_on(async {
+    let application = runtime.block_on(async {
         let builder = Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
         builder.join([servers[0].node.status().address]).start().await.unwrap()
     });
-    program.set_procedure("seat", |seats, name| {
+    application.set_procedure("seat", |seats, name| {
         seats.put(b"a", name, None).unwrap();
         b"seated".to_vec()
     });
-    let seats =
-        runtime.block_on(program.raw_table_with("seats", TableConfig::last_writer_wins())).unwrap();
+    let seats = runtime
+        .block_on(application.raw_table_with("seats", TableConfig::last_writer_wins()))
+        .unwrap();
     until("all are linked", || servers.iter().all(|server| server.node.status().links.len() == 2));
 
     for mut client in servers.each_ref().map(Server::connect) {
@@ -39,8 +40,8 @@ fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_it
     }
 
     let call = Call { procedure: "seat", argument: b"ada", long: false, unless_changed: &[] };
-    let (_, answer) = runtime.block_on(seats.call(call, Ack::All, PATIENCE)).unwrap();
-    assert_eq!(*answer, *b"seated");
+    let (_, response) = runtime.block_on(seats.call(call, Ack::All, CALL_TIMEOUT)).unwrap();
+    assert_eq!(*response, *b"seated");
     servers[1].connect().ask("select seats\r\nget a", "+OK|$3|ada|");
-    runtime.block_on(program.leave());
+    runtime.block_on(application.leave());
 }

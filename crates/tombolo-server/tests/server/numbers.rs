@@ -13,7 +13,7 @@ use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, until, web};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -21,8 +21,8 @@ const ROOMS: &str = "tombolo create rooms consistency ordered index 4";
 
 fn read(fleet: &Fleet, node: &str, table: &str, key: &str) -> Value {
     let mut client = fleet[node].connect();
-    insist(&mut client, &format!("select {table}"));
-    insist(&mut client, &format!("get {key}"))
+    retry_until_ok(&mut client, &format!("select {table}"));
+    retry_until_ok(&mut client, &format!("get {key}"))
 }
 
 /// Reads the first byte of the next reply. Returns `None` if the server closes the connection.
@@ -45,7 +45,7 @@ fn connections_follow_a_number_that_they_have_only_selected() {
         let fleet = Fleet::with("n1 n2 n3", settings);
         let mut clients = NODES.map(|name| fleet.database(name, 4));
         for client in &mut clients {
-            assert_eq!(insist(client, "get k"), Value::Null);
+            assert_eq!(retry_until_ok(client, "get k"), Value::Null);
             client.ask("del k", ":0|");
         }
         clients[0].ask("config set maxmemory-policy allkeys-lru", "+OK|");
@@ -66,7 +66,7 @@ fn a_table_that_merges_takes_the_number_of_an_unwritten_strict_database() {
     let dir = tempfile::tempdir().unwrap();
     let servers = crate::support::strict_trio(dir.path(), settings);
     let mut client = servers[1].connect();
-    insist(&mut client, "select 4");
+    retry_until_ok(&mut client, "select 4");
     let body = json!({ "name": "rooms", "kind": "bag", "index": 4 });
     assert_eq!(web::post(servers[0].http, "/api/v1/tables/create", body).0, 200);
     client.ask("sadd hall ada", ":1|");
@@ -149,8 +149,8 @@ fn the_writes_of_a_node_that_was_cut_off_stay_in_the_default_table() {
     let fleet = Fleet::new("n1 n2 n3");
     let mut client = fleet.database("n3", 4);
     fleet.isolate("n3");
-    insist(&mut fleet["n1"].connect(), ROOMS);
-    insist(&mut client, "set k v");
+    retry_until_ok(&mut fleet["n1"].connect(), ROOMS);
+    retry_until_ok(&mut client, "set k v");
     fleet.heal();
     client.expect_end();
     until("db4 has the key", || read(&fleet, "n1", "db4", "k") == "v");
@@ -159,7 +159,7 @@ fn the_writes_of_a_node_that_was_cut_off_stay_in_the_default_table() {
 
     let risks = |name: &str| web::get(fleet[name].http, "/api/v1/status").1["risks"].to_string();
     for name in NODES {
-        until("the operator is told", || risks(name).contains("`SELECT db4`"));
+        until("the operator is warned", || risks(name).contains("`SELECT db4`"));
     }
     fleet["n2"].connect().ask("tombolo drop db4", "+OK|");
     until("the risk has ended", || !risks("n1").contains("hidden_database"));
@@ -174,12 +174,12 @@ fn a_node_that_was_stopped_does_not_serve_its_unwritten_table_under_a_strict_num
     fleet.until_voters("n3", "n1 n2 n3");
     fleet.database("n3", 7);
     fleet.stop("n3");
-    insist(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 7");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 7");
     fleet.database("n1", 7).ask("set lock ada nx", "+OK|");
     fleet.stop("n2 n1");
     fleet.start("n3");
     until("n3 serves db7", || fleet["n3"].node.raw_table("db7").is_some_and(|it| it.is_writable()));
     fleet["n3"].connect().refused("select 7", &["TRYAGAIN"]);
     fleet.start("n1 n2");
-    assert_eq!(insist(&mut fleet.database("n3", 7), "set lock bob nx"), Value::Null);
+    assert_eq!(retry_until_ok(&mut fleet.database("n3", 7), "set lock bob nx"), Value::Null);
 }

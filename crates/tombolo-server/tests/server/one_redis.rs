@@ -13,7 +13,7 @@ use tombolo_server::resp::Settings;
 
 use crate::support::web::post;
 use crate::support::{
-    Client, Server, cut, encode, heal, pair, server, trio, trio_with, until, whole,
+    Client, Server, cut, encode, heal, pair, server, trio, trio_with, until, wait_until_healthy,
 };
 
 /// Number of times that a race is run.
@@ -105,10 +105,10 @@ fn of_several_clients_that_move_a_key_one_succeeds_and_one_copy_is_left() {
         let replies = at_once(&mut clients, ["move k 1", "move k 2", "move k 1"]);
         let winners: Vec<_> = (0..3).filter(|at| replies[*at] == 1).collect();
         assert_eq!(winners.len(), 1, "{replies:?}");
-        let held = databases.each_mut().map(|client| client.call("lrange k 0 -1"));
+        let contents = databases.each_mut().map(|client| client.call("lrange k 0 -1"));
         let mut expected = [json!([]), json!([]), json!([])];
         expected[[1, 2, 1][winners[0]]] = json!(["a", "b"]);
-        assert_eq!(held, expected);
+        assert_eq!(contents, expected);
     }
 }
 
@@ -122,8 +122,11 @@ fn a_write_beside_a_move_is_not_lost() {
         there.call("flushall");
         clients[0].ask("rpush k a", ":1|");
         assert_eq!(at_once(&mut clients, ["move k 1", "rpush k b"])[0], 1);
-        let held = json!([clients[0].call("lrange k 0 -1"), there.call("lrange k 0 -1")]);
-        assert!(held == json!([[], ["a", "b"]]) || held == json!([["b"], ["a"]]), "{held}");
+        let contents = json!([clients[0].call("lrange k 0 -1"), there.call("lrange k 0 -1")]);
+        assert!(
+            contents == json!([[], ["a", "b"]]) || contents == json!([["b"], ["a"]]),
+            "{contents}"
+        );
     }
 }
 
@@ -277,7 +280,7 @@ fn an_operator_writes_and_resolves_through_a_follower() {
     leader.ask("set k earlier", "+OK|");
     follower.ask("set k later", "+OK|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     follower.ask("tombolo resolve default k value mine", "+OK|");
     leader.ask("get k", "$4|mine|");
     let resolution = json!({ "table": "default", "key": "k", "value": "theirs" });

@@ -7,7 +7,7 @@
 
 use crate::backups::{backup, restore};
 use crate::deciding::load;
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, Server, typed, until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -77,7 +77,7 @@ fn open_with_resolver(server: &Server, table: &str) {
 fn client(server: &Server) -> Client {
     until("the node is ready", || server.node.status().ready);
     let mut client = server.connect();
-    insist(&mut client, "select t");
+    retry_until_ok(&mut client, "select t");
     client
 }
 
@@ -104,8 +104,8 @@ fn all_reply(fleet: &Fleet, line: &str, expected: Value) {
 #[track_caller]
 fn alter(fleet: &Fleet, options: &str) {
     fleet["n1"].connect().ask(&format!("tombolo alter t {options}"), "+OK|");
-    let epoch = status_of(&fleet["n1"], "t").config_version;
-    all_have(fleet, "the alteration has arrived", |table| table.config_version == epoch);
+    let config_version = status_of(&fleet["n1"], "t").config_version;
+    all_have(fleet, "the alteration has arrived", |table| table.config_version == config_version);
 }
 
 /// Lowers a memory limit, so that every write that needs memory is refused.
@@ -140,7 +140,7 @@ fn concurrently(fleet: &Fleet, lines: [String; 2]) {
     let mut clients = ["n1", "n2"].map(|name| client(&fleet[name]));
     fleet.isolate("n1");
     for (writer, line) in clients.iter_mut().zip(lines) {
-        insist(writer, &line);
+        retry_until_ok(writer, &line);
         sleep(Duration::from_millis(10));
     }
     fleet.servers().for_each(|server| server.node.admin().heal());
@@ -155,7 +155,7 @@ fn make_conflicts(fleet: &Fleet, values: [&str; 2]) {
 }
 
 fn grant(client: &mut Client, millis: u64) -> String {
-    insist(client, &format!("tombolo lease grant {millis}")).as_str().unwrap().to_owned()
+    retry_until_ok(client, &format!("tombolo lease grant {millis}")).as_str().unwrap().to_owned()
 }
 
 fn kilobyte() -> String {
@@ -178,7 +178,7 @@ fn a_lease_survives_other_alterations() {
         writer.ask(&format!("tombolo with {id} set ada here"), "+OK|");
         alter(&fleet, options);
         for _ in 0..10 {
-            assert_eq!(insist(&mut renewer, &format!("tombolo lease renew {id}")), 2_000);
+            assert_eq!(retry_until_ok(&mut renewer, &format!("tombolo lease renew {id}")), 2_000);
             sleep(Duration::from_millis(500));
         }
         all_reply(&fleet, "get ada", json!("here"));
@@ -230,10 +230,10 @@ fn an_alteration_to_hide_deletes_no_record() {
     let to_hide = "policy newest owner_down hide";
     for (options, write, read, expected) in cases {
         let mut fleet = cluster(options);
-        insist(&mut client(&fleet["n2"]), &format!("{write} x v"));
+        retry_until_ok(&mut client(&fleet["n2"]), &format!("{write} x v"));
         restart(&mut fleet, "n2", Duration::ZERO);
         let mut doomed = client(&fleet["n3"]);
-        insist(&mut doomed, &format!("{write} y v"));
+        retry_until_ok(&mut doomed, &format!("{write} y v"));
         all_reply(&fleet, "dbsize", json!(2));
         kill(&mut fleet, "n3");
         sleep(Duration::from_secs(20));
@@ -244,7 +244,7 @@ fn an_alteration_to_hide_deletes_no_record() {
         all_reply(&fleet, "dbsize", json!(2));
         admin.ask("del y", ":1|");
         admin.refused(&line, &["would lose 1 of the records"]);
-        insist(&mut admin, &format!("{write} x v"));
+        retry_until_ok(&mut admin, &format!("{write} x v"));
         alter(&fleet, to_hide);
         sleep(Duration::from_secs(5));
         all_reply(&fleet, read, expected);
@@ -286,7 +286,7 @@ fn dbsize_of_a_large_table_leaves_out_the_keys_of_nodes_that_are_down() {
     // More than 4,096 keys, so that DBSIZE uses its counters.
     for chunk in 0..5 {
         let pairs: Vec<_> = (0..1_000).map(|key| format!("k{chunk}:{key} v")).collect();
-        insist(&mut clients[2], &format!("mset {}", pairs.join(" ")));
+        retry_until_ok(&mut clients[2], &format!("mset {}", pairs.join(" ")));
     }
     all_reply(&fleet, "dbsize", json!(5_000));
     fleet.isolate("n3");
@@ -294,8 +294,8 @@ fn dbsize_of_a_large_table_leaves_out_the_keys_of_nodes_that_are_down() {
     clients[0].ask("dbsize", ":0|");
 
     // These writes do not replace the hidden values, so both keys get a second owner.
-    insist(&mut clients[0], "set k0:0 n1");
-    insist(&mut clients[1], "set k0:1 n2");
+    retry_until_ok(&mut clients[0], "set k0:0 n1");
+    retry_until_ok(&mut clients[1], "set k0:1 n2");
     until("n1 has the write of n2", || clients[0].call("get k0:1") == "n2");
     clients[0].ask("dbsize", ":2|");
     fleet.isolate("n2");
@@ -338,7 +338,7 @@ fn deleting_a_user_changes_no_table() {
         let mut ada = fleet["n1"].connect_as("ada", "pw");
         create(&fleet, &mut ada, options);
         ada.ask("select t", "+OK|");
-        insist(&mut ada, &format!("{write} old v"));
+        retry_until_ok(&mut ada, &format!("{write} old v"));
         let before = status_of(&fleet["n1"], "t");
 
         admin.ask("acl deluser ada", ":1|");
@@ -452,7 +452,7 @@ fn conflicts_are_decided_beside_a_dead_node_and_written_once_it_is_forgotten() {
             writer.refused("append j z", &["unresolved conflict"]);
             writer.ask("del j", ":1|");
         } else {
-            insist(&mut writer, "append j z");
+            retry_until_ok(&mut writer, "append j z");
             all_reply(&fleet, "get j", json!(format!("{shown}z")));
         }
         // The dead node may have replaced one of the values, so nothing is final yet.
@@ -589,9 +589,9 @@ fn a_default_ttl_does_not_start_again_after_a_restart() {
     for (options, write) in EXPIRING {
         let mut fleet = cluster(options);
         let mut writer = client(&fleet["n1"]);
-        insist(&mut writer, &format!("{write} old v"));
+        retry_until_ok(&mut writer, &format!("{write} old v"));
         sleep(Duration::from_secs(40));
-        insist(&mut writer, &format!("{write} new v"));
+        retry_until_ok(&mut writer, &format!("{write} new v"));
         restart(&mut fleet, ALL_NODES, Duration::from_secs(25));
         for server in fleet.servers() {
             let mut reader = client(server);
@@ -605,17 +605,17 @@ fn a_default_ttl_does_not_start_again_after_a_restart() {
 }
 
 #[apply(simulated)]
-fn a_record_that_one_side_renewed_survives_a_node_that_forgot_it() {
+fn a_record_whose_ttl_one_side_extended_survives_a_node_that_forgot_it() {
     for (options, write) in EXPIRING {
         let fleet = cluster(options);
         let mut writer = client(&fleet["n1"]);
         for key in ["rewritten", "extended", "abandoned"] {
-            insist(&mut writer, &format!("{write} {key} v"));
+            retry_until_ok(&mut writer, &format!("{write} {key} v"));
         }
         all_reply(&fleet, "dbsize", json!(3));
         fleet.isolate("n3");
         sleep(Duration::from_secs(50));
-        insist(&mut writer, &format!("{write} rewritten v"));
+        retry_until_ok(&mut writer, &format!("{write} rewritten v"));
         writer.ask("expire extended 600", ":1|");
         until("n3 has freed all keys", || status_of(&fleet["n3"], "t").records == 0);
         forget(&fleet["n3"], "n1");
@@ -635,7 +635,7 @@ fn expired_records_are_freed_beside_a_dead_node() {
         for name in ["n1", "n3"] {
             let mut writer = client(&fleet[name]);
             for key in 0..20 {
-                insist(&mut writer, &format!("{write} {name}:{key} {}", kilobyte()));
+                retry_until_ok(&mut writer, &format!("{write} {name}:{key} {}", kilobyte()));
             }
         }
         all_have(&fleet, "all have the records", |table| table.bytes > 40_000);
@@ -651,10 +651,10 @@ fn a_new_default_ttl_changes_no_existing_expiry() {
     for (options, write) in [("kind set", "set"), ("kind bag", "sadd")] {
         let fleet = cluster(options);
         let mut writer = client(&fleet["n2"]);
-        insist(&mut writer, &format!("{write} before v"));
+        retry_until_ok(&mut writer, &format!("{write} before v"));
         for (key, millis) in [("long", 600_000), ("short", 10_000), ("after", 0)] {
             alter(&fleet, &format!("ttl {millis}"));
-            insist(&mut writer, &format!("{write} {key} v"));
+            retry_until_ok(&mut writer, &format!("{write} {key} v"));
         }
         all_reply(&fleet, "exists short", json!(1));
         sleep(Duration::from_secs(15));
@@ -692,7 +692,7 @@ fn dbsize_of_a_large_table_leaves_out_a_hash_that_an_alteration_hides() {
         let mut writer = client(&fleet["n1"]);
         for chunk in 0..5 {
             let pairs: Vec<_> = (0..1_000).map(|key| format!("k{chunk}:{key} v")).collect();
-            insist(&mut writer, &format!("mset {}", pairs.join(" ")));
+            retry_until_ok(&mut writer, &format!("mset {}", pairs.join(" ")));
         }
         concurrently(&fleet, [format!("tombolo alter t {options}"), "hset h f v".to_owned()]);
         let has_hash = |server: &Server| {

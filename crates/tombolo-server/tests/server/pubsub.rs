@@ -4,7 +4,9 @@
 //! any node. A subscriber that has missed a message, for example during a partition, must be
 //! disconnected, so that it notices the gap.
 
-use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
+use crate::support::{
+    Server, cut, has_only_strings, heal, pair, server, until, wait_until_healthy,
+};
 use serde_json::json;
 use tombolo_node::Node;
 use tombolo_server::resp::Settings;
@@ -16,7 +18,7 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let mut subscribers = servers.each_ref().map(Server::connect);
     for subscriber in &mut subscribers {
         subscriber.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
@@ -45,7 +47,7 @@ fn pair_with_blockable_node() -> [Server; 2] {
     let one = Server::start(Settings::default());
     let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
     let servers = [one, Server::built(two, Settings::default(), false)];
-    whole(&servers);
+    wait_until_healthy(&servers);
     servers
 }
 
@@ -157,7 +159,7 @@ fn resp3_clients_go_on_with_commands() {
 }
 
 #[apply(simulated)]
-fn shard_channels_are_apart() {
+fn shard_channels_are_separate_from_plain_channels() {
     let servers = pair();
     let mut subscriber = servers[0].connect();
     subscriber.ask("ssubscribe s", "*3|$10|ssubscribe|$1|s|:1|");
@@ -271,10 +273,10 @@ fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
 }
 
 #[apply(simulated)]
-fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
-    let [asked, other] = pair();
-    asked.connect().ask("config set notify-keyspace-events Eg", "+OK|");
-    drop(asked);
+fn notifications_stay_on_after_the_node_that_enabled_them_has_gone() {
+    let [configured, other] = pair();
+    configured.connect().ask("config set notify-keyspace-events Eg", "+OK|");
+    drop(configured);
     let mut subscriber = other.connect();
     subscriber.call("subscribe __keyevent@0__:del");
     let mut client = other.connect();

@@ -405,13 +405,13 @@ fn a_client_needs_the_password() {
     client.ask("hello 2 auth default wrong", wrong);
     client.send("hello 2 auth default secret\r\n");
     assert_eq!(client.line(), "*14");
-    let mut stranger = server.connect();
-    stranger.ask("*11", "-ERR Protocol error: unauthenticated multibulk length|");
-    stranger.expect_end();
-    let mut stranger = server.connect();
-    stranger.send("*1\r\n$16385\r\n");
-    stranger.expect("-ERR Protocol error: unauthenticated bulk length\r\n");
-    stranger.expect_end();
+    let mut outsider = server.connect();
+    outsider.ask("*11", "-ERR Protocol error: unauthenticated multibulk length|");
+    outsider.expect_end();
+    let mut outsider = server.connect();
+    outsider.send("*1\r\n$16385\r\n");
+    outsider.expect("-ERR Protocol error: unauthenticated bulk length\r\n");
+    outsider.expect_end();
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tombolo_server::resp::Settings;
 
 const WANTED: usize = 10_000;
 /// Number of file descriptors that the process needs besides those of the connections.
-const SPARE: usize = 200;
+const RESERVED_FILES: usize = 200;
 /// Limit of resident memory for an idle connection, including its task.
 const BYTES_EACH: usize = 8 * 1024;
 /// Environment variable with the address and number of connections for the client process.
@@ -25,7 +25,7 @@ fn ten_thousand_idle_connections_take_little_memory() {
         let mut server = only("ten_thousand_idle_connections_take_little_memory");
         return assert_passed(&server.env(ALONE, "1").output().unwrap());
     }
-    let permitted = open_files_limit().saturating_sub(SPARE);
+    let permitted = open_files_limit().saturating_sub(RESERVED_FILES);
     let count = WANTED.min(permitted);
     if count < WANTED {
         println!("only {count} connections: the limit on open files (ulimit -n) permits no more");

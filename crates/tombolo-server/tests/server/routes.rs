@@ -47,17 +47,17 @@ fn open(server: &Server, request: &str) -> Client {
 }
 
 /// Returns the response that `ada` gets. For a stream, that is the current state.
-fn answer(server: &Server, request: &str) -> String {
+fn response(server: &Server, request: &str) -> String {
     let mut client = open(server, request);
-    let mut answer = String::new();
+    let mut response = String::new();
     let mut buffer = vec![0; 1 << 20];
     while let Ok(length @ 1..) = client.stream.read(&mut buffer) {
-        answer += &String::from_utf8_lossy(&buffer[..length]);
-        if answer.ends_with("\"current\"}\n\n") || answer.ends_with("}]}\n\n") {
+        response += &String::from_utf8_lossy(&buffer[..length]);
+        if response.ends_with("\"current\"}\n\n") || response.ends_with("}]}\n\n") {
             break;
         }
     }
-    answer
+    response
 }
 
 fn is_forbidden(server: &Server, request: &str) -> bool {
@@ -102,7 +102,7 @@ fn no_route_shows_an_element_of_a_collection_that_the_user_may_not_read() {
     for name in ["id", "key_base64"] {
         all.push(format!("GET /api/v1/record?table=default&{name}={}", in_query(FIELD)));
     }
-    let shows = |request: &str| answer(server, request).contains("SECRET");
+    let shows = |request: &str| response(server, request).contains("SECRET");
     admin.ask("acl setuser ada on >pw ~* +@read", "+OK|");
     until("the merge has a preview", || shows("GET /api/v1/status"));
     let mut parts = (0..256).map(|part| format!("GET /api/v1/digest?table=default&part={part}"));
@@ -143,9 +143,9 @@ fn no_route_makes_a_response_that_exceeds_the_budget() {
         admin.reply();
         admin.ask("config set maxmemory 1", "+OK|");
         for request in requests(&server, "default").iter().filter(|it| it.starts_with("GET")) {
-            let answer = answer(&server, request);
-            assert!(answer.len() < 1 << 20, "{request}");
-            assert!(!request.contains("watch") || answer.contains("more memory"), "{answer}");
+            let response = response(&server, request);
+            assert!(response.len() < 1 << 20, "{request}");
+            assert!(!request.contains("watch") || response.contains("more memory"), "{response}");
             // No client was disconnected, which proves that each response was refused before it was
             // built.
             assert_eq!(server.node.memory().evicted_clients, 0, "{request}");
@@ -164,8 +164,8 @@ fn a_page_of_many_short_texts_is_refused_before_it_is_made() {
         admin.reply();
     }
     admin.ask("config set maxmemory 1", "+OK|");
-    let answer = answer(&server, "GET /api/v1/record/members?table=default&key=k");
-    assert!(answer.contains("more memory"), "{answer:.200}");
+    let response = response(&server, "GET /api/v1/record/members?table=default&key=k");
+    assert!(response.contains("more memory"), "{response:.200}");
 }
 
 #[test]
@@ -174,10 +174,10 @@ fn a_restore_ends_when_its_user_is_deleted() {
         let (server, mut admin) = server();
         admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
         admin.ask("set k old", "+OK|");
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut backup = open(&server, "GET /api/v1/backup");
-        backup.stream.read_to_end(&mut answer).unwrap();
-        let file = &answer[answer.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
+        backup.stream.read_to_end(&mut response).unwrap();
+        let file = &response[response.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
         admin.ask("set k new", "+OK|");
         let mut restore = Client::connect(server.http);
         restore.send(format!(
@@ -207,12 +207,12 @@ fn streams_that_nobody_reads_count_for_the_budget() {
     // counts.
     let mut first = open(&server, "GET /api/v1/backup");
     first.stream.read_exact(&mut vec![0; 100_000]).unwrap();
-    let is_held = || server.node.memory().clients > 10 << 20;
+    let is_charged = || server.node.memory().clients > 10 << 20;
     for request in ["GET /api/v1/watch?table=default", "GET /api/v1/backup"] {
-        until("the memory is given back", || !is_held());
+        until("the memory is given back", || !is_charged());
         let mut client = open(&server, request);
         client.stream.read_exact(&mut vec![0; 100_000]).unwrap();
-        assert!(is_held(), "{request}");
+        assert!(is_charged(), "{request}");
     }
 }
 

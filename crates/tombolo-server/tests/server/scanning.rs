@@ -6,7 +6,7 @@ use std::{
     thread,
 };
 
-use crate::support::{Client, Server, encode, until, whole};
+use crate::support::{Client, Server, encode, until, wait_until_healthy};
 use tombolo_server::resp::Settings;
 
 const STAYING: usize = 1_000;
@@ -18,10 +18,10 @@ fn scan(clients: &mut [Client], count: usize) -> BTreeSet<String> {
     let mut cursor = "0".to_owned();
     let mut turn = 0;
     loop {
-        let answer = clients[turn].call(&format!("scan {cursor} match stays:* count {count}"));
-        let keys = answer[1].as_array().unwrap();
+        let response = clients[turn].call(&format!("scan {cursor} match stays:* count {count}"));
+        let keys = response[1].as_array().unwrap();
         seen.extend(keys.iter().map(|key| key.as_str().unwrap().to_owned()));
-        cursor = answer[0].as_str().unwrap().to_owned();
+        cursor = response[0].as_str().unwrap().to_owned();
         turn = (turn + 1) % clients.len();
         if cursor == "0" {
             return seen;
@@ -53,7 +53,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     servers[0].connect().ask("tombolo create plain", "+OK|");
     for table in ["default", "plain"] {
         let mut clients = servers.each_ref().map(Server::connect);
@@ -64,8 +64,8 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
             let key = format!("stays:{number}").into_bytes();
             clients[number % 3].command(&[b"SET", &key, b"v"]);
         }
-        for (place, client) in clients.iter_mut().enumerate() {
-            client.expect("+OK\r\n".repeat((STAYING + 2 - place) / 3));
+        for (index, client) in clients.iter_mut().enumerate() {
+            client.expect("+OK\r\n".repeat((STAYING + 2 - index) / 3));
         }
         let over = AtomicBool::new(false);
         thread::scope(|scope| {

@@ -266,8 +266,8 @@ fn a_script_that_needs_too_much_memory_is_ended() {
 #[test]
 fn a_script_cannot_make_endless_texts_of_small_tables() {
     // A busy machine needs a long time to build the first 64 MiB, so raise the time limit.
-    let patient = Settings { ack_timeout: Duration::from_secs(60), ..Settings::default() };
-    let server = Server::start(patient);
+    let long_timeout = Settings { ack_timeout: Duration::from_secs(60), ..Settings::default() };
+    let server = Server::start(long_timeout);
     let mut client = server.connect();
     let nested = "local t = ('x'):rep(1e4); for _ = 1, 15 do t = {t, t} end";
     let flat = "local t = {}; local s = ('x'):rep(1e6); for i = 1, 100 do t[i] = s end";

@@ -13,7 +13,9 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, cut, heal, pair, trio, trio_with, until, web, whole};
+use crate::support::{
+    Client, Server, cut, heal, pair, trio, trio_with, until, wait_until_healthy, web,
+};
 
 /// Longer than any test, so that a master which is cut off rejects its clients until the heal.
 const NAMED_AFTER_LOSS: Duration = Duration::from_secs(3_600);
@@ -28,7 +30,7 @@ fn sentinels() -> [Server; 3] {
     let one = start("n1", None, Settings::default());
     let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one), Settings::default()));
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     for server in &servers {
         until("all nodes are offered", || others(server).as_array().unwrap().len() == 2);
         until_it_names(server, Some(&servers[0]));
@@ -41,14 +43,14 @@ fn others(server: &Server) -> Value {
 }
 
 #[track_caller]
-fn until_it_names(asked: &Server, master: Option<&Server>) {
+fn until_it_names(sentinel: &Server, master: Option<&Server>) {
     let port = master.map(|master| master.address.port().to_string());
     until("the master is named", || {
-        asked.connect_to_sentinel().call("sentinel masters")[0][5] == json!(port)
+        sentinel.connect_to_sentinel().call("sentinel masters")[0][5] == json!(port)
     });
 }
 
-fn told(server: &Server) -> String {
+fn address_of(server: &Server) -> String {
     format!("127.0.0.1 {}", server.address.port())
 }
 
@@ -100,16 +102,16 @@ fn a_change_of_the_master_is_announced() {
     listener.call("subscribe +switch-master");
     let mut of_all = two.connect_to_sentinel();
     of_all.call("psubscribe *");
-    let old = told(&one);
+    let old = address_of(&one);
     drop(one);
-    let switch = format!("shop {old} {}", told(&two));
+    let switch = format!("shop {old} {}", address_of(&two));
     // Skip other messages, because the master may also have changed while the nodes were starting.
     while listener.reply() != json!(["message", "+switch-master", switch]) {}
     while of_all.reply() != json!(["pmessage", "*", "+sdown", format!("master shop {old}")]) {}
     assert_eq!(of_all.reply(), json!(["pmessage", "*", "+switch-master", switch]));
 
     let one = start("n1", Some(&two), Settings::default());
-    assert_eq!(listener.reply()[2], format!("shop {} {}", told(&two), told(&one)));
+    assert_eq!(listener.reply()[2], format!("shop {} {}", address_of(&two), address_of(&one)));
 }
 
 #[apply(simulated)]
@@ -129,12 +131,12 @@ fn a_master_that_is_cut_off_names_none_and_sends_its_clients_away() {
     let mut idle = one.connect();
     idle.ask("ping", "+PONG|");
     let mut stays = two.connect();
-    let mut asks = one.connect_to_sentinel();
+    let mut querier = one.connect_to_sentinel();
     cut_off(&servers, 0);
     idle.expect_end();
-    asks.ask("sentinel get-master-addr-by-name shop", "*-1|");
-    asks.ask("sentinel masters", "*0|");
-    asks.refused("sentinel ckquorum shop", &["NOQUORUM", "n2, n3"]);
+    querier.ask("sentinel get-master-addr-by-name shop", "*-1|");
+    querier.ask("sentinel masters", "*0|");
+    querier.refused("sentinel ckquorum shop", &["NOQUORUM", "n2, n3"]);
     // The node still rejects clients, because another Sentinel may still name it as the master.
     assert!(!is_served(one.connect()));
     until_it_names(two, Some(two));

@@ -11,8 +11,8 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::{Fleet, insist};
-use crate::support::{Server, until, web, whole};
+use crate::support::fleet::{Fleet, retry_until_ok};
+use crate::support::{Server, until, wait_until_healthy, web};
 
 const CREATE_ZONAL: &str = "tombolo create sessions consistency zonal index 1";
 
@@ -26,7 +26,7 @@ fn reasons(server: &Server) -> String {
 #[apply(simulated)]
 fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     let mut fleet = Fleet::new("n1@eu n2@eu n3@eu n4@us");
-    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    retry_until_ok(&mut fleet["n1"].connect(), CREATE_ZONAL);
     fleet.until_healthy();
     let mut early = fleet.database("n1", 1);
     early.ask("mset deleted 1 kept 1", "+OK|");
@@ -35,7 +35,7 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
     fleet["n4"].node.admin().cut("n1").unwrap();
     fleet.stop("n1");
     let mut late = fleet.database("n2", 1);
-    insist(&mut late, "del deleted");
+    retry_until_ok(&mut late, "del deleted");
     late.ask("incrby visits 10", ":11|");
     let mut us = fleet.database("n4", 1);
     until("the other site has the writes", || us.call("get visits") == "11");
@@ -67,10 +67,10 @@ fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
 #[apply(simulated)]
 fn a_site_behind_an_unresponsive_proxy_is_ready_and_refuses_only_its_strict_tables() {
     let mut fleet = Fleet::new("n1@eu n2@us n3@ap");
-    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
-    insist(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 2");
+    retry_until_ok(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 2");
     fleet.until_voters("n1", "n1 n2 n3");
-    insist(&mut fleet.database("n1", 1), "set k v");
+    retry_until_ok(&mut fleet.database("n1", 1), "set k v");
     let far = ["n2", "n3"].map(|name| fleet[name].node.status().address.parse().unwrap());
     fleet.stop("n1 n2 n3");
     let _proxies = far.map(|address| tombolo_platform::current().listen(address).unwrap());
@@ -89,10 +89,10 @@ fn a_site_behind_an_unresponsive_proxy_is_ready_and_refuses_only_its_strict_tabl
 #[apply(simulated)]
 fn a_restarted_site_is_no_majority_of_its_cluster() {
     let mut fleet = Fleet::new("n1@a n2@b n3@c");
-    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    retry_until_ok(&mut fleet["n1"].connect(), CREATE_ZONAL);
     fleet.until_healthy();
     fleet.stop("n1 n2");
-    insist(&mut fleet.database("n3", 1), "set k v");
+    retry_until_ok(&mut fleet.database("n3", 1), "set k v");
     fleet.stop("n3");
     fleet.start("n1@a n2@b");
     for name in ["n1", "n2"] {
@@ -112,13 +112,13 @@ fn a_restarted_site_is_no_majority_of_its_cluster() {
 #[apply(simulated)]
 fn closed_ports_give_a_restarted_site_no_majority_of_its_cluster() {
     let mut fleet = Fleet::new("n1@a n2@b n3@c");
-    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    retry_until_ok(&mut fleet["n1"].connect(), CREATE_ZONAL);
     fleet.until_healthy();
     fleet.stop("n1 n2 n3");
     fleet.expect = Some(3);
     fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n1@a");
-    insist(&mut fleet.database("n1", 1), "set k v");
+    retry_until_ok(&mut fleet.database("n1", 1), "set k v");
     assert!(fleet["n1"].node.lacks_majority().is_some());
     fleet.start("n2@b");
     until("two of three are a majority", || fleet["n1"].node.lacks_majority().is_none());
@@ -130,7 +130,7 @@ fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
     let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
     let builder = builder.snapshot_every(Duration::from_secs(86_400));
     let server = Server::built(builder, Settings::default(), false);
-    insist(&mut server.connect(), CREATE_ZONAL);
+    retry_until_ok(&mut server.connect(), CREATE_ZONAL);
     until("the tables have snapshots", || {
         let saved = server.node.status().snapshots.unwrap().tables;
         saved.contains_key("sessions") && saved.contains_key("default")
@@ -148,9 +148,9 @@ fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
         start(builder.secret(secret).join([address.clone()]).bootstrap_timeout(BOOTSTRAP_TIMEOUT))
     };
     let servers = [near("right"), far];
-    whole(&servers);
-    insist(&mut servers[0].connect(), CREATE_ZONAL);
-    whole(&servers);
+    wait_until_healthy(&servers);
+    retry_until_ok(&mut servers[0].connect(), CREATE_ZONAL);
+    wait_until_healthy(&servers);
     let [first, far] = servers;
     drop(first);
     let second = near("wrong");

@@ -8,8 +8,8 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, Server, heal, until, web, whole};
+use crate::support::fleet::{Fleet, retry_until_ok};
+use crate::support::{Client, Server, heal, until, wait_until_healthy, web};
 
 /// Starts two nodes in Europe, and then two in America. The database 1 is zonal.
 fn sites() -> [Server; 4] {
@@ -21,15 +21,15 @@ fn sites() -> [Server; 4] {
         addresses.push(server.node.status().address);
         server
     });
-    whole(&servers);
-    insist(&mut servers[0].connect(), "tombolo create sessions consistency zonal index 1");
-    whole(&servers);
+    wait_until_healthy(&servers);
+    retry_until_ok(&mut servers[0].connect(), "tombolo create sessions consistency zonal index 1");
+    wait_until_healthy(&servers);
     servers
 }
 
 fn client(server: &Server) -> Client {
     let mut client = server.connect();
-    insist(&mut client, "select 1");
+    retry_until_ok(&mut client, "select 1");
     client
 }
 
@@ -126,7 +126,7 @@ fn a_table_that_would_block_its_merges_cannot_be_zonal() {
 fn a_node_that_starts_alone_still_knows_the_nodes_of_its_site() {
     let mut fleet =
         Fleet::scoped("n1@eu n2@us n3@us n4@us", Settings::default(), FailoverScope::Site);
-    insist(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
     fleet.until_healthy();
     for (node, name, serves) in [("n4@us", "n4", false), ("n1@eu", "n1", true)] {
         fleet.isolate(name);

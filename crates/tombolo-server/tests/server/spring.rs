@@ -1,7 +1,7 @@
 //! The commands of Spring Session's indexed repository, in the order in which its source has them.
 //! The library itself does not run here (`docs/reference/libraries.md`).
 
-use crate::support::{Client, Server, whole};
+use crate::support::{Client, Server, wait_until_healthy};
 use serde_json::json;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
@@ -40,7 +40,7 @@ fn sessions_and_their_events_outlive_the_node_that_the_application_began_with() 
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let [one, two, three] = servers;
     let mut client = one.connect();
     client.ask("config get notify-keyspace-events", "*2|$22|notify-keyspace-events|$0||");

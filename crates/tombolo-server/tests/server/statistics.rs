@@ -191,14 +191,14 @@ fn info_has_the_figures_that_clients_read() {
 #[test]
 fn a_node_that_has_not_joined_says_that_it_is_loading() {
     // This port accepts connections but never replies, like a cluster that is stalled.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let join = vec![silent.local_addr().unwrap().to_string()];
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let join = vec![unresponsive.local_addr().unwrap().to_string()];
     let server = Server::joining("n1", join, Settings::default(), false);
     let mut client = server.connect();
     client.refused("get a", &["LOADING"]);
     let persistence = client.info("persistence");
     assert!(persistence.contains("loading:1\r\nloading_eta_seconds:"), "{persistence}");
-    drop(silent);
+    drop(unresponsive);
     until("the node serves", || client.info("persistence").contains("\nloading:0"));
     client.ask("get a", "$-1|");
 }
@@ -264,9 +264,9 @@ fn a_monitor_sees_the_commands_of_scripts_and_transactions_once() {
         ("[0 127.0.0.1:", r#""exec""#),
         ("[0 127.0.0.1:", r#""ping""#),
     ];
-    for (place, command) in expected {
+    for (index, command) in expected {
         let line = monitor.line();
-        assert!(line.contains(place) && line.trim_end().ends_with(command), "{line}");
+        assert!(line.contains(index) && line.trim_end().ends_with(command), "{line}");
     }
 }
 
@@ -317,9 +317,9 @@ fn a_monitor_sees_the_commands_of_others_without_passwords() {
         ("[3 127.0.0.1:", r#""set" "k" "a\x00\"""#),
         ("[3 127.0.0.1:", r#""auth" "(redacted)" "(redacted)""#),
     ];
-    for (place, command) in expected {
+    for (index, command) in expected {
         let line = monitor.line();
-        assert!(line.contains(place) && line.trim_end().ends_with(command), "{line}");
+        assert!(line.contains(index) && line.trim_end().ends_with(command), "{line}");
     }
 }
 

@@ -11,7 +11,9 @@ use tombolo_node::Consistency;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, cut, heal, pair, strict_trio, trio, trio_with, until, whole};
+use crate::support::{
+    Client, Server, cut, heal, pair, strict_trio, trio, trio_with, until, wait_until_healthy,
+};
 
 /// Sends a command to a node, and returns the client once it waits.
 fn waiting(server: &Server, line: &str) -> Client {
@@ -35,7 +37,7 @@ fn values(reply: &Value) -> Vec<String> {
 }
 
 /// Every reader and every group gets an entry, and the consumers of a group take turns.
-fn serves_all_that_wait(servers: &[Server; 3]) {
+fn serves_all_blocked_readers(servers: &[Server; 3]) {
     let mut writer = servers[0].connect();
     writer.ask("xadd s 1 n old", "$3|1-0|");
     writer.ask("xgroup create s g $", "+OK|");
@@ -63,20 +65,20 @@ fn serves_all_that_wait(servers: &[Server; 3]) {
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_an_ordered_table() {
-    serves_all_that_wait(&trio());
+fn all_blocked_readers_are_served_in_an_ordered_table() {
+    serves_all_blocked_readers(&trio());
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_an_eventual_table() {
+fn all_blocked_readers_are_served_in_an_eventual_table() {
     let settings = Settings { consistency: Consistency::Eventual, ..Settings::default() };
-    serves_all_that_wait(&trio_with(&settings));
+    serves_all_blocked_readers(&trio_with(&settings));
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_a_strict_table() {
+fn all_blocked_readers_are_served_in_a_strict_table() {
     let dir = tempfile::tempdir().unwrap();
-    serves_all_that_wait(&strict_trio(dir.path(), Settings::default()));
+    serves_all_blocked_readers(&strict_trio(dir.path(), Settings::default()));
 }
 
 #[apply(simulated)]
@@ -262,7 +264,7 @@ fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
             delivered.extend(values(&consumer.call(read)));
         }
         assert_eq!(delivered.iter().collect::<BTreeSet<_>>().len(), 24, "{delivered:?}");
-        whole(&servers);
+        wait_until_healthy(&servers);
         until("both sides agree", || clients.iter_mut().all(|it| it.call("xpending s g")[0] == 24));
         clients[1].ask("xlen s", ":24|");
         clients[1].ask("xreadgroup group g c streams s >", "*-1|");
@@ -279,7 +281,7 @@ fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
         client.call(&format!("eval \"{fill}\" 0"));
     }
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have all", || clients.iter_mut().all(|it| it.call("xlen s") == 400));
     (0..4).for_each(|_| drop(clients[0].call("xtrim s maxlen ~ 10 limit 100")));
     clients[0].ask("xlen s", ":10|");
@@ -294,7 +296,7 @@ fn watch_sees_the_delete_of_a_stream_of_which_a_partition_has_left_only_a_group(
     one.ask("del s", ":1|");
     two.call("xreadgroup group g c streams s >");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have merged", || one.call("exists s") == 1 && two.call("xlen s") == 0);
     two.ask("watch s", "+OK|");
     one.ask("del s", ":1|");

@@ -13,9 +13,9 @@ use tombolo_node::{Consistency, Evict, Node};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::insist;
+use crate::support::fleet::retry_until_ok;
 use crate::support::web::{get, post, refused};
-use crate::support::{Client, Server, heal, strict_trio, until, whole};
+use crate::support::{Client, Server, heal, strict_trio, until, wait_until_healthy};
 
 /// Starts three voters. The directory comes first in the result, so that `let (dir, servers) = …`
 /// drops it after the servers.
@@ -65,10 +65,13 @@ fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     let ack_timeout = Duration::from_secs(1);
     let (_dir, servers) = trio_with(Settings { ack_timeout, ..Settings::default() });
     let mut majority = servers[0].connect();
-    insist(&mut majority, "tombolo create cache consistency ordered index 2");
-    insist(&mut majority, "tombolo create tree kind ordered_set consistency strict index 3");
-    insist(&mut majority, "set k old");
-    whole(&servers);
+    retry_until_ok(&mut majority, "tombolo create cache consistency ordered index 2");
+    retry_until_ok(
+        &mut majority,
+        "tombolo create tree kind ordered_set consistency strict index 3",
+    );
+    retry_until_ok(&mut majority, "set k old");
+    wait_until_healthy(&servers);
     let elsewhere = "eval_ro \"redis.call('select', 0) return redis.call('get', 'k')\" 0";
     let flagged = r##"eval "#!lua flags=no-writes\nreturn redis.call('get', 'k')" 0"##;
     // Each case has the commands that are sent before the cut, and the one that is refused.
@@ -89,10 +92,10 @@ fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     ];
     let mut clients: Vec<Client> = cases.iter().map(|_| servers[2].connect()).collect();
     for ((before, _), client) in cases.iter().zip(&mut clients) {
-        before.iter().for_each(|line| drop(insist(client, line)));
+        before.iter().for_each(|line| drop(retry_until_ok(client, line)));
     }
     isolate(&servers, "n3");
-    insist(&mut majority, "set k new");
+    retry_until_ok(&mut majority, "set k new");
 
     let mut pipelining = servers[2].connect();
     pipelining.send("get k\r\n".repeat(1_000));
@@ -109,11 +112,11 @@ fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     minority.refused("set k lost", &["TRYAGAIN", "majority"]);
     minority.refused("blpop jobs 0", &["TRYAGAIN"]);
     minority.ask("select 2", "+OK|");
-    insist(&mut minority, "set k cached");
+    retry_until_ok(&mut minority, "set k cached");
     assert_eq!(minority.call("get k"), "cached");
 
     heal(&servers);
-    assert_eq!(insist(&mut pipelining, "get k"), "new");
+    assert_eq!(retry_until_ok(&mut pipelining, "get k"), "new");
 }
 
 #[apply(simulated)]
@@ -169,7 +172,7 @@ fn keys_of_all_types_expire_without_requests_and_then_the_log_rests() {
     listener.call("subscribe __keyevent@0__:expired");
     let fills = ["set k v", "incr k", "hset k f v", "sadd k m", "zadd k 1 m", "rpush k e"];
     for (number, fill) in fills.iter().enumerate() {
-        insist(&mut writer, &fill.replace(" k", &format!(" k{number}")));
+        retry_until_ok(&mut writer, &fill.replace(" k", &format!(" k{number}")));
         writer.ask(&format!("pexpire k{number} 200"), ":1|");
     }
     let mut expired: Vec<String> = fills.iter().map(|_| listener.reply()[2].to_string()).collect();
@@ -201,9 +204,9 @@ fn a_large_collection_is_deleted_and_filled_again_at_once() {
     let mut clients = servers.each_ref().map(Server::connect);
     let fill = "eval \"for n = 1, 5000 do redis.call('sadd', 's', n * ARGV[1]) end\" 0";
     for (round, emptying) in ["del s", "flushdb", "unlink s"].into_iter().enumerate() {
-        insist(&mut clients[round], &format!("{fill} {}", round + 1));
+        retry_until_ok(&mut clients[round], &format!("{fill} {}", round + 1));
         clients[(round + 1) % 3].ask("scard s", ":5000|");
-        insist(&mut clients[round], emptying);
+        retry_until_ok(&mut clients[round], emptying);
     }
     clients[0].ask("sadd s 3", ":1|");
     for (client, server) in clients.iter_mut().zip(&servers) {
@@ -230,7 +233,7 @@ fn a_full_strict_table_refuses_writes_whatever_the_eviction_policy_is() {
     });
     assert_eq!(client.call("dbsize"), written);
     client.ask("flushdb", "+OK|");
-    insist(&mut client, &format!("set k {value}"));
+    retry_until_ok(&mut client, &format!("set k {value}"));
 }
 
 #[test]
@@ -259,5 +262,5 @@ fn a_server_with_strict_databases_waits_for_nodes_with_a_data_directory() {
         Server::built(builder.join([learner.node.status().address]), settings.clone(), false)
     });
     until("the database is there", || learner.node.raw_table("default").is_some());
-    assert_eq!(insist(&mut learner.connect(), "incr n"), 1);
+    assert_eq!(retry_until_ok(&mut learner.connect(), "incr n"), 1);
 }

@@ -25,9 +25,10 @@ fn in_both_kinds(test: impl Fn(&[Server; 3])) {
 
 /// Returns a client that is blocked in a command.
 fn blocked(server: &Server, line: &str) -> Client {
-    let mut asking = server.connect();
-    let mut count =
-        || asking.info("clients").lines().find(|it| it.starts_with("blocked_")).map(str::to_owned);
+    let mut requester = server.connect();
+    let mut count = || {
+        requester.info("clients").lines().find(|it| it.starts_with("blocked_")).map(str::to_owned)
+    };
     let before = count();
     let mut client = server.connect();
     client.send(format!("{line}\r\n"));
@@ -157,30 +158,32 @@ fn each_expiry_is_reported_once_and_before_the_next_write_of_its_key() {
         ("hset K a 1;hpexpire K 300 fields 1 a", "hset hexpire hexpired del"),
     ];
     let next = [("exists K", ""), ("incr K", "incrby"), ("set K 1", "set"), ("sadd K b", "sadd")];
-    let story = |servers: &[Server; 3], (end, told): (&str, &str), (write, event): (&str, &str)| {
-        let key = format!("{end}{write}").replace([' ', ';'], "-").to_lowercase();
-        let [mut client, mut subscriber] = [(); 2].map(|()| servers[1].connect());
-        subscriber.call(&format!("subscribe __keyspace@0__:{key}"));
-        for line in format!("multi;{end};exec").split(';') {
-            client.call(&line.replace('K', &key));
-        }
-        while client.call(&format!("exists {key}")) == json!(1) {
-            thread::sleep(Duration::from_millis(5));
-        }
-        client.call(&write.replace('K', &key));
-        // Meanwhile garbage collection frees the expired records, which must not cause an event.
-        thread::sleep(Duration::from_secs(4));
-        client.call(&format!("publish __keyspace@0__:{key} end"));
-        for expected in format!("{told} {event} end").split_whitespace() {
-            assert_eq!(subscriber.reply()[2], json!(expected), "{key}");
-        }
-    };
+    let scenario =
+        |servers: &[Server; 3], (end, end_event): (&str, &str), (write, event): (&str, &str)| {
+            let key = format!("{end}{write}").replace([' ', ';'], "-").to_lowercase();
+            let [mut client, mut subscriber] = [(); 2].map(|()| servers[1].connect());
+            subscriber.call(&format!("subscribe __keyspace@0__:{key}"));
+            for line in format!("multi;{end};exec").split(';') {
+                client.call(&line.replace('K', &key));
+            }
+            while client.call(&format!("exists {key}")) == json!(1) {
+                thread::sleep(Duration::from_millis(5));
+            }
+            client.call(&write.replace('K', &key));
+            // Meanwhile garbage collection frees the expired records, which must not cause an
+            // event.
+            thread::sleep(Duration::from_secs(4));
+            client.call(&format!("publish __keyspace@0__:{key} end"));
+            for expected in format!("{end_event} {event} end").split_whitespace() {
+                assert_eq!(subscriber.reply()[2], json!(expected), "{key}");
+            }
+        };
     in_both_kinds(|servers| {
         servers[1].connect().ask("config set notify-keyspace-events KA", "+OK|");
         servers.iter().for_each(|it| _ = it.connect().call("config get notify-keyspace-events"));
         thread::scope(|scope| {
             for (end, write) in ends.into_iter().flat_map(|end| next.map(|write| (end, write))) {
-                scope.spawn(move || story(servers, end, write));
+                scope.spawn(move || scenario(servers, end, write));
             }
         });
     });
@@ -204,10 +207,10 @@ fn a_server_that_is_behind_the_garbage_collection_reports_the_expiry_of_a_number
     server.stall(Duration::from_secs(5));
     client.ask("set later 1", "+OK|");
     client.call("publish __keyevent@0__:expired end");
-    let told = std::iter::repeat_with(|| subscriber.reply()[2].as_str().unwrap().to_owned());
-    let mut told: Vec<_> = told.take_while(|key| key != "end").collect();
-    told.sort();
-    assert_eq!(told, keys);
+    let end_event = std::iter::repeat_with(|| subscriber.reply()[2].as_str().unwrap().to_owned());
+    let mut end_event: Vec<_> = end_event.take_while(|key| key != "end").collect();
+    end_event.sort();
+    assert_eq!(end_event, keys);
 }
 
 #[apply(simulated)]
@@ -231,8 +234,8 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
     ];
     let one_of_two = ("hsetex K pxat T fields 1 a 1;hset K b 1", "hexpired");
     let beside = [("del K", "del"), ("hdel K b", "hdel del"), ("copy source K replace", "copy_to")];
-    let stories = ends.into_iter().flat_map(|end| next.map(|write| (end, write)));
-    let stories: Vec<_> = stories.chain(beside.map(|write| (one_of_two, write))).collect();
+    let scenarios = ends.into_iter().flat_map(|end| next.map(|write| (end, write)));
+    let scenarios: Vec<_> = scenarios.chain(beside.map(|write| (one_of_two, write))).collect();
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events KA", "+OK|");
     client.ask("set source 1", "+OK|");
@@ -241,14 +244,14 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
     // Expiries within one millisecond are reported in the order of their records.
     let crowd: String = (0..2000).map(|at| format!("a{at} 1 ")).collect();
     client.ask(&format!("msetex 2000 {crowd}pxat {deadline}"), ":1|");
-    for (at, ((end, _), _)) in stories.iter().enumerate() {
+    for (at, ((end, _), _)) in scenarios.iter().enumerate() {
         let lines = end.replace('K', &format!("k{at}")).replace('T', &deadline);
         lines.split(';').for_each(|line| _ = client.call(line));
     }
     let [mut subscriber, mut looker] = [(); 2].map(|()| server.connect());
     subscriber.call("psubscribe __keyspace@0__:k*");
     client.call("multi");
-    for (at, (_, (write, _))) in stories.iter().enumerate() {
+    for (at, (_, (write, _))) in scenarios.iter().enumerate() {
         write.replace('K', &format!("k{at}")).split(';').for_each(|line| _ = client.call(line));
     }
     while looker.call("exists a0") == 1 {
@@ -257,10 +260,10 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
     client.call("exec");
     tombolo_platform::task::sleep(Duration::from_secs(4));
     client.call("publish __keyspace@0__:k end");
-    let told: Vec<_> =
+    let end_event: Vec<_> =
         std::iter::repeat_with(|| subscriber.reply()).take_while(|it| it[3] != "end").collect();
-    for (at, ((end, expiry), (write, event))) in stories.iter().enumerate() {
-        let of_key = told.iter().filter(|it| it[2] == format!("__keyspace@0__:k{at}"));
+    for (at, ((end, expiry), (write, event))) in scenarios.iter().enumerate() {
+        let of_key = end_event.iter().filter(|it| it[2] == format!("__keyspace@0__:k{at}"));
         let names: Vec<_> = of_key.map(|it| it[3].as_str().unwrap()).collect();
         assert_eq!(names.join(" "), format!("{expiry} {event}").trim(), "{end}, then {write}");
     }
@@ -432,8 +435,8 @@ fn a_client_that_asks_for_it_finds_one_primary() {
     let builder =
         tombolo_node::Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
     let joining = builder.join([servers[0].node.status().address]);
-    let program = runtime.block_on(async { joining.start().await.unwrap() });
-    until("all have met it", || servers.iter().all(|it| it.node.leader() == program.name()));
+    let application = runtime.block_on(async { joining.start().await.unwrap() });
+    until("all have met it", || servers.iter().all(|it| it.node.leader() == application.name()));
     until("one server is still the primary", || masters("shop-one-primary", &servers) == 1);
 }
 
@@ -595,14 +598,14 @@ fn each_idle_entry_is_claimed_by_one_waiting_consumer() {
         client.call("xclaim s g crashed 0 1 idle 999000 justid");
         client.ask("xdel s 1", ":1|");
         let claim = |idle| format!("xreadgroup group g c count 1 block 0 claim {idle} streams s >");
-        let mut patient = blocked(&servers[1], &claim(900_000));
+        let mut long_waiter = blocked(&servers[1], &claim(900_000));
         let mut others = [1, 1].map(|node| blocked(&servers[node], &claim(600_000)));
         // A deleted entry is never claimed. The two others become idle in a moment.
         client.call("xclaim s g crashed 0 2 3 idle 599800 justid");
         let ids = others.each_mut().map(|consumer| consumer.reply()[0][1][0][0].clone());
         assert_eq!(ids, ["2-0", "3-0"]);
         client.ask("xnack s g fail ids 1 3-0", ":1|");
-        assert_eq!(patient.reply()[0][1][0][0], "3-0");
+        assert_eq!(long_waiter.reply()[0][1][0][0], "3-0");
     });
 }
 

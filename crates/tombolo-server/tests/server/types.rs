@@ -6,7 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, Server, cut, has_only_strings, heal, pair, until, whole};
+use crate::support::{
+    Client, Server, cut, has_only_strings, heal, pair, until, wait_until_healthy,
+};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 
@@ -39,7 +41,7 @@ impl Split {
     /// Heals the partition, and waits until both nodes have the same fingerprint.
     fn join(&mut self) {
         heal(&self.servers);
-        whole(&self.servers);
+        wait_until_healthy(&self.servers);
         let clients = &mut self.clients;
         until("both nodes have the same", || {
             let [one, other] = clients.each_mut().map(|it| it.call("tombolo fingerprint"));
@@ -62,7 +64,7 @@ fn sorted(value: Value) -> Value {
 }
 
 #[test]
-fn fields_of_both_sides_are_there() {
+fn a_merged_hash_has_the_fields_of_both_sides() {
     let split = Split::after(&["hset h old 1 gone 1"]);
     let sides: [&[&str]; 2] =
         [&["hset h a 1", "hdel h gone", "hdel h old"], &["hset h b 2", "hset h old 3"]];
@@ -71,7 +73,7 @@ fn fields_of_both_sides_are_there() {
 }
 
 #[test]
-fn a_delete_takes_what_it_saw() {
+fn a_delete_removes_only_the_elements_that_it_saw() {
     let split = Split::after(&["sadd s a b"]);
     let members = split.merge([&["del s"], &["sadd s b c"]], "smembers s");
     assert_eq!(sorted(members), json!(["b", "c"]));
@@ -134,7 +136,7 @@ fn a_string_wins_over_elements_and_a_delete_ends_both() {
         assert_eq!(client.call("type k"), json!("string"));
         client.refused("hget k f", &["WRONGTYPE"]);
     }
-    until("the hash is in the ledger of one node", || {
+    until("the hash is in the conflict log of one node", || {
         let of_all = split.servers.iter().flat_map(|server| {
             let table = server.node.raw_table("default").expect("the numbered table");
             table.conflicts().into_iter().map(|conflict| conflict.key_text)

@@ -2,7 +2,7 @@
 //! has.
 
 use crate::conflicts::declared;
-use crate::support::{Client, Server, cut, heal, until, whole};
+use crate::support::{Client, Server, cut, heal, until, wait_until_healthy};
 use std::collections::BTreeSet;
 use tombolo_node::{Policy, TableConfig};
 use tombolo_platform::task::block_on;
@@ -30,7 +30,7 @@ fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
         client.ask(&format!("mset {}", pairs.join(" ")), "+OK|");
     }
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have all", || servers.iter().all(|it| (0..keys).all(|key| has_both(it, key))));
     (servers, clients)
 }

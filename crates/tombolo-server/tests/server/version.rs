@@ -114,7 +114,7 @@ fn wrong_ranges_of_bits_are_refused_for_a_missing_key() {
 }
 
 #[test]
-fn the_additions_of_valkey_are_there() {
+fn the_additions_of_valkey_are_supported() {
     let (_server, mut client) = server();
     client.ask("client capa redirect\r\nzadd z 1 m", "+OK|:1|");
     assert_eq!(client.call("zscan z 0 noscores"), json!(["0", ["m"]]));

@@ -13,7 +13,7 @@ use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::until;
 
 /// Starts a cluster, and increments a counter in its strict database 7 to 1.
@@ -27,7 +27,7 @@ fn counting(nodes: &str) -> Fleet {
 
 fn next_id(fleet: &Fleet, name: &str) -> u64 {
     let mut client = fleet.database(name, 7);
-    insist(&mut client, "get id");
+    retry_until_ok(&mut client, "get id");
     client.call("incr id").as_u64().unwrap()
 }
 
@@ -39,7 +39,7 @@ fn a_cluster_grows_from_one_node_to_seven_and_is_removed_down_to_another() {
     until("three may fail", || fleet.group("n7").survives == Some(3));
     for (removed, voters) in (1..).zip([5, 5, 3, 3, 2, 1]) {
         let name = format!("n{removed}");
-        insist(&mut fleet["n7"].connect(), &format!("tombolo remove {name}"));
+        retry_until_ok(&mut fleet["n7"].connect(), &format!("tombolo remove {name}"));
         fleet.stop(&name);
         until("the voters follow", || fleet.group("n7").voters().count() == voters);
         assert_eq!(next_id(&fleet, "n7"), removed + 1);
@@ -75,7 +75,7 @@ fn a_voter_that_is_forgotten_right_after_its_stop_loses_its_vote() {
     let mut fleet = counting("n1 n2 n3");
     fleet.until_voters("n1", "n1 n2 n3");
     fleet.stop("n3");
-    insist(&mut fleet["n1"].connect(), "tombolo forget n3");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo forget n3");
     fleet.until_voters("n1", "n1 n2");
 }
 
@@ -160,7 +160,7 @@ fn the_end_of_a_node_ends_its_blocked_commands() {
     let fleet = counting("n1 n2 n3");
     let mut worker = fleet["n3"].connect();
     worker.send("blpop jobs 0\r\n");
-    insist(&mut fleet["n1"].connect(), "tombolo remove n3");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo remove n3");
     assert!(worker.reply().get("error").is_some());
 }
 
@@ -181,16 +181,16 @@ fn of_two_nodes_that_remove_each_other_one_stays() {
 }
 
 #[apply(simulated)]
-fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
+fn nodes_that_are_stopped_count_for_the_bootstrap_until_they_are_forgotten() {
     let mut fleet = Fleet::new("n1 n2 n3");
     fleet.stop("n2 n3");
     let create = "tombolo create ids consistency strict";
     let mut operator = fleet["n1"].connect();
     operator.refused(create, &["TRYAGAIN", "majority of the 3 nodes", "start the other nodes"]);
     for name in ["n2", "n3"] {
-        insist(&mut operator, &format!("tombolo forget {name}"));
+        retry_until_ok(&mut operator, &format!("tombolo forget {name}"));
     }
-    insist(&mut operator, create);
+    retry_until_ok(&mut operator, create);
 }
 
 /// Starts two voters. Returns them with the names of the leader and the follower.

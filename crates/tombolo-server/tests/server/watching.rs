@@ -79,8 +79,8 @@ fn keys_of_several_databases_are_watched_together() {
 #[test]
 fn writes_to_other_keys_stop_no_transaction() {
     let servers = pair();
-    let mut patient = servers.each_ref().map(Server::connect);
-    patient.iter_mut().for_each(|client| client.ask("watch missing", "+OK|"));
+    let mut watchers = servers.each_ref().map(Server::connect);
+    watchers.iter_mut().for_each(|client| client.ask("watch missing", "+OK|"));
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let busy = scope.spawn(|| {
@@ -97,5 +97,5 @@ fn writes_to_other_keys_stop_no_transaction() {
         }
         is_over.store(true, Relaxed);
     });
-    assert!(patient.iter_mut().all(|client| exec(client, &["set out 1"])));
+    assert!(watchers.iter_mut().all(|client| exec(client, &["set out 1"])));
 }

@@ -323,8 +323,8 @@ fn split_xtrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit
         Keep::From(id) => stream.range(StreamId::MIN..=id).nth(2 * REMOVAL_CHUNK_LEN).is_some(),
     });
     let limit = options.approximate_limit().map(|limit| limit.min(stream.len()));
-    let heeds = options.references.is_some_and(|it| it != References::Keep);
-    if !is_large || heeds || limit.is_some_and(|limit| limit <= 2 * REMOVAL_CHUNK_LEN) {
+    let depends_on_groups = options.references.is_some_and(|it| it != References::Keep);
+    if !is_large || depends_on_groups || limit.is_some_and(|limit| limit <= 2 * REMOVAL_CHUNK_LEN) {
         return Ok(None);
     }
     let left = (stream.len() - REMOVAL_CHUNK_LEN).to_string();
@@ -642,11 +642,11 @@ fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     };
     let first = stream.first();
     let nodes = stream.len().div_ceil(RADIX_NODE_ENTRIES);
-    let remembering = stream.dedup_limits();
+    let dedup_limits = stream.dedup_limits();
     let [added, repeated] = stream.message_counts();
     // Clients from before Redis 8.6 reject a reply with further fields, so add these only if the
     // stream has used idempotent producers.
-    let has_producers = added > 0 || remembering != DedupLimits::default();
+    let has_producers = added > 0 || dedup_limits != DedupLimits::default();
     reply.map(if listed.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
     reply.field("length").count(stream.len());
     reply.field("radix-tree-keys").count(nodes);
@@ -657,8 +657,8 @@ fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     write_id(reply.field("recorded-first-entry-id"), first.map_or(StreamId::MIN, |it| it.id));
     if has_producers {
         let [producers, messages] = stream.remembered(millis(txn.now()));
-        reply.field("idmp-duration").unsigned(remembering.seconds);
-        reply.field("idmp-maxsize").unsigned(remembering.messages);
+        reply.field("idmp-duration").unsigned(dedup_limits.seconds);
+        reply.field("idmp-maxsize").unsigned(dedup_limits.messages);
         reply.field("pids-tracked").count(producers);
         reply.field("iids-tracked").count(messages);
         reply.field("iids-added").unsigned(added);

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn too_many_keys_become_everything() {
+    async fn too_many_queued_keys_invalidate_the_entire_cache() {
         let queue = queue().await;
         let key: Arc<[u8]> = Arc::from(vec![b'k'; MAX_QUEUED_BYTES / 4]);
         (0..100).for_each(|_| queue.add(vec![Arc::clone(&key)]));

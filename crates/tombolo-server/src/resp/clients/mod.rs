@@ -142,7 +142,7 @@ impl ClientRegistry {
     }
 
     /// Notes that a connection has authenticated.
-    pub(crate) fn authenticated(&self, id: u64) {
+    pub(crate) fn mark_authenticated(&self, id: u64) {
         lock(&self.connections).unauthenticated.remove(&id);
     }
 
@@ -279,7 +279,7 @@ impl ClientInfo {
     }
 
     /// Marks the connection as closing, so that [`ClientRegistry::find`] no longer returns it.
-    pub(crate) fn ends(&self) {
+    pub(crate) fn mark_closing(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
@@ -459,13 +459,13 @@ fn seconds_since(then: u64) -> u64 {
 
 // `MONITOR`.
 
-type Line = Arc<str>;
+type MonitorLine = Arc<str>;
 
 /// The clients that have sent `MONITOR`. They see the commands that this node receives, including
 /// those that its clients' scripts call.
 #[derive(Default)]
 pub(crate) struct Monitors {
-    clients: Mutex<Vec<mpsc::Sender<Line>>>,
+    clients: Mutex<Vec<mpsc::Sender<MonitorLine>>>,
     /// Length of `clients`. While it is 0, commands skip the lock.
     count: AtomicUsize,
 }
@@ -497,7 +497,7 @@ impl Monitors {
         client: &dyn Display,
         RedactedArgs(args): &RedactedArgs,
     ) {
-        let line: Line = line(database, client, args).into();
+        let line: MonitorLine = line(database, client, args).into();
         let mut clients = lock(&self.clients);
         // Commands never wait for a monitor: a client whose queue is full is dropped instead.
         clients.retain(|client| client.try_send(Arc::clone(&line)).is_ok());
@@ -506,7 +506,7 @@ impl Monitors {
 }
 
 /// Queue of MONITOR lines for one client.
-pub(crate) struct MonitorReceiver(mpsc::Receiver<Line>);
+pub(crate) struct MonitorReceiver(mpsc::Receiver<MonitorLine>);
 
 impl MonitorReceiver {
     /// Resolves when a line has arrived, and writes it. Fails if the client has fallen too far

@@ -34,7 +34,7 @@ pub(crate) struct Scheduler {
     /// busy connections wait here, where they cannot delay a quiet one.
     yield_queue: Semaphore,
     /// For each user with long work, the permits for its threads.
-    of_users: Mutex<HashMap<String, Weak<Semaphore>>>,
+    threads_by_user: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
     /// A counter of the long reads that are running or waiting. Each keeps a clone, so the
     /// reference count gives their number.
@@ -48,7 +48,7 @@ impl Default for Scheduler {
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         Scheduler {
             yield_queue: Semaphore::new(workers),
-            of_users: Mutex::default(),
+            threads_by_user: Mutex::default(),
             threads,
             long_reads: Arc::default(),
         }
@@ -85,11 +85,11 @@ impl Scheduler {
     pub(crate) async fn reserve_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
         let counted = Arc::clone(&self.long_reads);
         let threads = {
-            let mut of_users = lock(&self.of_users);
-            of_users.retain(|_, threads| threads.strong_count() > 0);
-            of_users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let mut threads_by_user = lock(&self.threads_by_user);
+            threads_by_user.retain(|_, threads| threads.strong_count() > 0);
+            threads_by_user.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
                 let threads = Arc::new(Semaphore::new(self.threads));
-                of_users.insert(user.to_owned(), Arc::downgrade(&threads));
+                threads_by_user.insert(user.to_owned(), Arc::downgrade(&threads));
                 threads
             })
         };

@@ -279,7 +279,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
     let path = file.path().to_owned();
     let commands = session.server().commands();
     // Read the file first, so that the users are not locked while the disk is accessed.
-    let read = on_the_disk(move || AclFile::read(&path, commands)).await?;
+    let read = run_file_operation(move || AclFile::read(&path, commands)).await?;
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
     session.server().users().note_file(read.users.clone());
     let replace = |known: &mut UserMap| {
@@ -298,7 +298,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
     // Save the table of users first. At startup its snapshot overrides the file, so the snapshot
     // must not be older than the file.
     internal_tables::save(server.node(), USERS).await?;
-    on_the_disk(move || server.users().save(&file)).await?.map_err(|error| {
+    run_file_operation(move || server.users().save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
             "ERR There was an error trying to save the ACLs. Please check the server logs for more \
@@ -310,7 +310,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
 }
 
 /// Runs an operation on the ACL file on a blocking thread. After a timeout, it may still complete.
-async fn on_the_disk<R: Send + 'static>(
+async fn run_file_operation<R: Send + 'static>(
     step: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, Failure> {
     let hangs = |_| {
@@ -330,7 +330,7 @@ async fn change_users<R>(
 ) -> Result<R, Failure> {
     let (written, result) = session.server().users().change(change).await?;
     if let Some((table, receipt)) = written {
-        session.writes_mut().wrote(&table, receipt);
+        session.writes_mut().record_write(&table, receipt);
     }
     // Exempt the calling connection, which must stay open for the reply.
     session.server().enforce_permissions(Some(session.client().id));

@@ -22,7 +22,7 @@ use super::config::parse_memory;
 use super::entry::{CommandEntry, boxed, data_command, help, later, now};
 use crate::admin::{self, AdminFailure};
 use crate::databases;
-use crate::leases::{self, LeaseView, ListOptions};
+use crate::leases::{self, LeaseListOptions, LeaseView};
 use crate::resp::clients::pauses::{MAX_PAUSE_MILLIS, REFILL_FACTOR, TimedPause};
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
@@ -275,7 +275,7 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
 
 async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let spec = parse_create(args)?;
-    check_may_choose(session, spec.name(), &spec.config().policy)?;
+    check_may_set_policy(session, spec.name(), &spec.config().policy)?;
     let server = session.server();
     server.pending_tables().wait_for(spec.name(), spec.number()).await?;
     table_spec::check_free_memory(server.node(), spec.name()).map_err(failure::of_write)?;
@@ -300,7 +300,7 @@ async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
     let name = name_from_arg(args.at(2));
     if let Some(policy) = &mut changes.policy {
         admin::table(session.server().node(), &name)?;
-        check_may_choose(session, &name, policy)?;
+        check_may_set_policy(session, &name, policy)?;
         conflict_functions::prepare(session.server().node(), &name, policy).await?;
     }
     admin::alter(session.server().node(), &name, changes).await?;
@@ -308,8 +308,8 @@ async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> CommandResult {
-    if !conflict_functions::may_choose(session.record_permissions(), table, policy) {
+fn check_may_set_policy(session: &mut Session, table: &str, policy: &Policy) -> CommandResult {
+    if !conflict_functions::may_set_policy(session.record_permissions(), table, policy) {
         return Err(Failure::NoPermission(conflict_functions::LUA_PERMISSIONS_NEEDED.to_owned()));
     }
     Ok(())
@@ -465,8 +465,8 @@ async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -
     Ok(())
 }
 
-fn parse_options(args: Args<'_>) -> Result<ListOptions<'_>, Failure> {
-    let mut options = ListOptions::default();
+fn parse_options(args: Args<'_>) -> Result<LeaseListOptions<'_>, Failure> {
+    let mut options = LeaseListOptions::default();
     let mut rest = args.from(3);
     while let Some(arg) = rest.next() {
         let wrong = || Failure::option(arg, "USER name, AFTER id or LIMIT count");
@@ -500,7 +500,7 @@ async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();
     let (revoked, receipt) = leases::revoke(&table, &ids, ack, ack_timeout).await?;
-    session.writes_mut().settled(&table, receipt);
+    session.writes_mut().record_settled_write(&table, receipt);
     reply.count(revoked);
     Ok(())
 }

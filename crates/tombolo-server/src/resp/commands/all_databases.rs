@@ -81,7 +81,7 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     for at in (1..args.len()).step_by(2) {
         let option = args.at(at).to_ascii_lowercase();
         match (&option[..], &args.at(at + 1).to_ascii_lowercase()[..]) {
-            (b"capa", ability) => request.knows_mark |= ability == b"eof",
+            (b"capa", ability) => request.accepts_end_mark |= ability == b"eof",
             (b"rdb-only", flag @ (b"0" | b"1")) => request.wants_only_file = flag == b"1",
             (b"rdb-filter-only", b"functions") => request.wants_only_functions = true,
             (b"rdb-for", server) => {
@@ -106,7 +106,7 @@ async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResul
     }
     // Refuse real replicas. One would load the file, see the connection close, and start again for
     // ever.
-    if !session.export().knows_mark || !session.export().wants_only_file {
+    if !session.export().accepts_end_mark || !session.export().wants_only_file {
         return Err(Failure::other(
             "ERR this server has no replicas, and SYNC only sends a file after REPLCONF capa eof \
              rdb-only 1; use `tombolo export`, or `redis-cli --rdb` of Redis 6.2 or later",

@@ -337,15 +337,15 @@ impl ClientFilter {
             }
         }
         let databases = server.databases();
-        let passing = server.clients().registry().clients().into_iter().filter_map(|client| {
+        let matching = server.clients().registry().clients().into_iter().filter_map(|client| {
             let line = client.line(&databases, server.commands());
             let is_skipped = self.skips_self == Some(true) && client.id == session.client().id;
             let mut conditions = self.conditions.iter();
-            let passes =
+            let matches =
                 conditions.all(|(arg, it)| it.is_met(&client, &line) != arg.starts_with(b"not-"));
-            (passes && !is_skipped).then_some((client, line))
+            (matches && !is_skipped).then_some((client, line))
         });
-        Ok(passing.collect())
+        Ok(matching.collect())
     }
 }
 

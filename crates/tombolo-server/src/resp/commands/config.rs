@@ -57,7 +57,7 @@ struct Setting {
     name: &'static str,
     get: fn(&Session) -> String,
     /// Parses a new value. `None` if the setting is fixed while the node runs.
-    parse: Option<Parse>,
+    parse: Option<SettingParser>,
 }
 
 /// A change of a setting whose value has been validated, but not applied yet.
@@ -70,7 +70,7 @@ enum SettingChange {
     Notifications(EventClasses),
 }
 /// Parses a value. The error says why it is refused.
-type Parse = fn(&[u8]) -> Result<SettingChange, String>;
+type SettingParser = fn(&[u8]) -> Result<SettingChange, String>;
 
 const fn fixed(name: &'static str, get: fn(&Session) -> String) -> Setting {
     Setting { name, get, parse: None }
@@ -267,7 +267,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
     local_changes.into_iter().for_each(|change| change(session));
     if let Some(classes) = notifications {
         let (table, receipt) = session.server().notifier().set_classes(classes).await?;
-        session.writes_mut().wrote(&table, receipt);
+        session.writes_mut().record_write(&table, receipt);
         internal_tables::save(session.server().node(), table.name()).await?;
     }
     reply.ok();
@@ -282,7 +282,7 @@ async fn set_policy(session: &mut Session, evict: Evict) -> CommandResult {
         altered.await.map_err(AdminFailure::from)?;
     }
     let (table, receipt) = session.server().set_eviction_policy(evict).await?;
-    session.writes_mut().wrote(&table, receipt);
+    session.writes_mut().record_write(&table, receipt);
     Ok(())
 }
 
@@ -308,8 +308,8 @@ async fn set_password(session: &mut Session, args: Args<'_>) -> CommandResult {
 }
 
 fn find(name: &[u8]) -> Result<&'static Setting, Failure> {
-    let is_meant = |setting: &&Setting| setting.name.as_bytes().eq_ignore_ascii_case(name);
-    SETTINGS.iter().find(is_meant).ok_or_else(|| {
+    let is_requested = |setting: &&Setting| setting.name.as_bytes().eq_ignore_ascii_case(name);
+    SETTINGS.iter().find(is_requested).ok_or_else(|| {
         let name = quoted(name, 128);
         Failure::Other(format!(
             "ERR Unknown option or number of arguments for CONFIG SET - '{name}'"

@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 /// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in
-/// [`ListOptions::parse`], the last TABLE option counts.
+/// [`ConflictListOptions::parse`], the last TABLE option counts.
 fn listed_table(args: Args<'_>) -> Scope {
     // For an HTTP request, `RecordPermissions::permit` builds this command as
     // `TOMBOLO CONFLICTS table`, without the keyword `TABLE`.
@@ -56,7 +56,7 @@ fn listed_table(args: Args<'_>) -> Scope {
 }
 
 async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let options = ListOptions::parse(args)?;
+    let options = ConflictListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login().is_unrestricted();
     let name = options.table.as_deref();
@@ -71,14 +71,14 @@ async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct ListOptions {
+struct ConflictListOptions {
     table: Option<String>,
     limit: usize,
 }
 
-impl ListOptions {
-    fn parse(args: Args<'_>) -> Result<ListOptions, Failure> {
-        let mut options = ListOptions { table: None, limit: DEFAULT_LIST_LIMIT };
+impl ConflictListOptions {
+    fn parse(args: Args<'_>) -> Result<ConflictListOptions, Failure> {
+        let mut options = ConflictListOptions { table: None, limit: DEFAULT_LIST_LIMIT };
         let mut rest = args.from(2);
         while let Some(arg) = rest.next() {
             let wrong = || Failure::option(arg, "TABLE table or LIMIT count");
@@ -173,7 +173,7 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
     match admin::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await {
         Err(AdminFailure::Outdated(_)) => reply.null(),
         resolved => {
-            session.writes_mut().settled(&table, resolved?);
+            session.writes_mut().record_settled_write(&table, resolved?);
             reply.ok();
         }
     }
@@ -186,24 +186,24 @@ async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
     let Settings { ack, ack_timeout, .. } = *session.server().settings();
     let id = quoted(args.at(2), 64);
     let (table, receipt) = admin::undo(&tables, &id, ack, ack_timeout).await?;
-    session.writes_mut().settled(&table, receipt);
+    session.writes_mut().record_settled_write(&table, receipt);
     reply.ok();
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DEFAULT_LIST_LIMIT, ListOptions, parse_choice};
+    use super::{ConflictListOptions, DEFAULT_LIST_LIMIT, parse_choice};
     use crate::resp::commands::entry::with_args;
 
     #[test]
     fn options_select_conflicts() {
-        let parsed = |line| with_args(line, |args| ListOptions::parse(args).unwrap());
+        let parsed = |line| with_args(line, |args| ConflictListOptions::parse(args).unwrap());
         assert_eq!(
             parsed("tombolo conflicts"),
-            ListOptions { table: None, limit: DEFAULT_LIST_LIMIT }
+            ConflictListOptions { table: None, limit: DEFAULT_LIST_LIMIT }
         );
-        let options = ListOptions { table: Some("t".to_owned()), limit: 5 };
+        let options = ConflictListOptions { table: Some("t".to_owned()), limit: 5 };
         assert_eq!(parsed("tombolo conflicts limit 5 TABLE t"), options);
     }
 
@@ -216,7 +216,8 @@ mod tests {
             ("tombolo conflicts limit 1000000", "LIMIT must be a number from 1"),
         ];
         for (line, part) in cases {
-            let refusal = with_args(line, |args| ListOptions::parse(args).unwrap_err().to_string());
+            let refusal =
+                with_args(line, |args| ConflictListOptions::parse(args).unwrap_err().to_string());
             assert!(refusal.contains(part), "{line}: {refusal}");
         }
         for rest in ["take", "value", "delete now", "keep", "take a b", "delete if"] {

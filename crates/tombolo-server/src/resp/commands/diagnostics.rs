@@ -90,8 +90,8 @@ fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResul
 fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let events = session.server().statistics().monitor.events();
     // An unknown event gives an empty history, not an error.
-    let is_meant = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
-    let found = events.into_iter().find(|(name, _)| is_meant(name));
+    let is_requested = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
+    let found = events.into_iter().find(|(name, _)| is_requested(name));
     let seconds: VecDeque<_> = found.map(|(_, samples)| samples.seconds).unwrap_or_default();
     reply.array(seconds.len());
     for (second, millis) in seconds {

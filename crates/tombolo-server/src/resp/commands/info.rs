@@ -234,7 +234,7 @@ fn stats(session: &Session, text: &mut String) -> fmt::Result {
     write!(text, "pubsub_channels:{}\r\n", count(SubscriptionKind::Channel))?;
     write!(text, "pubsub_patterns:{}\r\n", server.node().topic_patterns().len())?;
     write!(text, "pubsubshard_channels:{}\r\n", count(SubscriptionKind::Shard))?;
-    let [keys, copies] = server.notifier().cached();
+    let [keys, copies] = server.notifier().cached_counts();
     write!(text, "tracking_total_keys:{keys}\r\ntracking_total_items:{copies}\r\n")?;
     write!(text, "tracking_total_prefixes:{}\r\n", server.notifier().caches.prefixes())?;
     for (name, total) in server.settings().refusals.totals() {

@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let (queue, _) =
         session.take_multi().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
-    session.select(queue.home);
+    session.select(queue.original_table);
     unwatch(session, args, reply)
 }
 

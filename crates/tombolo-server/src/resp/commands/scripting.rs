@@ -86,7 +86,7 @@ fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Com
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
     if let Some((table, receipt)) = ScriptStore(session.server().node()).flush()? {
-        session.writes_mut().wrote(&table, receipt);
+        session.writes_mut().record_write(&table, receipt);
     }
     reply.ok();
     Ok(())
@@ -98,12 +98,12 @@ fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Com
 pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
     help(Spec::container("function", Group::Scripting, "Manages libraries of Lua functions.")),
     later(boxed!(function_load), Spec::server("function|load", -3, 0, Group::Scripting,
-        "[REPLACE] function-code", "Loads a library on every node.").listed_in(CHANGING))
+        "[REPLACE] function-code", "Loads a library on every node.").listed_in(WRITE_CATEGORIES))
         .takes_mib(32),
     later(boxed!(function_delete), Spec::server("function|delete", 3, 0, Group::Scripting,
-        "library-name", "Deletes a library.").listed_in(CHANGING)),
+        "library-name", "Deletes a library.").listed_in(WRITE_CATEGORIES)),
     later(boxed!(function_flush), Spec::server("function|flush", -2, 0, Group::Scripting,
-        "[ASYNC|SYNC]", "Deletes all libraries.").listed_in(CHANGING)),
+        "[ASYNC|SYNC]", "Deletes all libraries.").listed_in(WRITE_CATEGORIES)),
     now(function_list, Spec::server("function|list", -2, 0, Group::Scripting,
         "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         "Returns the libraries and their functions.")),
@@ -111,7 +111,7 @@ pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
         "Serializes all libraries, for FUNCTION RESTORE in Tombolo or Redis.")),
     later(boxed!(function_restore), Spec::server("function|restore", -3, 0, Group::Scripting,
         "serialized-value [FLUSH|APPEND|REPLACE]", "Loads what DUMP returned.")
-        .listed_in(CHANGING)).takes_mib(32),
+        .listed_in(WRITE_CATEGORIES)).takes_mib(32),
     now(kill, Spec::server("function|kill", 2, 0, Group::Scripting, "",
         "Kills the functions and scripts that are running on any node.")),
     now(function_stats, Spec::server("function|stats", 2, 0, Group::Scripting, "",
@@ -120,21 +120,21 @@ pub(super) const FUNCTION_COMMANDS: &[CommandEntry] = &[
 ];
 
 /// Categories of the subcommands that change libraries.
-const CHANGING: &[Category] = &[Category::Write, Category::Scripting];
+const WRITE_CATEGORIES: &[Category] = &[Category::Write, Category::Scripting];
 
 /// A change of the libraries, which applies to all nodes.
 struct LibraryChange {
     /// The libraries to load.
     texts: Option<LibraryPayload>,
     /// Names of the libraries to delete, sorted.
-    gone: Vec<String>,
+    deleted: Vec<String>,
     replaces: bool,
     replies_with_name: bool,
 }
 
 impl LibraryChange {
-    fn deleting(gone: Vec<String>) -> LibraryChange {
-        LibraryChange { texts: None, gone, replaces: true, replies_with_name: false }
+    fn deleting(deleted: Vec<String>) -> LibraryChange {
+        LibraryChange { texts: None, deleted, replaces: true, replies_with_name: false }
     }
 }
 
@@ -155,7 +155,7 @@ async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply)
         replaces = true;
     }
     let texts = Some(LibraryPayload::Source(args.at(args.len() - 1).to_vec()));
-    let change = LibraryChange { texts, gone: Vec::new(), replaces, replies_with_name: true };
+    let change = LibraryChange { texts, deleted: Vec::new(), replaces, replies_with_name: true };
     apply(session, change, reply).await
 }
 
@@ -205,8 +205,8 @@ async fn function_restore(
     };
     let texts = Some(LibraryPayload::Dump(args.at(2).to_vec()));
     let libraries = if flushes { session.server().libraries().all()? } else { Vec::new() };
-    let gone = libraries.into_iter().map(|it| it.library.name.clone()).collect();
-    let change = LibraryChange { texts, gone, replaces, replies_with_name: false };
+    let deleted = libraries.into_iter().map(|it| it.library.name.clone()).collect();
+    let change = LibraryChange { texts, deleted, replaces, replies_with_name: false };
     apply(session, change, reply).await
 }
 
@@ -221,11 +221,11 @@ async fn apply(
     change: LibraryChange,
     reply: &mut Reply,
 ) -> Result<(), Failure> {
-    let LibraryChange { texts, gone, replaces, replies_with_name } = change;
+    let LibraryChange { texts, deleted, replaces, replies_with_name } = change;
     let table = session.server().libraries().table().await?;
     let new = load_all(session, &table, texts).await?;
     let mut kept = session.server().libraries().all()?;
-    kept.retain(|known| gone.binary_search(&known.library.name).is_err());
+    kept.retain(|known| deleted.binary_search(&known.library.name).is_err());
     let is_new = |known: &LoadedLibrary| new.iter().any(|it| it.library.name == known.library.name);
     if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
         let name = &known.library.name;
@@ -236,8 +236,8 @@ async fn apply(
     if !new.is_empty() {
         session.server().libraries().check(kept.iter().map(Arc::as_ref).chain(&new))?;
     }
-    if let Some(receipt) = Libraries::replace(&table, &gone, &new)? {
-        session.writes_mut().wrote(&table, receipt);
+    if let Some(receipt) = Libraries::replace(&table, &deleted, &new)? {
+        session.writes_mut().record_write(&table, receipt);
     }
     match new.first().filter(|_| replies_with_name) {
         Some(new) => reply.text(&new.library.name),

@@ -23,10 +23,10 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     waits(boxed!(wait), Spec::server("wait", 3, 0, Group::Generic, "numreplicas timeout",
         "Waits until peers have acknowledged this connection's writes.")
         .listed_in(&[Category::Connection]).in_script(wait_in_script)),
-    waits(boxed!(wait_for_disks), Spec::server("waitaof", 4, 0, Group::Generic,
+    waits(boxed!(waitaof), Spec::server("waitaof", 4, 0, Group::Generic,
         "numlocal numreplicas timeout",
         "Waits until this connection's writes are on disk, and counts the disks.")
-        .listed_in(&[Category::Connection]).in_script(wait_for_disks_in_script)),
+        .listed_in(&[Category::Connection]).in_script(waitaof_in_script)),
 ];
 
 fn parse(args: Args<'_>) -> Result<(usize, Duration), Failure> {
@@ -77,7 +77,7 @@ fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
 
 /// Parses `WAITAOF`, and returns its number of peers and its timeout. `is_on_disk` is true if the
 /// connection's writes were on disk when they got their replies.
-fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Failure> {
+fn parse_waitaof(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Failure> {
     let local = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
     if !(0..=1).contains(&local) {
         return Err(Failure::other("ERR value is out of range, value must between 0 and 1"));
@@ -98,10 +98,10 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
 /// Executes `WAITAOF`. Only strict tables write to disk before they reply, on a majority of the
 /// voters. The reply reports one of these disks as the local disk, and the others as those of
 /// replicas.
-async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn waitaof(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let is_on_disk = has_durable_writes(session.table())
         && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
-    let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
+    let (peers, timeout) = parse_waitaof(args, is_on_disk)?;
     // No peer will ever have these writes on disk. Wait for the timeout anyway, so that a client
     // that retries does not spin.
     if peers > 0 && !is_on_disk {
@@ -112,8 +112,8 @@ async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply
     Ok(())
 }
 
-fn wait_for_disks_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    parse_for_disks(args, false).map(|_| reply.each([0, 0], Reply::count))
+fn waitaof_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    parse_waitaof(args, false).map(|_| reply.each([0, 0], Reply::count))
 }
 
 /// Returns the size of a majority of the voters, minus one: the number of peers that certainly have

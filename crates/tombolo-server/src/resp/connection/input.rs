@@ -54,8 +54,8 @@ pub(super) fn read_ahead(server: &ServerState) -> usize {
 /// get disconnected.
 fn may_read_ahead(buffer: &ReadBuffer, server: &ServerState) -> bool {
     let memory = server.node().memory();
-    let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
-    is_calm && buffer.unread().len() < read_ahead(server)
+    let has_free_budget = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
+    has_free_budget && buffer.unread().len() < read_ahead(server)
 }
 
 /// Resolves when the client has closed the connection, or exceeds the memory budget. Input that
@@ -115,7 +115,7 @@ thread_local! {
     /// The buffer that was released last on this thread, for the next connection that reads. Almost
     /// all input is executed at once, and allocating a buffer per read would cost more than the
     /// commands. The buffer has at most [`LARGE_READ`] bytes.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static REUSABLE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// The input of a connection that has not been executed yet.
@@ -154,7 +154,7 @@ impl ReadBuffer {
     /// Returns the buffer with free capacity for the next read.
     fn prepare_read(&mut self) -> &mut Vec<u8> {
         if self.bytes.capacity() < FIRST_READ {
-            self.move_to(SPARE.take());
+            self.move_to(REUSABLE_BUFFER.take());
         }
         // Move the unread input to the front only now and then. Doing so for every read of a long
         // pipeline would take quadratic time.
@@ -190,7 +190,7 @@ impl ReadBuffer {
         bytes.clear();
         // A larger buffer is freed. Otherwise one burst would occupy its memory for good.
         if (FIRST_READ..=LARGE_READ).contains(&bytes.capacity()) {
-            SPARE.set(bytes);
+            REUSABLE_BUFFER.set(bytes);
         }
     }
 
@@ -211,7 +211,7 @@ pub(crate) struct StallTimer {
 }
 
 impl StallTimer {
-    pub(crate) fn moved(&mut self, bytes: usize) {
+    pub(crate) fn record_transfer(&mut self, bytes: usize) {
         self.moved += bytes;
         if self.moved >= MIN_PROGRESS_BYTES {
             *self = StallTimer::default();
@@ -271,13 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn only_progress_puts_the_deadline_off() {
+    fn only_progress_extends_the_deadline() {
         let limit = Duration::from_secs(60);
         let mut stall = StallTimer::default();
         let first = stall.deadline(limit);
-        stall.moved(MIN_PROGRESS_BYTES - 1);
+        stall.record_transfer(MIN_PROGRESS_BYTES - 1);
         assert_eq!(stall.deadline(2 * limit), first);
-        stall.moved(1);
+        stall.record_transfer(1);
         assert!(stall.deadline(2 * limit) > first);
     }
 }

@@ -80,7 +80,7 @@ const PREALLOCATED_BYTES: usize = 16 << 10;
 thread_local! {
     /// The buffer for parsed batches, which the connections of a thread share. That is safe because
     /// no batch is kept across a wait.
-    static SPARE_BATCH: Cell<Option<Box<RequestBatch>>> = const { Cell::new(None) };
+    static REUSABLE_BATCH: Cell<Option<Box<RequestBatch>>> = const { Cell::new(None) };
 }
 
 /// The socket of a client, with its buffers and its [`Session`].
@@ -208,8 +208,8 @@ impl Connection {
 
     fn note_input(&mut self, bytes: usize) {
         self.session.expire_barrier();
-        self.unfinished.moved(bytes);
-        self.session.meter_mut().moved(bytes);
+        self.unfinished.record_transfer(bytes);
+        self.session.meter_mut().record_transfer(bytes);
     }
 
     /// Returns the time at which the connection is closed unless input arrives: the login timeout,
@@ -286,7 +286,7 @@ impl Connection {
             // Release the buffer for other connections, because the acknowledgements can take long.
             self.read_buffer.release();
             if matches!(end, BatchEnd::Close) {
-                self.session.client().ends();
+                self.session.client().mark_closing();
                 self.session.stop_tracking();
             }
             if matches!(end, BatchEnd::Drained)
@@ -339,7 +339,7 @@ impl Connection {
         self.session.meter_mut().restart();
         self.has_read_ahead = false;
         debug_assert!(self.pinned.is_none(), "no command is waiting");
-        let mut batch = SPARE_BATCH.take().unwrap_or_default();
+        let mut batch = REUSABLE_BATCH.take().unwrap_or_default();
         let mut has_executed = false;
         let end = loop {
             if are_replies_full(&self.session, &self.reply) {
@@ -356,7 +356,7 @@ impl Connection {
             }
             has_executed = true;
         };
-        SPARE_BATCH.set(Some(batch));
+        REUSABLE_BATCH.set(Some(batch));
         if has_executed || !matches!(end, BatchEnd::Drained) {
             self.session.touch();
             self.session.report_counts();
@@ -516,7 +516,7 @@ impl Connection {
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
             {
-                let joined = BlockedCommand::join(&mut self.session, wait, args)
+                let joined = BlockedCommand::start(&mut self.session, wait, args)
                     .map_err(io::Error::other)?;
                 self.pinned = Some(pop.insert(joined).command());
                 step = self.retry(false);
@@ -792,7 +792,7 @@ impl Connection {
         let failure = match sent {
             CallOutcome::Replied(result) => match parse_call_result(&mut self.session, &result) {
                 Ok(result) => {
-                    pipeline.apply_notes(&mut self.session, &result.side_effects).await;
+                    pipeline.apply_side_effects(&mut self.session, &result.side_effects).await;
                     return self
                         .end_forwarded_commands(
                             pipeline,
@@ -937,8 +937,8 @@ impl Connection {
                 Ok(written) => {
                     sent += written;
                     writing.blocked = None;
-                    writing.stall.moved(written);
-                    self.session.meter_mut().moved(written);
+                    writing.stall.record_transfer(written);
+                    self.session.meter_mut().record_transfer(written);
                 }
                 // Boxed, so that the future of an idle connection stays small.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -970,8 +970,8 @@ impl Connection {
         let is_not_reading = Instant::now() >= not_reading_at;
         // A client that merely sends faster than it reads gets backpressure, and stays connected.
         // Only a client that reads nothing at all may have more than `read_ahead` bytes buffered.
-        let is_little = read_buffer.unread().len() < read_ahead(server);
-        let reads = (is_little || is_not_reading)
+        let is_below_read_ahead = read_buffer.unread().len() < read_ahead(server);
+        let reads = (is_below_read_ahead || is_not_reading)
             && session.login().is_authenticated()
             && !writing.has_input_ended;
         let ready = poll_fn(|context| match stream.tcp().poll_write_ready(context) {
@@ -989,14 +989,14 @@ impl Connection {
             () = sleep_until(deadline) => Err(io::Error::other("the client does not read its \
                 replies")),
             // A subscriber that does not read is disconnected as soon as its queue overflows.
-            error = session.subscriptions().cut_off() => Err(error),
+            error = session.subscriptions().missed_message() => Err(error),
         };
         match received? {
             None => {}
             // A client that has closed only its own direction still gets all replies.
             Some(0) => writing.has_input_ended = true,
             Some(bytes) => {
-                writing.stall.moved(bytes);
+                writing.stall.record_transfer(bytes);
                 self.has_read_ahead = true;
                 self.note_input(bytes);
             }

@@ -78,7 +78,7 @@ impl ExecState {
                 stored.iter().map(StoredScript::source),
             );
             let mut call =
-                Call::new(&CallHeader { client: session.manners(), ..header }.for_exec());
+                Call::new(&CallHeader { client: session.client_context(), ..header }.for_exec());
             call.push_raw(self.queue.data_commands.bytes());
             let table = session.table().clone();
             let result = match self.queue.writes {
@@ -88,8 +88,8 @@ impl ExecState {
                 false => read(session, &table, call, length).await?,
             };
             match parse_call_result(session, &result) {
-                Ok(CallResponse { replies, side_effects: notes }) => {
-                    self.apply_notes(session, &notes).await;
+                Ok(CallResponse { replies, side_effects }) => {
+                    self.apply_side_effects(session, &side_effects).await;
                     let replied = replies.filter_map(|ended| match ended {
                         CommandOutcome::Replied(bytes) => Some(bytes.to_vec()),
                         CommandOutcome::WouldBlock => None,
@@ -197,9 +197,13 @@ impl ExecState {
     }
 
     /// Tracks the keys that the transaction's scripts have read, and publishes their messages.
-    pub(super) async fn apply_notes(&mut self, session: &mut Session, notes: &SideEffects) {
+    pub(super) async fn apply_side_effects(
+        &mut self,
+        session: &mut Session,
+        side_effects: &SideEffects,
+    ) {
         // The keys are tracked in the transaction's table, which is still selected.
-        take(&mut self.script_keys).track(session, notes);
+        take(&mut self.script_keys).track(session, side_effects);
         session.flush_outbox().await;
     }
 
@@ -212,8 +216,8 @@ impl ExecState {
         results: &mut CallResults<'_>,
         reply: &mut Reply,
     ) -> CommandResult {
-        let MultiQueue { home, order, later, .. } = *self.queue;
-        session.select(home);
+        let MultiQueue { original_table, order, later, .. } = *self.queue;
+        session.select(original_table);
         results.check()?;
         if self.is_aborted {
             reply.null_array();
@@ -222,7 +226,7 @@ impl ExecState {
         let own = session.command();
         let start = reply.len();
         reply.array(order.len());
-        let mut unrun = later.into_iter();
+        let mut remaining_parts = later.into_iter();
         let mut parts = Vec::new();
         for (spec, how) in order {
             session.set_command(Some(spec));
@@ -236,7 +240,9 @@ impl ExecState {
                     continue;
                 }
                 QueuedCommand::Later(index) => {
-                    if let Some(part) = (index == parts.len()).then(|| unrun.next()).flatten() {
+                    if let Some(part) =
+                        (index == parts.len()).then(|| remaining_parts.next()).flatten()
+                    {
                         let limit = session.server().settings().max_reply;
                         let part = ExecState::of_part(part);
                         let results = match reply.len() - start > limit {
@@ -286,10 +292,10 @@ fn prepare(
     queue.each_data_command(|spec, args| {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         if spec.has(FLUSHES) {
-            session.server().notifier().flushes(session.table());
+            session.server().notifier().invalidate_for_flush(session.table());
         }
         if let Some(tracking) = session.tracking_mut() {
-            tracking.uses(spec, args);
+            tracking.record_keys(spec, args);
         }
         if is_script
             && let Some(text) = StoredScript::named_by(session.server(), spec, args)

@@ -223,7 +223,7 @@ fn run_admitted(
 ) -> Step {
     let start = reply.len();
     session.receive_command(Some(spec));
-    if let Some(found) = session.server().uses().detect(spec, args)
+    if let Some(found) = session.server().usage_detector().detect(spec, args)
         && !session.has_reported(found)
     {
         batch.unlock();
@@ -394,7 +394,7 @@ fn run_data_command(
     // there.
     spec.wait(args)?;
     if let Some(tracking) = session.tracking_mut() {
-        tracking.begins(spec, args);
+        tracking.begin_command(spec, args);
     }
     let order = match spec.route(args) {
         Route::Transfer(_) => return Ok(Step::Later(boxed!(transfer))),
@@ -430,10 +430,12 @@ fn execute_with_own_header(
     args: Args<'_>,
     reply: &mut Reply,
 ) -> Result<Option<Executed>, Failure> {
-    let has_manners = order.is_some() || session.server().notifier().publisher.classes().has(b'm');
-    let manners = if has_manners { session.manners() } else { ClientContext::default() };
+    let needs_client_context =
+        order.is_some() || session.server().notifier().publisher.classes().has(b'm');
+    let client_context =
+        if needs_client_context { session.client_context() } else { ClientContext::default() };
     if !matches!(spec.run, spec::Run::Script(_)) {
-        let header = CallHeader { client: manners, ..header(session, reply.protocol) };
+        let header = CallHeader { client: client_context, ..header(session, reply.protocol) };
         return batch.execute_with_header(session, &header, spec, order, args, reply);
     }
     let stored = StoredScript::named_by(session.server(), spec, args);
@@ -447,7 +449,7 @@ fn execute_with_own_header(
     );
     batch.execute_with_header(
         session,
-        &CallHeader { client: manners, ..header },
+        &CallHeader { client: client_context, ..header },
         spec,
         order,
         args,
@@ -761,7 +763,7 @@ pub(crate) fn finish_attempt(
             ControlFlow::Break(step) => return step,
         }
     };
-    session.writes_mut().replied(position);
+    session.writes_mut().record_reply(position);
     Step::Done
 }
 
@@ -778,7 +780,7 @@ fn finish_unusual_attempt(
     if let Some(tracking) = session.tracking_mut()
         && !matches!(attempted, Ok(Step::Call | Step::Long | Step::Later(_)))
     {
-        tracking.ends(written);
+        tracking.end_command(written);
     }
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
@@ -802,7 +804,7 @@ fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply
         Err(failure) => failure,
     };
     let error = failure.to_string();
-    session.meter().failed(session.server().statistics(), session.command(), &error);
+    session.meter().record_error(session.server().statistics(), session.command(), &error);
     reply.truncate(start);
     reply.error(&error);
 }
@@ -854,7 +856,7 @@ fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
 /// command must have passed its checks.
 #[inline]
 fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
-    if let Some(found) = session.server().uses().detect(spec, args) {
+    if let Some(found) = session.server().usage_detector().detect(spec, args) {
         session.report_use(found);
     }
     show_to_monitors(session, spec, args);

@@ -216,7 +216,7 @@ impl Pipeline {
 
     fn join(&mut self, session: &Session, spec: &'static Spec, command: ReceivedCommand<'_>) {
         debug_assert!(self.joined.len() < MAX_COMMANDS, "`offer` limits the pipeline");
-        let risky_use = session.server().uses().detect(spec, command.args);
+        let risky_use = session.server().usage_detector().detect(spec, command.args);
         self.joined.push(JoinedCommand { spec, size: command.bytes.len(), risky_use });
     }
 
@@ -320,7 +320,7 @@ impl Pipeline {
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
-        let header = CallHeader { execs, client: session.manners(), ..header };
+        let header = CallHeader { execs, client: session.client_context(), ..header };
         let mut call = Call::with_capacity(&header, shift + self.forwarded.bytes);
         call.push_raw(queued.unwrap_or_default());
         call.push_raw(&self.commands[..self.forwarded.bytes]);
@@ -329,9 +329,13 @@ impl Pipeline {
 
     /// Tracks the keys that the scripts of the session's transaction have read, and publishes their
     /// messages.
-    pub(crate) async fn apply_notes(&mut self, session: &mut Session, notes: &SideEffects) {
+    pub(crate) async fn apply_side_effects(
+        &mut self,
+        session: &mut Session,
+        side_effects: &SideEffects,
+    ) {
         if let Some(exec) = &mut self.exec {
-            exec.apply_notes(session, notes).await;
+            exec.apply_side_effects(session, side_effects).await;
         }
     }
 

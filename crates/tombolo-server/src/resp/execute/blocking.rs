@@ -65,7 +65,7 @@ pub(crate) struct BlockedCommand {
     claim: Option<ClaimTimer>,
     /// The name of the wait queue at each key, such as a consumer group. `None` if the command does
     /// not compete with others, like `XREAD`.
-    line: Option<Vec<u8>>,
+    queue_name: Option<Vec<u8>>,
     /// The command's ticket in the leader's wait queues, between two attempts.
     ticket_guard: Option<TicketGuard>,
     deadline: Option<Instant>,
@@ -76,7 +76,7 @@ impl BlockedCommand {
     /// Starts to watch the command's keys. The caller must then make an attempt, because an element
     /// that arrived earlier wakes nobody. Fails if the watches exceed the memory budget for
     /// clients.
-    pub(crate) fn join(
+    pub(crate) fn start(
         session: &mut Session,
         wait: Wait<'_>,
         args: Args<'_>,
@@ -104,7 +104,7 @@ impl BlockedCommand {
             may_succeed: wait.may_succeed,
             watch,
             claim,
-            line: wait.queue.map(<[u8]>::to_vec),
+            queue_name: wait.queue.map(<[u8]>::to_vec),
             ticket_guard: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client().expect_unblock(),
@@ -139,16 +139,20 @@ impl BlockedCommand {
             may_succeed,
             watch,
             claim,
-            line,
+            queue_name,
             ticket_guard,
             ..
         } = self;
         let kept = async {
-            let Some((ticket_guard, line)) = ticket_guard.as_ref().zip(line.as_ref()) else {
+            let Some((ticket_guard, queue_name)) = ticket_guard.as_ref().zip(queue_name.as_ref())
+            else {
                 return pending().await;
             };
             ticket_guard
-                .keep(|| keys.clone().map(|at| command.args().at(at).to_vec()).collect(), line)
+                .keep_renewing(
+                    || keys.clone().map(|at| command.args().at(at).to_vec()).collect(),
+                    queue_name,
+                )
                 .await
         };
         let is_idle = async {
@@ -250,18 +254,26 @@ impl TicketGuard {
         .await
     }
 
-    /// Renews the ticket in the wait queue `line` of each of the `keys`. Never returns.
-    async fn keep(&self, keys: impl Fn() -> Vec<Vec<u8>>, line: &[u8]) -> Infallible {
+    /// Renews the ticket in the wait queue `queue_name` of each of the `keys`. Never returns.
+    async fn keep_renewing(
+        &self,
+        keys: impl Fn() -> Vec<Vec<u8>>,
+        queue_name: &[u8],
+    ) -> Infallible {
         let table = ClientContext::number_of(self.table.name());
         loop {
             tokio::time::sleep(WaitQueueUpdate::RENEWAL_INTERVAL).await;
             if let Some(ticket) = self.ticket {
                 // Ignore the result. If there is no leader, the client keeps waiting, and at worst
                 // loses its position in the queue.
-                let errand =
-                    WaitQueueUpdate::Renew { table, ticket, keys: keys(), queue: line.to_vec() };
+                let update = WaitQueueUpdate::Renew {
+                    table,
+                    ticket,
+                    keys: keys(),
+                    queue: queue_name.to_vec(),
+                };
                 // Boxed, because the future is large, and most waits end before a renewal.
-                let _ = Box::pin(send_ticket_request(&self.table, &errand)).await;
+                let _ = Box::pin(send_ticket_request(&self.table, &update)).await;
             }
         }
     }
@@ -290,9 +302,9 @@ impl Drop for TicketGuard {
 /// is locked.
 async fn send_ticket_request(
     table: &RawTable,
-    errand: &WaitQueueUpdate,
+    update: &WaitQueueUpdate,
 ) -> Result<bool, WriteError> {
-    let argument = &errand.encode();
+    let argument = &update.encode();
     let call = Call { procedure: WaitQueueUpdate::PROCEDURE, argument, ..Call::default() };
     Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *WaitQueueUpdate::BUSY)
 }

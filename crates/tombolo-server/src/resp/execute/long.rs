@@ -32,7 +32,7 @@ use crate::strict_tables::may_split_deletes;
 
 /// The size of one chunk, if a flush is split into several transactions: the number of keys in a
 /// step of the scan, and the total bytes of keys in one `DEL`.
-const FLUSH_PORTION: (usize, usize) = (256, 256 << 10);
+const FLUSH_CHUNK: (usize, usize) = (256, 256 << 10);
 
 /// Executes the current command as a long run, and writes its reply.
 pub(crate) async fn execute_long(
@@ -51,8 +51,8 @@ pub(crate) async fn execute_long(
         reply.ok();
         return Ok(Executed::Replied);
     }
-    let home = session.selected();
-    let done = match attempt_long(session, home.number, args, reply).await {
+    let original_table = session.selected();
+    let done = match attempt_long(session, original_table.number, args, reply).await {
         // A script has called `SELECT` before it touched any key. Run it again in that database.
         Err(Failure::OtherDatabase(number)) => {
             // Check the permission first, because opening the database would create it.
@@ -60,11 +60,11 @@ pub(crate) async fn execute_long(
             let table = session.server().open_database(number).await?;
             session.note_opened(&table, number);
             session.select(SelectedTable { table, number: Some(number) });
-            attempt_long(session, home.number, args, reply).await
+            attempt_long(session, original_table.number, args, reply).await
         }
         done => return done,
     };
-    session.select(home);
+    session.select(original_table);
     done
 }
 
@@ -89,7 +89,7 @@ async fn attempt_long(
         &permissions,
         stored.iter().map(StoredScript::source),
     );
-    let mut call = Call::new(&CallHeader { selected, client: session.manners(), ..header });
+    let mut call = Call::new(&CallHeader { selected, client: session.client_context(), ..header });
     call.push(args);
     let mut script_keys = ScriptKeyWatches::default();
     script_keys.add(session, spec, args)?;
@@ -98,14 +98,14 @@ async fn attempt_long(
         let result = forward_call(session, &table, &call, RunLength::Long, &[]).await;
         let is_too_large = matches!(result, Err(WriteError::Refused(Refused::TooLarge)));
         if is_too_large && spec.is_chunkable() && may_split_deletes(&table) {
-            return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
+            return remove_in_chunks(session, args, reply).await.map(|()| Executed::Replied);
         }
         result.map_err(|error| session.server().failure_of(error))?
     } else {
         read(session, &table, call, RunLength::Long).await?
     };
-    let CallResponse { mut replies, side_effects: notes } = parse_call_result(session, &result)?;
-    script_keys.track(session, &notes);
+    let CallResponse { mut replies, side_effects } = parse_call_result(session, &result)?;
+    script_keys.track(session, &side_effects);
     let Some(CommandOutcome::Replied(replied)) = replies.next() else {
         return Ok(Executed::WouldBlock);
     };
@@ -114,20 +114,20 @@ async fn attempt_long(
 }
 
 /// Executes the removal of a range as several transactions, because one would need too much memory.
-async fn remove_in_portions(
+async fn remove_in_chunks(
     session: &mut Session,
     args: Args<'_>,
     reply: &mut Reply,
 ) -> CommandResult {
     let table = session.table().clone();
-    let mut portions = ChunkedRemoval::new(args);
+    let mut removal = ChunkedRemoval::new(args);
     let mut has_begun = false;
-    while let Some(argument) = portions.next_call() {
+    while let Some(argument) = removal.next_call() {
         let procedure = ChunkedRemoval::PROCEDURE;
         let call =
             tombolo_node::Call { procedure, argument, long: true, ..tombolo_node::Call::default() };
         let done = match call_leader(session, &table, call).await {
-            Ok(result) => portions.apply_response(&result, reply),
+            Ok(result) => removal.apply_response(&result, reply),
             Err(error) => Err(session.server().failure_of(error)),
         };
         // The usual errors invite the client to repeat the command, which could remove too much.
@@ -146,7 +146,7 @@ async fn remove_in_portions(
 /// Deletes all keys of `table` in one transaction. If the leader lacks the memory for that, deletes
 /// them in several transactions, unless the table is strict.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandResult {
-    session.server().notifier().flushes(table);
+    session.server().notifier().invalidate_for_flush(table);
     if let Some(tracking) = session.tracking_mut() {
         tracking.command.flushes = true;
     }
@@ -162,12 +162,12 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> CommandRes
         cursor = table.read_transaction(|at| {
             keys.clear();
             at.show_sets();
-            at.scan_stored(cursor, FLUSH_PORTION.0, |key| keys.push(key.to_vec()))
+            at.scan_stored(cursor, FLUSH_CHUNK.0, |key| keys.push(key.to_vec()))
         });
         while !keys.is_empty() {
             let mut args = vec![b"del".to_vec()];
             let mut bytes = 0;
-            while bytes < FLUSH_PORTION.1
+            while bytes < FLUSH_CHUNK.1
                 && let Some(key) = keys.pop()
             {
                 bytes += key.len();
@@ -221,10 +221,11 @@ impl ScriptKeyWatches {
 
     /// Tracks the keys that the scripts have read. A key that they did not declare may have changed
     /// unnoticed, so it is invalidated at once.
-    pub(crate) fn track(self, session: &mut Session, notes: &SideEffects) {
+    pub(crate) fn track(self, session: &mut Session, side_effects: &SideEffects) {
         let Some(tracking) = session.tracking_mut() else { return };
-        for key in notes.read_keys.iter().collect::<BTreeSet<_>>() {
-            tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
+        for key in side_effects.read_keys.iter().collect::<BTreeSet<_>>() {
+            tracking
+                .track_script_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
         }
     }
 }

@@ -14,7 +14,7 @@
 //! (`long`).
 //!
 //! Some effects of a command belong to the client's node, such as statistics, `ACL LOG` entries and
-//! the messages of a script. The executor returns them as `SideEffects`, and [`apply_notes`]
+//! the messages of a script. The executor returns them as `SideEffects`, and [`apply_side_effects`]
 //! applies them.
 //!
 //! Blocking commands (`blocking`), and `MOVE` and `COPY … DB` (`transfer`), repeat or combine these
@@ -189,8 +189,8 @@ impl MeteredTransactions<'_> {
                     session.record_local_write(receipt);
                 }
                 match executor.has_rare_state() {
-                    true => self.apply_notes(session, executor),
-                    false => session.meter_mut().looked_up(executor.side_effects()),
+                    true => self.apply_side_effects(session, executor),
+                    false => session.meter_mut().record_lookups(executor.side_effects()),
                 }
                 Ok(Some(executed))
             }
@@ -218,7 +218,7 @@ impl MeteredTransactions<'_> {
                 let runs_again =
                     failure.needs_long_run() || matches!(*failure, Failure::WaitersAhead);
                 if !runs_again {
-                    self.apply_notes(session, executor);
+                    self.apply_side_effects(session, executor);
                 }
                 *failure
             }
@@ -226,11 +226,11 @@ impl MeteredTransactions<'_> {
     }
 
     #[inline(never)]
-    fn apply_notes(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
+    fn apply_side_effects(&mut self, session: &mut Session, executor: &mut Executor<'_>) {
         if needs_other_locks(session, executor.side_effects()) {
             self.batch.unlock();
         }
-        apply_notes(session, executor.side_effects());
+        apply_side_effects(session, executor.side_effects());
     }
 
     #[inline]
@@ -256,10 +256,10 @@ pub(crate) fn with_batch<R>(
     let text_of = &|reference: &[u8]| text_of(server.node(), reference);
     let host = ExecutorHost {
         text_of,
-        wait_queues: Some(server.waiters()),
+        wait_queues: Some(server.wait_queues()),
         ..ExecutorHost::new(server.commands())
     };
-    let header = CallHeader { client: session.manners(), ..header(session, protocol) };
+    let header = CallHeader { client: session.client_context(), ..header(session, protocol) };
     let mut batch = LocalBatch {
         host: &host,
         executor: Executor::new(&host, &header),
@@ -354,7 +354,7 @@ pub(crate) fn script_header<'a>(
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
-    waiters: &WaitQueues,
+    wait_queues: &WaitQueues,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -370,7 +370,7 @@ pub(crate) fn procedure(
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
     serve(
         transaction,
-        &ExecutorHost { commands, is_killed, text_of, wait_queues: Some(waiters) },
+        &ExecutorHost { commands, is_killed, text_of, wait_queues: Some(wait_queues) },
         call,
     )
 }
@@ -406,7 +406,7 @@ async fn call_leader(
         Err(WriteError::Timeout(lacking)) => lacking.receipt,
         Err(_) => None,
     };
-    session.writes_mut().settled(table, receipt);
+    session.writes_mut().record_settled_write(table, receipt);
     let (_, result) = result?;
     if receipt.is_some() {
         session.borrow_for_reply(result.len());
@@ -496,65 +496,69 @@ pub(crate) fn parse_call_result<'a>(
     // Charge the result twice, because its replies are about to be copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
     let mut result = CallResponse::parse(bytes)?;
-    apply_notes(session, &mut result.side_effects);
+    apply_side_effects(session, &mut result.side_effects);
     Ok(result)
 }
 
 /// Applies the effects that executed commands have left to the client's node: statistics, refusals
 /// for `ACL LOG`, lines for `MONITOR`, and messages to publish.
 #[inline]
-fn apply_notes(session: &mut Session, notes: &mut SideEffects) {
-    session.record_lookups_and_rank(notes);
-    if notes.has_more() {
-        apply_rare_notes(session, notes);
+fn apply_side_effects(session: &mut Session, side_effects: &mut SideEffects) {
+    session.record_lookups_and_rank(side_effects);
+    if side_effects.has_more() {
+        apply_rare_side_effects(session, side_effects);
     }
 }
 
-/// Returns true if [`apply_notes`] may take a lock, so that the caller must release the table's
-/// lock first. It takes locks to log an ACL refusal, to show the commands of a script to `MONITOR`,
-/// and to report a risky use as a job queue.
-fn needs_other_locks(session: &Session, notes: &SideEffects) -> bool {
+/// Returns true if [`apply_side_effects`] may take a lock, so that the caller must release the
+/// table's lock first. It takes locks to log an ACL refusal, to show the commands of a script to
+/// `MONITOR`, and to report a risky use as a job queue.
+fn needs_other_locks(session: &Session, side_effects: &SideEffects) -> bool {
     let commands = session.server().commands();
-    let uses = session.server().uses();
-    let is_news = |name: &str| {
+    let uses = session.server().usage_detector();
+    let is_unreported_use = |name: &str| {
         let found = commands.named(name.as_bytes()).and_then(|spec| uses.detect_in_script(spec));
         found.is_some_and(|found| !session.has_reported(found))
     };
-    !notes.denials.is_empty()
-        || !notes.monitored.is_empty()
-        || !notes.messages.is_empty()
-        || notes.command_counts.iter().any(|(name, _)| is_news(name))
+    !side_effects.denials.is_empty()
+        || !side_effects.monitored.is_empty()
+        || !side_effects.messages.is_empty()
+        || side_effects.command_counts.iter().any(|(name, _)| is_unreported_use(name))
 }
 
 #[inline(never)]
-fn apply_rare_notes(session: &mut Session, notes: &mut SideEffects) {
+fn apply_rare_side_effects(session: &mut Session, side_effects: &mut SideEffects) {
     let server = session.server();
-    for refusal in &notes.denials {
-        session.was_refused(refusal);
+    for refusal in &side_effects.denials {
+        session.log_denial(refusal);
     }
-    for called in &notes.monitored {
+    for called in &side_effects.monitored {
         let args = RedactedArgs::of(called.args.iter().map(Vec::as_slice), None);
         server.clients().monitors().show(called.database, &"lua", &args);
     }
     let mut found = None;
-    for (name, calls) in &notes.command_counts {
+    for (name, calls) in &side_effects.command_counts {
         // A leader of a newer release may name commands that this node does not know.
         if let Some(spec) = server.commands().named(name.as_bytes()) {
-            server.statistics().ran_in_script(spec.number, *calls);
-            found = found.or(server.uses().detect_in_script(spec));
+            server.statistics().record_script_calls(spec.number, *calls);
+            found = found.or(server.usage_detector().detect_in_script(spec));
         }
     }
     if let Some(found) = found {
         session.report_use(found);
     }
-    session.queue_script_messages(notes);
+    session.queue_script_messages(side_effects);
 }
 
 /// Copies the encoded reply of a command in a call to the client, and counts it if it is an error.
 pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
     if let Some(error) = replied.strip_prefix(b"-") {
         let statistics = session.server().statistics();
-        session.meter().failed(statistics, Some(spec), String::from_utf8_lossy(error).trim_end());
+        session.meter().record_error(
+            statistics,
+            Some(spec),
+            String::from_utf8_lossy(error).trim_end(),
+        );
     }
     reply.raw(replied);
 }
@@ -586,7 +590,7 @@ pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
     args: &[&[u8]],
-    announces: NotificationMode,
+    notifications: NotificationMode,
     unless_changed: &[&KeyWatch],
 ) -> Result<CommandResult, WriteError> {
     // Charge for three copies of the arguments: those of the caller, of the command and of the
@@ -594,8 +598,10 @@ pub(crate) async fn execute_at_leader(
     session
         .charge_memory(3 * args.iter().map(|arg| arg.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
-    let mut call =
-        Call::new(&CallHeader { client: session.announcing(announces), ..CallHeader::default() });
+    let mut call = Call::new(&CallHeader {
+        client: session.notifying_context(notifications),
+        ..CallHeader::default()
+    });
     call.push(args.iter().copied().collect::<Command>().args());
     let result = forward_call(session, table, &call, RunLength::Long, unless_changed).await?;
     Ok(CallResponse::parse(&result).and_then(|mut result| match result.replies.next() {

@@ -112,7 +112,7 @@ impl TrackingClients {
     }
 
     /// Invalidates the entire cache of every tracking client.
-    fn flushed(&self) {
+    fn invalidate_all(&self) {
         if self.any() {
             self.registry
                 .clients()
@@ -158,7 +158,13 @@ pub(crate) struct TrackedKeys(Mutex<TrackingTable>);
 
 impl TrackedKeys {
     /// Records that a client is about to read a key, so that the key's next change invalidates it.
-    pub(crate) fn note(&self, caches: &TrackingClients, client: u64, table: &RawTable, key: &[u8]) {
+    pub(crate) fn track_read(
+        &self,
+        caches: &TrackingClients,
+        client: u64,
+        table: &RawTable,
+        key: &[u8],
+    ) {
         // Take the version before the client reads. A write in between then causes an extra
         // invalidation, never a missed one.
         let seen = table.last_write(key);
@@ -312,7 +318,7 @@ impl TrackedKeys {
         *tracked =
             TrackingTable { deferred: take(&mut tracked.deferred), ..TrackingTable::default() };
         drop(tracked);
-        caches.flushed();
+        caches.invalidate_all();
     }
 }
 
@@ -372,10 +378,10 @@ mod tests {
         let readers = TrackedKeys::default();
         let [early_client, late_client] = [1, 2];
         table.insert(b"tea", b"old", None).unwrap();
-        readers.note(&caches, early_client, &table, b"tea");
+        readers.track_read(&caches, early_client, &table, b"tea");
         table.insert(b"tea", b"new", None).unwrap();
-        readers.note(&caches, early_client, &table, b"tea");
-        readers.note(&caches, late_client, &table, b"tea");
+        readers.track_read(&caches, early_client, &table, b"tea");
+        readers.track_read(&caches, late_client, &table, b"tea");
         readers.invalidate(
             &caches,
             &table,

@@ -301,8 +301,8 @@ pub(super) struct KeyEndTracker {
     refilled: HashSet<Arc<[u8]>>,
     /// Keys that were reported as expired, and that the current transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
-    /// See [`KeyEndTracker::mark_next`].
-    is_marked: bool,
+    /// See [`KeyEndTracker::mark_next_as_expiry`].
+    next_is_expiry: bool,
 }
 
 impl KeyEndTracker {
@@ -337,7 +337,7 @@ impl KeyEndTracker {
                 self.shrunk = Some(Arc::clone(key));
             }
         } else {
-            self.written(key);
+            self.mark_written(key);
             if is_removal_record(subject, event) {
                 self.shrunk = Some(Arc::clone(key));
             }
@@ -375,7 +375,7 @@ impl KeyEndTracker {
             return &[];
         }
         self.refilled.remove(key);
-        let was_reported = self.written(key);
+        let was_reported = self.mark_written(key);
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
             self.expired.insert(Arc::clone(key));
@@ -388,13 +388,13 @@ impl KeyEndTracker {
     }
 
     /// Notes that a command has written `key`. Returns true if it was reported as expired.
-    fn written(&mut self, key: &[u8]) -> bool {
+    fn mark_written(&mut self, key: &[u8]) -> bool {
         self.freed.remove(key) | self.expired.remove(key)
     }
 
     /// Notes that a transaction with announcements has written `key`.
-    pub(super) fn written_in_transaction(&mut self, key: &Arc<[u8]>) {
-        if self.written(key) {
+    pub(super) fn mark_written_in_transaction(&mut self, key: &Arc<[u8]>) {
+        if self.mark_written(key) {
             self.rewritten.insert(Arc::clone(key));
         }
     }
@@ -402,32 +402,36 @@ impl KeyEndTracker {
     /// Records that the next change in the feed is not a write of the current transaction, but the
     /// expiry of an old record which the transaction then replaces. Announcements do not cover that
     /// expiry, so it needs a notification of its own.
-    pub(super) fn mark_next(&mut self) {
-        self.is_marked = true;
+    pub(super) fn mark_next_as_expiry(&mut self) {
+        self.next_is_expiry = true;
     }
 
-    /// Returns true if `event` is the expiry that [`KeyEndTracker::mark_next`] has marked, and
-    /// `key` was not reported as expired yet.
-    pub(super) fn is_overtaken(
+    /// Returns true if `event` is the expiry that [`KeyEndTracker::mark_next_as_expiry`] has
+    /// marked, and `key` was not reported as expired yet.
+    pub(super) fn is_unreported_marked_expiry(
         &mut self,
         table: &RawTable,
         key: &[u8],
         event: &WatchEvent,
     ) -> bool {
-        let is_marked = std::mem::take(&mut self.is_marked);
+        let next_is_expiry = std::mem::take(&mut self.next_is_expiry);
         let WatchEvent::Delete { expires: Some(at), .. } = event else { return false };
-        is_marked && has_passed(table, *at) && !self.rewritten.contains(key)
+        next_is_expiry && has_passed(table, *at) && !self.rewritten.contains(key)
     }
 
     /// Notes that all changes of a transaction with announcements were read.
     pub(super) fn end_transaction(&mut self) {
         self.rewritten = HashSet::new();
-        self.is_marked = false;
+        self.next_is_expiry = false;
     }
 
     /// Returns the key whose last element the latest changes have deleted, if any. `next` is the
     /// key of the following change: while that is the same collection, the decision is postponed.
-    pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
+    pub(super) fn take_emptied(
+        &mut self,
+        table: &RawTable,
+        next: Option<&[u8]>,
+    ) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
         let exists = table.read_transaction(|at| {
             at.show_sets();
@@ -437,12 +441,12 @@ impl KeyEndTracker {
             self.refilled.insert(key);
             return None;
         }
-        self.deleted(table, &key);
+        self.mark_deleted(table, &key);
         Some(key)
     }
 
     /// Records that `key` is reported as deleted, because it has lost its last element.
-    pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
+    pub(super) fn mark_deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
         self.refilled.remove(key);
         // The key's own TTL may pass later, which must not give a second event.
         if table.read_transaction(|at| at.has_ttl_record(key)) {
@@ -458,7 +462,7 @@ impl KeyEndTracker {
     }
 
     /// Notes that all changes so far were read.
-    pub(super) fn caught_up(&mut self) {
+    pub(super) fn mark_caught_up(&mut self) {
         self.refilled = HashSet::new();
         self.freed = HashSet::new();
     }

@@ -86,7 +86,7 @@ impl Notifier {
     }
 
     /// Returns the number of keys that clients have cached, and the number of cached copies.
-    pub(crate) fn cached(&self) -> [usize; 2] {
+    pub(crate) fn cached_counts(&self) -> [usize; 2] {
         let counts = self.followed().into_iter().map(|followed| followed.readers.count());
         counts.fold([0, 0], |[keys, copies], [more, of_them]| [keys + more, copies + of_them])
     }
@@ -103,7 +103,7 @@ impl Notifier {
     }
 
     /// Invalidates the caches of all tracking clients, because a table is being flushed.
-    pub(crate) fn flushes(&self, table: &RawTable) {
+    pub(crate) fn invalidate_for_flush(&self, table: &RawTable) {
         if let Some(followed) = self.find(table.name()) {
             followed.readers.forget_all(&self.caches);
         }
@@ -159,7 +159,7 @@ impl Notifier {
                 readers: TrackedKeys::default(),
                 reading: Mutex::new(FeedPosition {
                     watch,
-                    endings: KeyEndTracker::default(),
+                    key_ends: KeyEndTracker::default(),
                     announced: None,
                     skips,
                     task,
@@ -207,7 +207,7 @@ impl Notifier {
 
     /// Starts to follow a database that may be new, so that its first writes get their own
     /// notifications.
-    pub(crate) fn opened(self: &Arc<Notifier>, table: &RawTable) {
+    pub(crate) fn follow_opened(self: &Arc<Notifier>, table: &RawTable) {
         if self.publisher.classes().any() && self.find(table.name()).is_none() {
             self.refresh();
         }
@@ -290,7 +290,7 @@ impl FollowedTable {
     /// Reports up to [`MAX_BATCH_CHANGES`] pending changes, and makes sure that the table's task is
     /// woken for further ones. Returns `Ready` if the table was dropped.
     fn report_changes(&self, notifier: &Notifier) -> Poll<()> {
-        let FeedPosition { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
+        let FeedPosition { watch, key_ends, announced, skips, task } = &mut *lock(&self.reading);
         let version = self.table.feed_version();
         let latest = self.table.skips();
         if std::mem::replace(skips, latest) != latest {
@@ -314,22 +314,24 @@ impl FollowedTable {
                 WatchEvent::Insert { key, value, .. } | WatchEvent::Update { key, value, .. }
                     if self.is_announcement(key) =>
                 {
-                    self.publish_emptied(notifier, endings, None);
+                    self.publish_emptied(notifier, key_ends, None);
                     announced.get_or_insert_default().extend_from_slice(value);
                 }
-                WatchEvent::Shown { key, .. } if self.is_announcement(key) => endings.mark_next(),
+                WatchEvent::Shown { key, .. } if self.is_announcement(key) => {
+                    key_ends.mark_next_as_expiry()
+                }
                 WatchEvent::Hidden { key, value } if self.is_announcement(key) => {
-                    self.publish_expired_fields(notifier, endings, value, &mut batch);
+                    self.publish_expired_fields(notifier, key_ends, value, &mut batch);
                 }
                 WatchEvent::Delete { key, .. } if self.is_announcement(key) => {
-                    endings.end_transaction();
+                    key_ends.end_transaction();
                     let all = announced.take().unwrap_or_default();
-                    self.publish_announced(notifier, endings, &all);
+                    self.publish_announced(notifier, key_ends, &all);
                     // As in Redis, a command invalidates its key even if it has changed nothing.
                     Announcement::all_in(&all).for_each(|it| batch.note(it.key.into(), false));
                     batch.latest = None;
                 }
-                _ => self.on_event(notifier, &event, endings, announced.is_some(), &mut batch),
+                _ => self.on_event(notifier, &event, key_ends, announced.is_some(), &mut batch),
             }
             read += 1;
         }
@@ -337,8 +339,8 @@ impl FollowedTable {
         if read == MAX_BATCH_CHANGES {
             task.wake_by_ref();
         } else {
-            endings.caught_up();
-            self.publish_emptied(notifier, endings, None);
+            key_ends.mark_caught_up();
+            self.publish_emptied(notifier, key_ends, None);
         }
         if !batch.written.is_empty() {
             self.readers.invalidate(&notifier.caches, &self.table, batch.written);
@@ -356,12 +358,12 @@ impl FollowedTable {
     fn publish_announced(
         &self,
         notifier: &Notifier,
-        endings: &mut KeyEndTracker,
+        key_ends: &mut KeyEndTracker,
         announced: &[u8],
     ) {
         let database = self.database.load(Ordering::Relaxed);
         for it in Announcement::all_in(announced).filter(|_| database != UNNUMBERED) {
-            if endings.was_emptied(&it) {
+            if key_ends.was_emptied(&it) {
                 notifier.publisher.publish(&notifier.node, database, keyspace::DELETED, it.key);
             }
             notifier.publisher.publish(&notifier.node, database, &[(it.class, it.name)], it.key);
@@ -373,18 +375,18 @@ impl FollowedTable {
     fn publish_expired_fields(
         &self,
         notifier: &Notifier,
-        endings: &mut KeyEndTracker,
+        key_ends: &mut KeyEndTracker,
         announced: &[u8],
         batch: &mut ChangeBatch,
     ) {
         let Some(last) = Announcement::all_in(announced).last() else { return };
         let key = Arc::from(last.key);
-        self.publish_emptied(notifier, endings, Some(&key));
-        self.publish_announced(notifier, endings, announced);
-        // `endings` is updated only while the table has a database number, and so has
+        self.publish_emptied(notifier, key_ends, Some(&key));
+        self.publish_announced(notifier, key_ends, announced);
+        // `key_ends` is updated only while the table has a database number, and so has
         // notifications. Without a number, a key that is added here would never be removed.
         if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
-            endings.deleted(&self.table, &key);
+            key_ends.mark_deleted(&self.table, &key);
         }
         batch.note(key, true);
         batch.latest = None;
@@ -396,7 +398,7 @@ impl FollowedTable {
         &self,
         notifier: &Notifier,
         event: &WatchEvent,
-        endings: &mut KeyEndTracker,
+        key_ends: &mut KeyEndTracker,
         is_announced: bool,
         batch: &mut ChangeBatch,
     ) {
@@ -408,7 +410,7 @@ impl FollowedTable {
             | WatchEvent::Shown { key, .. }
             | WatchEvent::Conflict { key, .. } => key,
             WatchEvent::Reset => {
-                *endings = KeyEndTracker::default();
+                *key_ends = KeyEndTracker::default();
                 self.report_gap(notifier);
                 return self.readers.forget_all(&notifier.caches);
             }
@@ -434,11 +436,12 @@ impl FollowedTable {
         let is_element = is_element || self.table.kind() == tombolo_node::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
         let is_announced = is_announced && !matches!(event, WatchEvent::Shown { .. });
-        let is_news = !is_announced || endings.is_overtaken(&self.table, &key, event);
+        let needs_notification =
+            !is_announced || key_ends.is_unreported_marked_expiry(&self.table, &key, event);
         // Channel names contain the database number, so a table without one has no notifications.
-        if is_news && database != UNNUMBERED {
-            self.publish_emptied(notifier, endings, Some(&key));
-            let names = endings.names(&self.table, &key, subject, event);
+        if needs_notification && database != UNNUMBERED {
+            self.publish_emptied(notifier, key_ends, Some(&key));
+            let names = key_ends.names(&self.table, &key, subject, event);
             // As in Redis, one command causes one event, even if it changes several records.
             let has_records = is_element || self.table.read_transaction(|at| at.has_parts(&key));
             let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
@@ -448,7 +451,7 @@ impl FollowedTable {
             }
         }
         if is_announced {
-            endings.written_in_transaction(&key);
+            key_ends.mark_written_in_transaction(&key);
         }
         batch.note(key, is_element);
     }
@@ -464,10 +467,10 @@ impl FollowedTable {
     fn publish_emptied(
         &self,
         notifier: &Notifier,
-        endings: &mut KeyEndTracker,
+        key_ends: &mut KeyEndTracker,
         next: Option<&[u8]>,
     ) {
-        if let Some(key) = endings.emptied(&self.table, next) {
+        if let Some(key) = key_ends.take_emptied(&self.table, next) {
             let database = self.database.load(Ordering::Relaxed);
             notifier.publisher.publish(&notifier.node, database, keyspace::DELETED, &key);
         }
@@ -477,7 +480,7 @@ impl FollowedTable {
 /// The position in the change feed of a table, with the state for naming events.
 struct FeedPosition {
     watch: Watch,
-    endings: KeyEndTracker,
+    key_ends: KeyEndTracker,
     /// The announcements of the transaction whose changes are being read, if it has made any.
     announced: Option<Vec<u8>>,
     /// The table's count of [skipped writes](RawTable::skips) at the last check.

@@ -79,7 +79,7 @@ impl CommandMeter {
 
     /// Charges the transfer of `bytes` to the turn, at about a nanosecond per byte.
     #[inline]
-    pub(crate) fn moved(&mut self, bytes: usize) {
+    pub(crate) fn record_transfer(&mut self, bytes: usize) {
         self.busy += bytes as u64;
     }
 
@@ -108,7 +108,7 @@ impl CommandMeter {
 
     /// Records that a command was received, but has not passed its checks yet.
     #[inline]
-    pub(crate) fn received(&mut self) {
+    pub(crate) fn record_received(&mut self) {
         self.started = false;
         self.is_metered = false;
         self.commands += 1;
@@ -117,7 +117,7 @@ impl CommandMeter {
 
     /// Records that the current command has passed its checks.
     #[inline]
-    pub(crate) fn starts(&mut self, statistics: &Statistics, spec: &Spec) {
+    pub(crate) fn record_start(&mut self, statistics: &Statistics, spec: &Spec) {
         self.started = true;
         // Earlier short commands share one measurement. End it, so that it excludes this command's
         // time.
@@ -129,7 +129,7 @@ impl CommandMeter {
     /// Records the end of a command. `is_last` is true if no further command has arrived. Returns
     /// the command's run time if it is long enough for the slow log or the latency monitor.
     #[inline]
-    pub(crate) fn ended(
+    pub(crate) fn record_end(
         &mut self,
         statistics: &Statistics,
         spec: &Spec,
@@ -171,14 +171,14 @@ impl CommandMeter {
 
     /// Counts the keys that a command has looked up.
     #[inline]
-    pub(crate) fn looked_up(&mut self, notes: &SideEffects) {
-        self.hits += notes.hits;
-        self.misses += notes.misses;
+    pub(crate) fn record_lookups(&mut self, side_effects: &SideEffects) {
+        self.hits += side_effects.hits;
+        self.misses += side_effects.misses;
     }
 
     /// Counts an error reply. `spec` is `None` for an unknown command.
-    pub(crate) fn failed(&self, statistics: &Statistics, spec: Option<&Spec>, error: &str) {
-        statistics.replied(error);
+    pub(crate) fn record_error(&self, statistics: &Statistics, spec: Option<&Spec>, error: &str) {
+        statistics.record_error(error);
         if let Some(stats) = spec.map(|spec| statistics.of(spec.number)) {
             let counter = if self.started { &stats.failed } else { &stats.rejected };
             counter.fetch_add(1, Relaxed);
@@ -195,7 +195,7 @@ impl CommandMeter {
         let all: u64 = self.runs.iter().map(|(_, calls)| calls).sum();
         for (number, calls) in self.runs.drain(..) {
             let share = (time.as_nanos() as u64).saturating_mul(calls) / all;
-            statistics.ran(number, calls, Duration::from_nanos(share));
+            statistics.record_calls(number, calls, Duration::from_nanos(share));
         }
         time
     }

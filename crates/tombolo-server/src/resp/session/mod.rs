@@ -344,14 +344,14 @@ impl Session {
     pub(crate) fn receive_command(&mut self, spec: Option<&'static Spec>) {
         debug_assert!(self.current.ticket.is_none(), "a ticket ends with its command");
         self.current.spec = spec;
-        self.meter.received();
+        self.meter.record_received();
         self.reply_mode.begin();
     }
 
     /// Records that the current command has passed its checks, and starts to run.
     #[inline]
     pub(crate) fn start_command(&mut self, spec: &Spec) {
-        self.meter.starts(self.server.statistics(), spec);
+        self.meter.record_start(self.server.statistics(), spec);
     }
 
     /// Records that the current command has ended. Returns its run time if that is long enough
@@ -359,7 +359,7 @@ impl Session {
     /// arrived.
     #[inline]
     pub(crate) fn end_command(&mut self, spec: &Spec, is_last: bool) -> Option<Duration> {
-        self.meter.ended(self.server.statistics(), spec, is_last)
+        self.meter.record_end(self.server.statistics(), spec, is_last)
     }
 
     /// Returns the current command, or else the previous one. `None` if that command is unknown.
@@ -382,22 +382,29 @@ impl Session {
     /// Returns the client context that the executor needs for the current command: the user, the
     /// command's ticket in the wait queues, and the keyspace events that are wanted.
     #[inline]
-    pub(crate) fn manners(&self) -> ClientContext {
+    pub(crate) fn client_context(&self) -> ClientContext {
         let CurrentCommand { ticket, yields, .. } = self.current;
         let table = self.selection.table_number;
         let Login { number: user, is_unrestricted, .. } = self.login;
-        let announcing = self.announcing(NotificationMode::Commands);
-        ClientContext { yield_policy: yields, table, user, is_unrestricted, ticket, ..announcing }
+        let notifying_context = self.notifying_context(NotificationMode::Commands);
+        ClientContext {
+            yield_policy: yields,
+            table,
+            user,
+            is_unrestricted,
+            ticket,
+            ..notifying_context
+        }
     }
 
     /// Returns a client context that enables keyspace notifications in this mode, if they are on.
     /// The context has no user and no ticket.
     #[inline]
-    pub(crate) fn announcing(&self, announces: NotificationMode) -> ClientContext {
+    pub(crate) fn notifying_context(&self, notifications: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();
         match classes.any() {
             true => ClientContext {
-                notifications: announces,
+                notifications,
                 unwanted: classes.unwanted(),
                 ..ClientContext::default()
             },
@@ -428,9 +435,9 @@ impl Session {
     /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
     /// leader has given the command's ticket.
     #[inline]
-    pub(crate) fn record_lookups_and_rank(&mut self, notes: &SideEffects) {
-        self.meter.looked_up(notes);
-        if let Some(rank) = notes.rank
+    pub(crate) fn record_lookups_and_rank(&mut self, side_effects: &SideEffects) {
+        self.meter.record_lookups(side_effects);
+        if let Some(rank) = side_effects.rank
             && let Some(ticket) = &mut self.current.ticket
         {
             ticket.rank = Some(rank);
@@ -516,13 +523,13 @@ impl Session {
     /// second.
     #[inline]
     pub(crate) fn has_reported(&self, risky_use: RiskyUse) -> bool {
-        self.selection.reported[risky_use as usize] == self.server.uses().second()
+        self.selection.reported[risky_use as usize] == self.server.usage_detector().second()
     }
 
     /// Reports that the selected table is used for locks or job queues, at most once a second. A
     /// strict table is safe for those, so nothing is reported for it.
     pub(crate) fn report_use(&mut self, risky_use: RiskyUse) {
-        let uses = self.server.uses();
+        let uses = self.server.usage_detector();
         let second = uses.second();
         let before = std::mem::replace(&mut self.selection.reported[risky_use as usize], second);
         if before != second && !self.selection.table.is_strict() {
@@ -690,7 +697,7 @@ impl Session {
         };
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
-        self.server.clients().registry().authenticated(self.client.id);
+        self.server.clients().registry().mark_authenticated(self.client.id);
         Ok(())
     }
 
@@ -851,7 +858,7 @@ impl Session {
     }
 
     /// Adds to `ACL LOG` a command that the executor has refused inside a script or a transaction.
-    pub(crate) fn was_refused(&self, AclDenial { reason, object, is_of_script }: &AclDenial) {
+    pub(crate) fn log_denial(&self, AclDenial { reason, object, is_of_script }: &AclDenial) {
         let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
         let reasons = ["key", "channel", "database"];
         let known = reasons.into_iter().find(|known| known == reason);
@@ -925,12 +932,12 @@ impl Session {
     /// Records a local write to the selected table. Its reply waits for acknowledgements.
     #[inline]
     pub(crate) fn record_local_write(&mut self, receipt: Receipt) {
-        self.writes.wrote_to_selected(&self.selection.table, receipt);
+        self.writes.record_write_to_selected(&self.selection.table, receipt);
     }
 
     /// Queues the messages that the current script has published, until its write is acknowledged.
-    pub(crate) fn queue_script_messages(&mut self, notes: &mut SideEffects) {
-        self.outbox.extend(notes.messages.drain(..), self.writes.index_of_current());
+    pub(crate) fn queue_script_messages(&mut self, side_effects: &mut SideEffects) {
+        self.outbox.extend(side_effects.messages.drain(..), self.writes.index_of_current());
     }
 
     /// Waits until the pending writes are acknowledged. For each write that times out, replaces
@@ -938,7 +945,7 @@ impl Session {
     pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
         let withheld_from = self.subscriptions.withheld_from();
         let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
-        self.outbox.drop_of(&failed);
+        self.outbox.discard_of_writes(&failed);
         debug_assert_eq!(self.writes.pending(), 0, "no reply waits any more");
     }
 
@@ -1190,8 +1197,8 @@ impl Session {
     pub(crate) fn role(&self) -> &'static str {
         let is_primary =
             || self.server.failover().master_choice().only_primary() == self.server.node().name();
-        let wants_one = self.client.details().name.contains(ONE_PRIMARY);
-        if wants_one && !is_primary() { "slave" } else { "master" }
+        let wants_one_primary = self.client.details().name.contains(ONE_PRIMARY);
+        if wants_one_primary && !is_primary() { "slave" } else { "master" }
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) const KEY_WATCH_OVERHEAD: usize = 2_048;
 pub(crate) struct MultiQueue {
     /// The table that was selected before `MULTI`. `EXEC` and `DISCARD` return to it, and a
     /// successful `EXEC` then replays the queued `SELECT`s.
-    pub(crate) home: SelectedTable,
+    pub(crate) original_table: SelectedTable,
     /// The table of the first part. `None` until a data command is queued.
     pub(crate) target: Option<SelectedTable>,
     /// The encoded data commands of the first part.
@@ -61,9 +61,9 @@ pub(crate) struct MultiQueue {
 }
 
 impl MultiQueue {
-    pub(crate) fn new(home: SelectedTable) -> MultiQueue {
+    pub(crate) fn new(original_table: SelectedTable) -> MultiQueue {
         MultiQueue {
-            home,
+            original_table,
             target: None,
             data_commands: Commands::default(),
             order: Vec::new(),

@@ -293,7 +293,7 @@ impl Subscriptions {
 
     /// Resolves with an error when the client has missed a message, for example because its queue
     /// overflowed.
-    pub(crate) async fn cut_off(&self) -> io::Error {
+    pub(crate) async fn missed_message(&self) -> io::Error {
         match &self.subscriber {
             Some(subscriber) => subscriber.cut_off().await,
             // Without a subscriber, never resolve. The caller selects on another future too.

@@ -1,15 +1,15 @@
 //! The state of a connection with `CLIENT TRACKING`, whose client caches what it reads.
 //!
-//! The dispatch calls [`Tracking::begins`] before a data command and [`Tracking::ends`] after it.
-//! `begins` registers the keys that the command will read, so that their next change sends the
-//! client an invalidation (see `notify::caches`).
+//! The dispatch calls [`Tracking::begin_command`] before a data command and
+//! [`Tracking::end_command`] after it. `begin_command` registers the keys that the command will
+//! read, so that their next change sends the client an invalidation (see `notify::caches`).
 //!
 //! Invariant: a key is registered before it is read. A concurrent write can then cause a needless
 //! invalidation, but never a missed one.
 //!
 //! With `NOLOOP`, a client wants no invalidations for its own writes. The table's change feed does
 //! not say which client made a change. So the invalidations of the keys that a command may write
-//! are deferred while it runs, and `ends` compares each key's last write with the command's
+//! are deferred while it runs, and `end_command` compares each key's last write with the command's
 //! receipt.
 
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) struct Tracking {
 
 impl Drop for Tracking {
     fn drop(&mut self) {
-        self.ends(None);
+        self.end_command(None);
         self.notifier.caches.leave(self.client);
     }
 }
@@ -88,7 +88,7 @@ impl Tracking {
 
     /// Follows the table that the connection has selected.
     pub(super) fn follow(&mut self, table: &RawTable) {
-        self.ends(None);
+        self.end_command(None);
         self.followed = self.notifier.follow(table);
     }
 
@@ -105,7 +105,8 @@ impl Tracking {
     }
 
     /// Returns true for a write that neither adds to the client's cache nor invalidates a part of
-    /// it. Such a command needs no [`Tracking::begins`]. The caller may hold the table's lock.
+    /// it. Such a command needs no [`Tracking::begin_command`]. The caller may hold the table's
+    /// lock.
     pub(crate) fn is_unaffected_by(&self, spec: &Spec, args: Args<'_>) -> bool {
         if !spec.has(WRITE) || spec.has(READ | FLUSHES) {
             return false;
@@ -119,40 +120,41 @@ impl Tracking {
     }
 
     /// Registers keys that are about to be read, unless the client will not cache them.
-    fn reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
+    fn track_reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
         // A client in broadcast mode caches its reads too, although they need no tracking.
         self.command.is_cached |= self.options.broadcast || self.caches();
         if self.caches() {
             let FollowedTable { table, readers, .. } = &*self.followed;
-            keys.for_each(|key| readers.note(&self.notifier.caches, self.client, table, key));
+            keys.for_each(|key| readers.track_read(&self.notifier.caches, self.client, table, key));
         }
     }
 
     /// Records the keys of a data command that is about to run, alone or in a transaction.
-    pub(crate) fn uses(&mut self, spec: &Spec, args: Args<'_>) {
+    pub(crate) fn record_keys(&mut self, spec: &Spec, args: Args<'_>) {
         self.command.keys.extend(spec.keys_of(args).map(Box::from));
         self.command.flushes |= spec.has(FLUSHES);
-        // The keys that a script reads are known only when it ends; see `Tracking::has_read`.
+        // The keys that a script reads are known only when it ends; see
+        // `Tracking::track_script_read`.
         if spec.has(READ) && !matches!(spec.run, spec::Run::Script(_)) {
-            self.reads(spec.keys_of(args));
+            self.track_reads(spec.keys_of(args));
         }
     }
 
     /// Registers a key that a script has already read. `has_changed` is called after that, so that
     /// no change is missed. If it returns true, the client gets an invalidation at once.
-    pub(crate) fn has_read(&mut self, key: &[u8], has_changed: impl FnOnce() -> bool) {
+    pub(crate) fn track_script_read(&mut self, key: &[u8], has_changed: impl FnOnce() -> bool) {
         self.command.keys.insert(key.into());
-        self.reads([key].into_iter());
+        self.track_reads([key].into_iter());
         if self.caches() && has_changed() {
             self.followed.readers.invalidate_missed(&self.notifier.caches, self.client, key);
         }
     }
 
     /// Records the keys of a data command that is about to run alone, and defers their
-    /// invalidations for a `NOLOOP` client. [`Tracking::ends`] must follow.
-    pub(crate) fn begins(&mut self, spec: &Spec, args: Args<'_>) {
+    /// invalidations for a `NOLOOP` client. [`Tracking::end_command`] must follow.
+    pub(crate) fn begin_command(&mut self, spec: &Spec, args: Args<'_>) {
         let is_script = matches!(spec.run, spec::Run::Script(_));
-        self.uses(spec, args);
+        self.record_keys(spec, args);
         if !self.options.no_loop || !spec.has(WRITE) || self.writing.is_some() {
             return;
         }
@@ -167,7 +169,7 @@ impl Tracking {
 
     /// Ends an attempt of a command, and sends the deferred invalidations that other clients'
     /// writes have caused. `written` is the command's last write, if it has made any.
-    pub(crate) fn ends(&mut self, written: Option<Receipt>) {
+    pub(crate) fn end_command(&mut self, written: Option<Receipt>) {
         let Some(PendingOwnWrite { keys, is_script }) = self.writing.take() else { return };
         let FollowedTable { table, readers, .. } = &*self.followed;
         // Read this write's changes from the feed now, while their invalidations are still

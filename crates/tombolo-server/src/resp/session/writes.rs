@@ -52,14 +52,14 @@ pub(crate) struct WriteTracker {
 
 impl WriteTracker {
     /// Records a local write. Its reply is withheld until the write is acknowledged.
-    pub(crate) fn wrote(&mut self, table: &RawTable, receipt: Receipt) {
+    pub(crate) fn record_write(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.slot(table, receipt, false);
         self.add_pending(slot, receipt);
     }
 
-    /// Does the same as [`WriteTracker::wrote`] for the selected table, without a search.
+    /// Does the same as [`WriteTracker::record_write`] for the selected table, without a search.
     #[inline]
-    pub(crate) fn wrote_to_selected(&mut self, table: &RawTable, receipt: Receipt) {
+    pub(crate) fn record_write_to_selected(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.selected.unwrap_or_else(|| self.slot(table, receipt, false));
         debug_assert_eq!(self.latest[slot].table.name(), table.name(), "SELECT ends the slot");
         self.selected = Some(slot);
@@ -72,7 +72,7 @@ impl WriteTracker {
 
     /// Records a write whose acknowledgements were already awaited. `receipt` is `None` if nothing
     /// was written.
-    pub(crate) fn settled(&mut self, table: &RawTable, receipt: Option<Receipt>) {
+    pub(crate) fn record_settled_write(&mut self, table: &RawTable, receipt: Option<Receipt>) {
         if let Some(receipt) = receipt {
             let slot = self.slot(table, receipt, true);
             self.note(slot, receipt);
@@ -122,7 +122,7 @@ impl WriteTracker {
 
     /// Records that the current command has ended, and where its reply is in the reply buffer.
     #[inline]
-    pub(crate) fn replied(&mut self, reply: Range<usize>) {
+    pub(crate) fn record_reply(&mut self, reply: Range<usize>) {
         debug_assert!(reply.start <= reply.end, "a reply has a position in the buffer");
         for write in &mut self.pending[self.ended..] {
             write.reply = reply.clone();
@@ -297,7 +297,7 @@ impl ScriptOutbox {
     }
 
     /// Discards the messages of the scripts whose writes have these indices, which must be sorted.
-    pub(crate) fn drop_of(&mut self, unacknowledged: &[usize]) {
+    pub(crate) fn discard_of_writes(&mut self, unacknowledged: &[usize]) {
         let is_kept = |write: usize| unacknowledged.binary_search(&write).is_err();
         self.messages.retain(|(_, write)| write.is_none_or(is_kept));
         self.bytes = self.messages.iter().map(|(message, _)| size(message)).sum();

@@ -97,8 +97,8 @@ impl Fleet {
             let beyond = self.running.keys().filter(|other| is_cut(other) != is_cut(name));
             beyond.for_each(|other| server.node.admin().cut(other).unwrap());
         }
-        let most = nodes.split(' ').count() - 1;
-        let is_alone = |name| self[name].node.status().links.len() == most;
+        let peers_on_side = nodes.split(' ').count() - 1;
+        let is_alone = |name| self[name].node.status().links.len() == peers_on_side;
         until("the nodes are cut off", || nodes.split(' ').all(is_alone));
     }
 
@@ -108,7 +108,7 @@ impl Fleet {
     }
 
     pub fn until_healthy(&self) {
-        until("the cluster is whole", || {
+        until("the cluster is healthy", || {
             self.servers().all(|server| {
                 let status = server.node.status();
                 matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
@@ -134,7 +134,7 @@ impl Fleet {
     pub fn database(&self, name: &str, number: u8) -> Client {
         until("the node is ready", || self[name].node.status().ready);
         let mut client = self[name].connect();
-        insist(&mut client, &format!("select {number}"));
+        retry_until_ok(&mut client, &format!("select {number}"));
         client
     }
 
@@ -153,7 +153,7 @@ impl Index<&str> for Fleet {
 
 /// Repeats a command until its reply is not an error, and returns that reply.
 #[track_caller]
-pub fn insist(client: &mut Client, line: &str) -> Value {
+pub fn retry_until_ok(client: &mut Client, line: &str) -> Value {
     let mut reply = Value::Null;
     until(line, || {
         reply = client.call(line);

@@ -79,7 +79,7 @@ impl Server {
         named_after_loss: Option<Duration>,
     ) -> Server {
         let stop = CancellationToken::new();
-        let (tell, told) = oneshot::channel();
+        let (started, on_start) = oneshot::channel();
         let token = stop.clone();
 
         let (runtime, _runtime) = Runtime::start("server").unwrap();
@@ -91,7 +91,7 @@ impl Server {
             let sentinel = named_after_loss.map(|time| sentinel_port(address, time));
             let of_sentinel = sentinel.as_ref().map(|it| it.listener.local_addr().unwrap());
             let ports = (address, web.local_addr().unwrap(), of_sentinel);
-            tell.send((ports, node.clone())).unwrap();
+            started.send((ports, node.clone())).unwrap();
             let refusals = settings.refusals.clone();
             let acl_file = settings.acl_file.clone();
             let access = http::Access { refusals, acl_file, ..http::Access::default() };
@@ -105,7 +105,7 @@ impl Server {
             redis.expect("the server runs");
             node.leave().await;
         });
-        let ((address, http, sentinel), node) = task::block_on(told).unwrap();
+        let ((address, http, sentinel), node) = task::block_on(on_start).unwrap();
         Server { address, http, sentinel, node, stop, serving, runtime, _runtime }
     }
 
@@ -153,11 +153,11 @@ fn listen() -> Listener {
 
 fn sentinel_port(data: SocketAddr, named_after_loss: Duration) -> SentinelPort {
     let listener = listen();
-    let told = |it: SocketAddr| Address { host: it.ip().to_string(), port: it.port() };
+    let address_of = |it: SocketAddr| Address { host: it.ip().to_string(), port: it.port() };
     SentinelPort {
         names: vec!["shop".to_owned()],
-        data: told(data),
-        address: told(listener.local_addr().unwrap()),
+        data: address_of(data),
+        address: address_of(listener.local_addr().unwrap()),
         named_after_loss,
         listener,
     }
@@ -336,7 +336,7 @@ pub fn trio_with(settings: &Settings) -> [Server; 3] {
     let [two, three] =
         ["n2", "n3"].map(|name| Server::named(name, &[&one], settings.clone(), true));
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     servers
 }
 
@@ -351,12 +351,12 @@ pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
     let one = start("n1", None);
     let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one)));
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     for server in &servers {
         until("all nodes vote", || {
-            let members = server.node.status().strict.unwrap_or_default().nodes;
+            let nodes = server.node.status().strict.unwrap_or_default().nodes;
             let serves = server.connect().call("dbsize").is_number();
-            serves && members.iter().filter(|member| member.votes).count() == 3
+            serves && nodes.iter().filter(|node| node.votes).count() == 3
         });
     }
     servers
@@ -367,16 +367,16 @@ pub fn pair() -> [Server; 2] {
     let one = Server::start(Settings::default());
     let two = Server::named("n2", &[&one], Settings::default(), true);
     let both = [one, two];
-    whole(&both);
+    wait_until_healthy(&both);
     both
 }
 
 /// Waits until all servers form one cluster with complete tables.
-pub fn whole(servers: &[Server]) {
-    until("the cluster is whole", || {
+pub fn wait_until_healthy(servers: &[Server]) {
+    until("the cluster is healthy", || {
         servers.iter().all(|server| {
             let status = server.node.status();
-            let here = status.nodes.iter().filter(|member| !member.linked_to.is_empty());
+            let here = status.nodes.iter().filter(|node| !node.linked_to.is_empty());
             status.cluster_state == ClusterState::Healthy && here.count() == servers.len()
         })
     });
@@ -396,9 +396,9 @@ pub fn heal(servers: &[Server]) {
 
 #[track_caller]
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let began = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
+        assert!(began.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
         task::sleep(Duration::from_millis(20));
     }
 }

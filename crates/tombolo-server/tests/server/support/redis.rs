@@ -63,8 +63,9 @@ impl Drop for Redis {
 
 /// True if Redis has to be there, as it is with `./test`. If not, says that the test is skipped.
 pub fn is_wanted() -> bool {
-    let told = std::env::var_os("TOMBOLO_TEST_PYTHON").is_some_and(|value| !value.is_empty());
-    let is_wanted = told || std::env::var("TOMBOLO_TEST_CLIENTS").is_ok_and(|value| value == "1");
+    let has_python = std::env::var_os("TOMBOLO_TEST_PYTHON").is_some_and(|value| !value.is_empty());
+    let is_wanted =
+        has_python || std::env::var("TOMBOLO_TEST_CLIENTS").is_ok_and(|value| value == "1");
     if !is_wanted {
         eprintln!("SKIPPED: neither TOMBOLO_TEST_PYTHON nor TOMBOLO_TEST_CLIENTS=1 is set");
     }

@@ -28,15 +28,15 @@ pub fn request(
     );
     // The server may refuse a body before all of it is sent.
     let _ = stream.write_all(head.as_bytes());
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer:?}"));
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{response:?}"));
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-fn json(answer: (u16, String)) -> (u16, Value) {
-    let (code, body) = answer;
+fn json(response: (u16, String)) -> (u16, Value) {
+    let (code, body) = response;
     (code, serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error} in {body}")))
 }
 
@@ -52,9 +52,9 @@ pub fn post(address: SocketAddr, path: &str, body: Value) -> (u16, Value) {
 
 /// Expects an error with this status code, whose text contains all `parts`.
 #[track_caller]
-pub fn refused(answer: (u16, Value), code: u16, parts: &[&str]) {
-    let error = answer.1["error"].as_str().unwrap_or_else(|| panic!("{answer:?}"));
-    assert_eq!(answer.0, code, "{error}");
+pub fn refused(response: (u16, Value), code: u16, parts: &[&str]) {
+    let error = response.1["error"].as_str().unwrap_or_else(|| panic!("{response:?}"));
+    assert_eq!(response.0, code, "{error}");
     for part in parts {
         assert!(error.contains(part), "{part:?} is not in {error:?}");
     }

@@ -10,7 +10,7 @@ use tombolo_platform::current;
 use tombolo_platform::net::{Keepalive, Stream};
 use tombolo_platform::task::{Runtime, block_for, block_on};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const IO_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Size of the buffer for reads, in bytes. It is small, for clients that must not read.
 const BUFFER: usize = 512;
@@ -31,12 +31,12 @@ impl Wire {
         let runtime = Runtime::from(current().timers().unwrap().clone());
         let stream = block_on(runtime.spawn(open)).unwrap().unwrap();
         // The server may have closed the connection already.
-        let _ = stream.tune(Keepalive { after: PATIENCE, every: PATIENCE, probes: 1 });
+        let _ = stream.tune(Keepalive { after: IO_TIMEOUT, every: IO_TIMEOUT, probes: 1 });
         Wire::of(stream)
     }
 
     pub fn of(stream: Stream) -> Wire {
-        Wire(BufReader::with_capacity(BUFFER, Blocking { stream, limit: PATIENCE }))
+        Wire(BufReader::with_capacity(BUFFER, Blocking { stream, limit: IO_TIMEOUT }))
     }
 
     pub fn socket(&self) -> &Stream {
