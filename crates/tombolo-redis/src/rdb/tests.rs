@@ -12,7 +12,7 @@ enum Content {
     Set(Vec<Vec<u8>>),
     SortedSet(Vec<(Vec<u8>, f64)>),
     Hash(Vec<Field>),
-    /// Streams are compared in `tests/commands/files.rs`.
+    /// Streams are compared in `tests/commands/rdb_files.rs`.
     Stream,
 }
 

@@ -2,19 +2,19 @@
 
 mod bags;
 mod calls;
+mod clock_offsets;
 mod containment;
 mod costs;
-mod direct;
+mod direct_transactions;
+mod element_order;
 mod equality;
 mod expiries;
-mod files;
 mod keys;
 mod metering;
-mod offsets;
-mod order;
 mod permissions;
-mod pieces;
+mod rdb_files;
 mod removals;
+mod restore_pieces;
 mod restoring;
 mod scripts;
 mod support;

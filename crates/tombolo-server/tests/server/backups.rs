@@ -4,7 +4,7 @@
 //! back. For example, a table with the policy `lua(union)` needs the text of that function, and the
 //! members of a presence table must not return after their leases have ended.
 
-use crate::deciding::{UNION, load};
+use crate::conflict_functions::{UNION, load};
 use crate::support::fleet::Fleet;
 use crate::support::web::request;
 use crate::support::{Client, Server, server, until};

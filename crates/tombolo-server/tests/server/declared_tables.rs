@@ -180,7 +180,7 @@ fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
     clients[1].ask("set k b", "+OK|");
     fleet.heal();
     until("both values", || clients[0].call("tombolo siblings k")[1] != Value::Null);
-    crate::deciding::load(&mut clients[0], "return 'decided'");
+    crate::conflict_functions::load(&mut clients[0], "return 'decided'");
     for client in &mut clients {
         until("the function decides", || client.call("get k") == "decided");
     }
@@ -249,7 +249,7 @@ fn a_table_that_is_restored_alone_gets_its_number_if_that_is_free() {
         for (saved, restored) in [("table=t", "exact=true"), ("", "table=t")] {
             let mut fleet = Fleet::new("n1");
             let mut admin = fleet["n1"].connect();
-            crate::deciding::load(&mut admin, crate::deciding::UNION);
+            crate::conflict_functions::load(&mut admin, crate::conflict_functions::UNION);
             retry_until_ok(&mut admin, &format!("tombolo create t {options} index 4"));
             admin.ask("tombolo create unwanted index 6", "+OK|");
             fleet.database("n1", 4).ask("set k saved", "+OK|");

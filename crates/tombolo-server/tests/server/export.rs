@@ -13,8 +13,8 @@ use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader, WARNING};
 use tombolo_server::resp::Settings;
 
 use crate::backups::{backup, restore};
+use crate::conflict_functions::{UNION, load};
 use crate::conflicts::declared;
-use crate::deciding::{UNION, load};
 use crate::support::fleet::Fleet;
 use crate::support::redis::{Redis, is_wanted};
 use crate::support::{

@@ -6,7 +6,7 @@
 //! "Features against operations" in `docs/internals/reliability.md` lists the tests of all pairs.
 
 use crate::backups::{backup, restore};
-use crate::deciding::load;
+use crate::conflict_functions::load;
 use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::{Client, Server, typed, until};
 use serde_json::{Value, json};

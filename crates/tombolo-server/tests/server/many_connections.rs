@@ -54,7 +54,7 @@ fn ten_thousand_idle_connections_take_little_memory() {
 /// Returns the command that runs one test of this module in a process of its own.
 fn only(test: &str) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", &format!("resp_crowd::{test}"), "--nocapture"]);
+    command.args(["--exact", &format!("many_connections::{test}"), "--nocapture"]);
     command
 }
 
