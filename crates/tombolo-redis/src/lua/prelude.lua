@@ -54,8 +54,7 @@ end
 
 function xpcall(run, handle)
   return pass(xpcall_raw(run, function(failure)
-    -- If the script was stopped, do not call its handler. Lua would call the handler from inside
-    -- the hook that has stopped the script, and no limit is checked while a hook runs.
+    -- Skip the handler of a stopped script: it would run inside the hook, without any limit.
     if host.is_stopped() then
       return failure
     end
@@ -155,8 +154,7 @@ local function move(list, first, last, step)
   end
 end
 
--- Returns `position` as an integer if an insert or a removal there needs `move`. Returns false or
--- nil if the position is near the end of the list, so that Lua's library can do the work.
+-- Returns `position` as an integer if it is so far from the list's end that `move` is needed.
 local function distant_position(list, position)
   position = type(list) == 'table' and tonumber(position)
   return position and not (#list - position <= 64 and position < 2^31) and (truncate(position))
@@ -191,8 +189,7 @@ function table.foreachi(list, visit)
   return foreachi(list, watched(visit))
 end
 
--- All scripts of a thread share the garbage collector. So no script may change its settings, or see
--- the garbage of other scripts.
+-- A thread's scripts share the garbage collector, so none may tune it or see others' garbage.
 local tunings = { stop = 0, restart = 0, setpause = 200, setstepmul = 200 }
 
 function collectgarbage(option)
@@ -270,8 +267,7 @@ function redis.setresp(version)
   host.set_protocol(version)
 end
 
--- Redis has this function to choose how a script is replicated. Tombolo always replicates the
--- effects.
+-- In Redis this chooses how a script is replicated. Tombolo always replicates the effects.
 function redis.replicate_commands()
   return true
 end
@@ -317,8 +313,7 @@ function pairs(of)
   if type(of) ~= 'table' then
     error("bad argument #1 to 'pairs' (table expected, got " .. type(of) .. ')', 2)
   end
-  -- Do not return the content of a read-only view as the iterator's state, because the script could
-  -- then change the content.
+  -- Never return the content of a read-only view, because the script could then change it.
   local content = protected[of]
   return content and function(_, key)
     return next(content, key)
@@ -472,8 +467,7 @@ local function run_function(library, name, keys, arguments, stays)
     functions = result
   end
   globals.KEYS, globals.ARGV = nil, nil
-  -- Remove the library from the cache during the call. A call that is stopped midway may leave the
-  -- library's variables half changed, so the next attempt must load the library again.
+  -- Uncache the library for now: a call that is stopped may leave its variables half changed.
   loaded[library] = nil
   local succeeded, result = xpcall_raw(function()
     return functions[name:lower()].callback(keys, arguments)
