@@ -32,7 +32,7 @@ local function plain(failure)
   return is_reply and { err = text } or text
 end
 
--- Returns the text of an error reply. None if the error is something else.
+-- Returns the text of an error reply, or nil for any other error.
 local function reply_text(failure)
   return type(failure) == 'table' and type(failure.err) == 'string' and failure.err
 end
@@ -54,7 +54,7 @@ end
 
 function xpcall(run, handle)
   return pass(xpcall_raw(run, function(failure)
-    -- Lua calls the handler from within the hook that has ended the script, where no hook runs.
+    -- Skip the handler of a stopped script: it would run inside the hook, without any limit.
     if host.is_stopped() then
       return failure
     end
@@ -108,14 +108,14 @@ function string.rep(text, count)
   return text == '' and '' or rep(text, count)
 end
 
--- Lua's library trusts ranges of indices. It computes their length in a C `int`, whose overflow ends
--- the process in `unpack`, and it walks them without checking the time. The length of a table is no
--- bound: some thirty well-placed keys make it a billion.
+-- Lua's library does not validate ranges of indices. It computes their length in a C `int`, whose
+-- overflow crashes the process in `unpack`, and it walks them without checking the time. The length
+-- of a table is no upper bound: about thirty well-chosen keys make `#t` a billion.
 local unpack_raw, insert, remove, tonumber = unpack, table.insert, table.remove, tonumber
 
 local function check_range(first, last, problem)
   first, last = tonumber(first), tonumber(last)
-  -- The library refuses what is no number. NaN fails the comparisons.
+  -- Lua's library itself refuses arguments that are not numbers. NaN fails the comparisons below.
   if first and last then
     if not (last - first < 2^24 and first^2 < 2^62 and last^2 < 2^62) then
       error(problem, 3)
@@ -136,11 +136,11 @@ function unpack(list, ...)
   return unpack_raw(list, ...)
 end
 
-local get_meta, get_raw, whole = getmetatable, rawget, math.modf
+local get_meta, get_raw, truncate = getmetatable, rawget, math.modf
 
--- Moving one element can rehash the entire table. So Lua's library may move only a few. More are
--- moved here, where the time limit is checked: each index from `first` to `last` gets the element
--- at index + `step`.
+-- Moving one element can rehash the entire table, so Lua's library is only allowed to move a few.
+-- Longer moves are done by this function, in which the time limit is checked. Each index from
+-- `first` to `last` gets the element at index + `step`.
 local function move(list, first, last, step)
   check_range(math.min(first, last), math.max(first, last), 'too many elements to move')
   if get_meta(list) == nil then
@@ -154,15 +154,15 @@ local function move(list, first, last, step)
   end
 end
 
--- Returns a position as a whole number, unless it is near the end of the list.
-local function far(list, position)
+-- Returns `position` as an integer if it is so far from the list's end that `move` is needed.
+local function distant_position(list, position)
   position = type(list) == 'table' and tonumber(position)
-  return position and not (#list - position <= 64 and position < 2^31) and (whole(position))
+  return position and not (#list - position <= 64 and position < 2^31) and (truncate(position))
 end
 
 function table.insert(list, ...)
   check_writable(list)
-  local position = select('#', ...) == 2 and far(list, (...))
+  local position = select('#', ...) == 2 and distant_position(list, (...))
   if not position then
     return insert(list, ...)
   end
@@ -171,7 +171,7 @@ function table.insert(list, ...)
 end
 
 function table.remove(list, at)
-  local position = far(list, at)
+  local position = distant_position(list, at)
   if not position then
     return remove(list, at)
   elseif position >= 1 and position <= #list then
@@ -189,7 +189,7 @@ function table.foreachi(list, visit)
   return foreachi(list, watched(visit))
 end
 
--- The collector serves all scripts of a thread, so none may tune it, or see the garbage of others.
+-- A thread's scripts share the garbage collector, so none may tune it or see others' garbage.
 local tunings = { stop = 0, restart = 0, setpause = 200, setstepmul = 200 }
 
 function collectgarbage(option)
@@ -251,13 +251,13 @@ function redis.log(level, ...)
   elseif not (level > -1 and level < 4) then
     error({ err = 'ERR Invalid log level.' })
   end
-  -- As in Redis, what is neither a text nor a number is left out.
+  -- As in Redis, arguments that are neither strings nor numbers are left out.
   local given, words = { ... }, {}
   for at = 1, select('#', ...) do
     local kind = type(given[at])
     words[#words + 1] = (kind == 'string' or kind == 'number') and given[at] or nil
   end
-  host.log((whole(level)), concat(words, ' '))
+  host.log((truncate(level)), concat(words, ' '))
 end
 
 function redis.setresp(version)
@@ -267,7 +267,7 @@ function redis.setresp(version)
   host.set_protocol(version)
 end
 
--- All effects of a script are replicated together, so there is nothing to choose.
+-- In Redis this chooses how a script is replicated. Tombolo always replicates the effects.
 function redis.replicate_commands()
   return true
 end
@@ -299,7 +299,7 @@ local function readonly(content)
   return set_meta(view, meta), meta
 end
 
--- Scripts that ask for the metatable of a view get an empty one.
+-- `getmetatable` returns this empty table for a read-only view, instead of the real metatable.
 protected.meta = readonly({})
 
 function setmetatable(of, meta)
@@ -313,7 +313,7 @@ function pairs(of)
   if type(of) ~= 'table' then
     error("bad argument #1 to 'pairs' (table expected, got " .. type(of) .. ')', 2)
   end
-  -- The content of a view must not get into the hands of the script.
+  -- Never return the content of a read-only view, because the script could then change it.
   local content = protected[of]
   return content and function(_, key)
     return next(content, key)
@@ -362,7 +362,7 @@ globals._G = environment
 globals.server = globals.redis
 getmetatable('').__metatable = protected.meta
 
--- A forgotten `local` is an error, as in Redis.
+-- As in Redis, using an undeclared global variable is an error, which catches a forgotten `local`.
 local strict = {
   __index = function(_, name)
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
@@ -467,7 +467,7 @@ local function run_function(library, name, keys, arguments, stays)
     functions = result
   end
   globals.KEYS, globals.ARGV = nil, nil
-  -- A call that is ended midway may leave the library's variables half changed, and then run again.
+  -- Uncache the library for now: a call that is stopped may leave its variables half changed.
   loaded[library] = nil
   local succeeded, result = xpcall_raw(function()
     return functions[name:lower()].callback(keys, arguments)

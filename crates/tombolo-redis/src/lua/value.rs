@@ -241,12 +241,12 @@ fn count<T>(mut items: impl Iterator<Item = mlua::Result<T>>) -> mlua::Result<us
 #[cfg(test)]
 mod tests {
     use super::super::json;
-    use super::super::limit::Limits;
+    use super::super::limit::ScriptLimits;
     use super::*;
     use crate::lua::builtins as msgpack;
     use mlua::Function;
 
-    /// Converts `input` with ever more memory. Checks that Lua never exceeds its limit.
+    /// Converts `input` under a growing memory limit, and checks that Lua never exceeds the limit.
     fn check_limit_holds(input: &[u8], convert: impl Fn(&Lua, &[u8]) -> mlua::Result<Value>) {
         let mut outcomes = Vec::new();
         for growth in (2..=2 * MAX_GROWTH + 8).step_by(6) {
@@ -255,7 +255,7 @@ mod tests {
             // The 8,192 bytes are for the Lua library that `convert` creates.
             let memory_limit = lua.used_memory() + growth * input.len() + 8_192;
             lua.set_memory_limit(memory_limit).unwrap();
-            let converted = Limits::new(None, None, &|| false).apply(|| convert(&lua, input));
+            let converted = ScriptLimits::new(None, None, &|| false).apply(|| convert(&lua, input));
             outcomes.push(converted.is_ok());
             // The error itself may take a little memory.
             assert!(lua.used_memory() <= memory_limit + 1_024, "with a growth of {growth}");

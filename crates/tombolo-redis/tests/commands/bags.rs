@@ -1,4 +1,9 @@
-//! Bags as tables of sets: their index agrees with their records, and reads do not walk a key.
+//! Bags, which Redis clients see as tables of sets.
+//!
+//! A bag stores one record for each key, member and owner, and keeps an index so that commands such
+//! as `SCARD` need not walk these records. The tests check that the work of a read does not grow
+//! with the bag. They also apply random changes to a bag and to a simple [`Model`], and compare all
+//! reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -158,7 +163,7 @@ fn a_large_revocation_is_indexed_in_steps_and_only_once() {
     database.meter = None;
 
     revoke(&mut database, third);
-    while database.upkeep_step() {}
+    while database.gc_step() {}
     assert!(Work::of(|| assert_eq!(database.run("scard room"), ":0 ")).visits < 10);
 }
 
@@ -246,12 +251,12 @@ enum Step {
     Wait(u64),
     Revoke(usize),
     ProcessDownAndUp,
-    Upkeep,
+    CollectGarbage,
 }
 
 const LEASES: usize = 3;
 
-/// More members than one step of the index takes.
+/// A number of members that the index needs several steps to process.
 const MANY: usize = 300;
 
 /// Returns a plain key, one with a zero byte, and one that looks like a record of a collection.
@@ -260,12 +265,12 @@ fn keys() -> [Vec<u8>; 3] {
 }
 
 fn change() -> impl Strategy<Value = Change> + Clone {
-    let place = || (prop::option::weighted(0.75, 0..LEASES), 0..3_usize, 0..3_usize);
+    let target = || (prop::option::weighted(0.75, 0..LEASES), 0..3_usize, 0..3_usize);
     prop_oneof![
-        8 => place().prop_map(|(owner, key, it)| Change::Add { owner, key, members: it..it + 1 }),
-        1 => place().prop_map(|(owner, key, _)| Change::Add { owner, key, members: 0..MANY }),
-        5 => place().prop_map(|(owner, key, member)| Change::Remove { owner, key, member }),
-        2 => place().prop_map(|(owner, key, _)| Change::Delete { owner, key }),
+        8 => target().prop_map(|(owner, key, it)| Change::Add { owner, key, members: it..it + 1 }),
+        1 => target().prop_map(|(owner, key, _)| Change::Add { owner, key, members: 0..MANY }),
+        5 => target().prop_map(|(owner, key, member)| Change::Remove { owner, key, member }),
+        2 => target().prop_map(|(owner, key, _)| Change::Delete { owner, key }),
         2 => (0..3_usize, 1..4_u64).prop_map(|(key, seconds)| Change::Expire { key, seconds }),
         2 => (0..LEASES).prop_map(Change::Revoke),
     ]
@@ -279,7 +284,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (1..3_u64).prop_map(Step::Wait),
         2 => (0..LEASES).prop_map(Step::Revoke),
         1 => Just(Step::ProcessDownAndUp),
-        2 => Just(Step::Upkeep),
+        2 => Just(Step::CollectGarbage),
     ]
 }
 
@@ -421,7 +426,7 @@ impl Model {
                 database.transact(|at| model.check(at));
                 database.set_up(true);
             }
-            Step::Upkeep => _ = database.upkeep_step(),
+            Step::CollectGarbage => _ = database.gc_step(),
         }
     }
 }
@@ -439,7 +444,8 @@ proptest! {
         let mut model = Model { copies: BTreeMap::new(), leases, keeps_copies };
         for (step, is_checked) in &steps {
             model.take_step(&mut database, step);
-            // Without a read, the next writes meet an index that has work left.
+            // If the step is not checked, no read completes the index, so the next writes find it
+            // incomplete.
             if *is_checked {
                 database.transact(|at| model.check(at));
             }

@@ -1,10 +1,13 @@
-//! Lua is contained. A test that is named after an advisory of Redis or Valkey tries the fault that
-//! the advisory describes. `docs/reference/security.md` lists them.
+//! No script can escape the Lua sandbox, exceed its limits, or affect a later script.
+//!
+//! A test that is named after a security advisory of Redis or Valkey, such as
+//! `cve_2015_4335_bytecode`, tries the attack that the advisory describes.
+//! `docs/reference/security.md` lists the advisories.
 
 use std::cell::Cell;
 use std::time::Duration;
 
-use tombolo_redis::lua::{self, Library, Limits};
+use tombolo_redis::lua::{self, Library, ScriptLimits};
 use tombolo_redis::{CallHeader, protocol::Protocol};
 
 use crate::support::{Database, quote};
@@ -15,7 +18,7 @@ fn eval_in(protocol: Protocol, script: &str) -> String {
     Database::new().execute(&header, &format!("eval {} 0", quote(script.as_bytes())))
 }
 
-/// Runs a script in the Lua state of this thread, which is that of the earlier scripts.
+/// Runs a script in this thread's Lua state, which the earlier scripts have used too.
 fn eval(script: &str) -> String {
     eval_in(Protocol::Resp2, script)
 }
@@ -63,19 +66,19 @@ fn long_lists_are_moved_as_lua_does_it() {
 
 #[test]
 fn the_compiler_can_be_killed() {
-    let asked = Cell::new(0);
-    let is_killed = || asked.replace(asked.get() + 1) > 0;
-    let limits = Limits::new(None, Some(Duration::from_secs(3_600)), &is_killed);
+    let polls = Cell::new(0);
+    let is_killed = || polls.replace(polls.get() + 1) > 0;
+    let limits = ScriptLimits::new(None, Some(Duration::from_secs(3_600)), &is_killed);
     let source = format!("local a return {}a", "a and ".repeat(400_000));
     assert!(lua::check(source.as_bytes(), &limits).unwrap_err().contains("killed"));
 }
 
 #[test]
 fn nothing_that_a_script_does_is_seen_by_the_next() {
-    let look = "math.random() return {#redis, #_G, #string, cjson.encode(1/3), \
+    let inspect = "math.random() return {#redis, #_G, #string, cjson.encode(1/3), \
                 collectgarbage('setpause', 200), type(redis.call('get', 'none')), \
                 math.random(1e9), tostring(rawget(_G, 1)), ('').x == nil}";
-    let before = eval(look);
+    let before = eval(inspect);
     for script in [
         "table.insert(redis, 'x')",
         "table.insert(_G, 'x')",
@@ -87,7 +90,7 @@ fn nothing_that_a_script_does_is_seen_by_the_next() {
         "math.randomseed(7)",
     ] {
         eval(script);
-        assert_eq!(eval(look), before, "{script}");
+        assert_eq!(eval(inspect), before, "{script}");
     }
 }
 
@@ -217,7 +220,7 @@ fn cve_2024_46981_no_finalizer_and_no_tuning_of_the_collector() {
                   collectgarbage('setstepmul', 1) collectgarbage() return ran";
     assert_eq!(eval(script), ":0 ");
     assert_eq!(eval("return collectgarbage('setstepmul', 5)"), ":200 ");
-    // The server's own objects must not lend their metatables either.
+    // The objects that the server provides must not reveal their metatables either.
     assert_eq!(eval("return type(getmetatable(cjson.null)) == 'table' and 1 or 0"), ":0 ");
 }
 
@@ -272,7 +275,8 @@ fn cve_2025_67733_no_text_forges_a_reply() {
         "return {big_number = '1\\r\\n+b'}",
         "return redis.pcall('a\\r\\n+b')",
     ] {
-        // A line end is shown as one space, and its two bytes as two.
+        // `show` turns a real line end into one space. A sanitised `\r\n` becomes two spaces, so
+        // every `+b` must follow two spaces.
         let reply = eval_in(Protocol::Resp3, script);
         assert_eq!(
             reply.matches(" +b").count(),

@@ -207,7 +207,8 @@ fn commands(text: &mut MetricsText, statistics: &Statistics) {
     for (command, stats) in statistics.used() {
         text.sample(name, &[("command", &command)], stats.nanos.load(Relaxed) as f64 / 1e9);
     }
-    // One histogram for all commands: one for each would make thousands of series.
+    // All commands share one histogram, because a histogram per command would make thousands of
+    // series.
     let (durations, nanos) = statistics.durations();
     let finite = durations.cumulated().map(|(limit, calls)| (limit as f64 / 1e9, calls));
     let mut buckets: Vec<(f64, u64)> = finite.collect();
@@ -232,11 +233,11 @@ fn certificates(text: &mut MetricsText, certificates: &[CertificateStatus]) {
     let name = "tombolo_certificate_expiry_timestamp_seconds";
     text.family(name, "Unix time at which the certificate expires.");
     for certificate in certificates {
-        let whom = &certificate.shown_to;
+        let shown_to = &certificate.shown_to;
         let seconds = millis(certificate.expires) / 1_000;
         match certificate.is_ca {
-            true => text.sample(name, &[("shown_to", whom), ("ca", &true)], seconds),
-            false => text.sample(name, &[("shown_to", whom)], seconds),
+            true => text.sample(name, &[("shown_to", shown_to), ("ca", &true)], seconds),
+            false => text.sample(name, &[("shown_to", shown_to)], seconds),
         }
     }
 }
@@ -326,8 +327,9 @@ fn tables(text: &mut MetricsText, tables: &[TableStatus]) {
         |t| t.tombstones as u64,
     );
     family("tombolo_table_expired_total", "Records that have expired.", |t| t.expired);
-    // Reduced to 53 bits, which a double holds exactly, so that an alert can compare the nodes:
-    // `max by (table) != min by (table)`. As a label, every write would start a new series.
+    // The fingerprint is reduced to 53 bits, which a double represents exactly. An alert can then
+    // compare the nodes: `max by (table) != min by (table)`. If the fingerprint were a label
+    // instead, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
     family("tombolo_table_fingerprint", help, |t| t.fingerprint & MAX_EXACT_INTEGER);
     family("tombolo_table_writable", "1 if the table accepts writes, else 0.", |t| {
@@ -475,7 +477,8 @@ fn strict(text: &mut MetricsText, group: &StrictStatus) {
     }
     let name = "tombolo_strict_lag_entries";
     text.family(name, "Number of Raft log entries by which a node is behind the leader.");
-    // A node that lost its disk is listed twice for a while, but is up only once.
+    // A node that has lost its disk is listed twice for a while, under its old and its new Raft
+    // member id. Only one of the two entries is up.
     for node in group.nodes.iter().filter(|node| node.up) {
         if let Some(lag) = node.lag {
             text.sample(name, &[("node", &node.name)], lag);
@@ -566,9 +569,9 @@ impl MetricsCache {
             }
             // Pause for three times the last rendering time, so that other work gets 75% of the
             // thread.
-            let rested = rendered.ended + (rendered.ended - rendered.began) * 3;
-            if rested > requested {
-                sleep_until(rested).await;
+            let pause_end = rendered.ended + (rendered.ended - rendered.began) * 3;
+            if pause_end > requested {
+                sleep_until(pause_end).await;
             }
         }
         let began = Instant::now();
@@ -656,7 +659,7 @@ impl Sampler {
             commands: counters.commands.load(Relaxed),
             reads: counters.hits.load(Relaxed) + counters.misses.load(Relaxed),
             errors: server.statistics().errors().values().sum(),
-            // The percentile of no calls is 0.
+            // Without any call, the histogram reports the percentile 0.
             p99_micros: recent.map(|recent| recent.percentile(0.99)).filter(|it| *it > 0.0),
         })
     }
@@ -683,10 +686,10 @@ mod tests {
     async fn calls_that_wait_together_share_a_text_and_later_ones_get_a_new_one() {
         let metrics_cache = MetricsCache::default();
         // Hold the lock, as a call does while it renders the metrics.
-        let making = metrics_cache.0.lock().await;
+        let rendering = metrics_cache.0.lock().await;
         let over = async {
             tokio::time::sleep(Duration::from_millis(2)).await;
-            drop(making);
+            drop(rendering);
         };
         let text = |text: &'static str| metrics_cache.text(|| text.to_owned());
         let (one, other, ()) = tokio::join!(text("one"), text("other"), over);

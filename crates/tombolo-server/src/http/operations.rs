@@ -1,7 +1,24 @@
-//! The handlers with which an operator manages tables, nodes, conflicts and leases.
+//! The HTTP handlers with which an operator manages tables, nodes, conflicts and leases.
 //!
-//! Most have an equivalent `TOMBOLO` subcommand, and share its implementation in [`crate::admin`]
-//! or [`crate::leases`]. They only convert parameters and results.
+//! Most of these operations also exist as `TOMBOLO` subcommands, and must behave the same in both
+//! protocols. So their logic is in [`crate::admin`], [`crate::leases`] and [`table_creation`], and
+//! a handler only converts parameters and results.
+//!
+//! For example, `POST /api/v1/tables/drop` with `{"name": "rooms"}` reaches [`drop_table`]. Before
+//! the handler runs, the middleware has checked that the user may run `TOMBOLO DROP`, and
+//! [`Authorized`] that the user may use the table `rooms`. The handler calls [`admin::drop`], and
+//! its `?` turns an [`AdminFailure`] into a status code with a JSON error.
+//!
+//! A handler must do three things itself, because they depend on the content of the request:
+//!
+//! - Check the permissions on a key, as [`resolve`] does with [`Caller::locate`], and leave out the
+//!   keys that the user may not read.
+//! - Reserve memory before it builds a response whose size depends on the data, as
+//!   [`list_conflicts`] does.
+//! - Move a walk over an entire table to a blocking thread, as [`digest`] does.
+//!
+//! Unlike their Redis equivalents, the handlers that resolve conflicts and revoke leases do not
+//! wait for the acknowledgements of other nodes ([`Ack::Local`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +40,7 @@ use super::request::{
 use super::response::{self, ApiError, ApiResult, bad};
 use super::view::{DigestPartView, DigestView, RecoveredView};
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
-use crate::leases::{self, ListOptions};
+use crate::leases::{self, LeaseListOptions};
 use crate::permissions::key_name_of;
 use crate::resp::{self, conflict_functions, table_creation};
 use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
@@ -43,7 +60,7 @@ pub(super) async fn create_table(
 ) -> ApiResult {
     let config = changes(&query)?.into_config();
     let spec = TableSpec::new(&query.name, config, query.index).map_err(bad)?;
-    check_may_choose(&caller, spec.name(), &spec.config().policy)?;
+    check_may_set_policy(&caller, spec.name(), &spec.config().policy)?;
     let server = caller.state.settings.activity.server();
     if let Some(server) = &server {
         let created = server.pending_tables().wait_for(spec.name(), spec.number()).await;
@@ -66,15 +83,15 @@ pub(super) async fn alter_table(
     let mut changes = changes(&query)?;
     if let Some(policy) = &mut changes.policy {
         admin::table(caller.node(), &query.name)?;
-        check_may_choose(&caller, &query.name, policy)?;
+        check_may_set_policy(&caller, &query.name, policy)?;
         conflict_functions::prepare(caller.node(), &query.name, policy).await?;
     }
     admin::alter(caller.node(), &query.name, changes).await?;
     table_response(&caller, &query.name)
 }
 
-fn check_may_choose(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
-    if !conflict_functions::may_choose(caller.permissions(), table, policy) {
+fn check_may_set_policy(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
+    if !conflict_functions::may_set_policy(caller.permissions(), table, policy) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             conflict_functions::LUA_PERMISSIONS_NEEDED,
@@ -221,7 +238,7 @@ fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, 
 
 pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
     let table = leases::table(caller.node(), &query.table)?;
-    let options = ListOptions {
+    let options = LeaseListOptions {
         user: query.user.as_deref().map(str::as_bytes),
         after: query.after.as_deref().map(str::as_bytes),
         limit: query.limit,
@@ -261,8 +278,8 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
         return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = admin::synced_table(caller.node(), &query.table)?;
-    // Each digest walks an entire table. The semaphore admits one at a time, and the walk runs on a
-    // blocking thread, because this thread also serves all clients.
+    // Each digest walks an entire table. The semaphore admits one digest at a time, and the walk
+    // runs on a blocking thread, because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
     let walked = task::spawn_blocking(move || {
         let mut share = caller.budget.share(0);

@@ -1,7 +1,12 @@
-//! Random commands to three nodes and to a real Redis, whose replies must be the same.
+//! Compares the replies of three nodes with those of a real Redis, for random commands.
 //!
-//! `./test` installs `redis-server`. If TOMBOLO_TEST_PYTHON or TOMBOLO_TEST_CLIENTS=1 is set, as
-//! `./test` does, it has to be there. Otherwise the test is skipped with a message.
+//! Each test has a list of templates, such as `incrbyfloat float FLOAT`, whose words in capitals
+//! are replaced with random values. Each command goes to one of the nodes and to Redis. If the
+//! replies differ, proptest shrinks the sequence to a short one.
+//!
+//! `./test` installs `redis-server`, and sets `TOMBOLO_TEST_PYTHON` or `TOMBOLO_TEST_CLIENTS=1`.
+//! With either variable a missing Redis is a failure. Otherwise the tests are skipped with a
+//! message.
 
 use std::fmt;
 
@@ -9,7 +14,7 @@ use crate::support::typed::{BITS, HASHES, LISTS, MIXED, SETS, SORTED_SETS, STREA
 use crate::support::{
     Client, Server,
     redis::{Redis, is_wanted, reply},
-    strict_trio, until, whole,
+    strict_trio, until, wait_until_healthy,
 };
 use proptest::{
     collection::vec,
@@ -43,7 +48,7 @@ const STRINGS: &[&str] = &[
     "decr KEY",
     "incrby KEY NUMBER",
     "decrby KEY NUMBER",
-    // Redis adds with more digits, which shows in large numbers.
+    // Use a separate key: Redis adds floats with more precision, which shows in large numbers.
     "incrbyfloat float FLOAT",
     "set float abc",
     "del float",
@@ -87,7 +92,7 @@ const STRINGS: &[&str] = &[
     "nonsense KEY VALUE",
 ];
 
-/// A connection has one transaction, so that all commands go to one node.
+/// A transaction belongs to one connection, so all these commands go to one node.
 const TRANSACTIONS: &[&str] = &[
     "multi",
     "multi",
@@ -207,7 +212,8 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
                 "OPTION" => OPTIONS,
                 "SCORE" => SCORES,
                 "RANK" => RANKS,
-                // Redis 7.0 overlooks a rank that is no number, unless the key has a string.
+                // Leave out the rank that is not a number. Redis 7.0 notices it only if the key is
+                // a string.
                 "PLACE" => &RANKS[..RANKS.len() - 1],
                 "COUNT" => COUNTS,
                 "BOUND" => BOUNDS,
@@ -223,7 +229,7 @@ fn step(commands: &'static [&str]) -> impl Strategy<Value = Step> {
     })
 }
 
-/// Commands whose replies Redis gives in an order of its own.
+/// The commands whose replies have no defined order.
 const UNORDERED: &[&str] =
     &["keys", "smembers", "sunion", "sinter", "sdiff", "spop", "srandmember", "sscan"];
 
@@ -241,7 +247,7 @@ fn receive(client: &mut Client, step: &Step) -> Vec<String> {
     parts
 }
 
-/// Compares three nodes with a Redis, if that is wanted.
+/// Compares three nodes with a Redis. Does nothing if the tests with Redis are skipped.
 fn compare_all(commands: &'static [&str]) {
     if !is_wanted() {
         eprintln!("SKIPPED: neither TOMBOLO_TEST_PYTHON nor TOMBOLO_TEST_CLIENTS=1 is set");
@@ -252,7 +258,7 @@ fn compare_all(commands: &'static [&str]) {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     compare(&redis, &servers, commands, 100);
 }
 
@@ -275,7 +281,7 @@ fn strings_are_those_of_redis() {
 }
 
 #[test]
-fn types_meet_as_in_redis() {
+fn commands_on_keys_of_other_types_reply_as_in_redis() {
     compare_all(MIXED);
 }
 
@@ -351,11 +357,11 @@ fn a_dump_goes_to_redis_and_comes_back() {
     let server = Server::start(Settings::default());
     let mut there = redis.connect();
     let mut here = server.connect();
-    // Redis compresses the long ones.
+    // Redis compresses long values in its dumps.
     let long = [VALUES.concat().repeat(9), "ab".repeat(40_000)];
     for value in VALUES.iter().copied().chain(long.iter().map(String::as_str)) {
-        carry(value, &mut there, &mut here);
-        carry(value, &mut here, &mut there);
+        move_by_dump(value, &mut there, &mut here);
+        move_by_dump(value, &mut here, &mut there);
     }
 }
 
@@ -372,15 +378,15 @@ fn a_dump_of_any_type_goes_to_redis_and_comes_back() {
     for count in [1, 20, 600] {
         let numbers = (0..count).map(|number| (number * number * 1_000 - 70_000).to_string());
         let mut values: Vec<String> = numbers.collect();
-        carry_members(&values, &mut there, &mut here);
+        move_collections_by_dump(&values, &mut there, &mut here);
         values.extend(VALUES.iter().map(|value| value.to_string()));
-        carry_members(&values, &mut there, &mut here);
-        carry_members(&values, &mut here, &mut there);
+        move_collections_by_dump(&values, &mut there, &mut here);
+        move_collections_by_dump(&values, &mut here, &mut there);
     }
 }
 
 /// Makes a key of each type on one server, and moves it to the other by DUMP and RESTORE.
-fn carry_members(values: &[String], from: &mut Client, to: &mut Client) {
+fn move_collections_by_dump(values: &[String], from: &mut Client, to: &mut Client) {
     from.ask("flushall", "+OK|");
     let plain = values.iter().map(String::as_bytes);
     let scored = plain.clone().flat_map(|value| [&b"-2.5"[..], value]);
@@ -411,7 +417,7 @@ fn carry_members(values: &[String], from: &mut Client, to: &mut Client) {
 }
 
 /// Sets a value on one server, and moves it to the other by DUMP and RESTORE.
-fn carry(value: &str, from: &mut Client, to: &mut Client) {
+fn move_by_dump(value: &str, from: &mut Client, to: &mut Client) {
     from.command(&[b"SET", b"k", value.as_bytes()]);
     from.expect("+OK\r\n");
     from.ask("dump nothing", "$-1|");
@@ -438,8 +444,8 @@ fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str], case
         failure_persistence: None,
         ..Config::default()
     };
-    let story = (any::<bool>(), vec(step(commands), 1..120));
-    let difference = TestRunner::new(config).run(&story, |(pipelined, steps)| {
+    let scenario = (any::<bool>(), vec(step(commands), 1..120));
+    let difference = TestRunner::new(config).run(&scenario, |(pipelined, steps)| {
         let mut model = redis.connect();
         model.ask("flushall", "+OK|");
         let mut nodes = servers.each_ref().map(Server::connect);
@@ -468,6 +474,7 @@ fn compare(redis: &Redis, servers: &[Server; 3], commands: &'static [&str], case
         }
         Ok(())
     });
-    // The message has the shortest list of commands that still differs.
+    // Proptest has shrunk the failure, so the message has the shortest list of commands that
+    // differs.
     difference.unwrap_or_else(|difference| panic!("{difference}"));
 }

@@ -1,4 +1,8 @@
-//! SYNC, which sends the numbered databases as a data file of Redis; and streams in dumps.
+//! Exports of the numbered databases as a Redis data file (`SYNC`), and streams in dumps.
+//!
+//! A test requests an export as `redis-cli --rdb` does, and parses the file into a [`Content`]. The
+//! file must show one moment, while writers continue. Data that the RDB format cannot express, such
+//! as leases and siblings, must be named in the file's notes instead of being lost silently.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -9,15 +13,17 @@ use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader, WARNING};
 use tombolo_server::resp::Settings;
 
 use crate::backups::{backup, restore};
+use crate::conflict_functions::{UNION, load};
 use crate::conflicts::declared;
-use crate::deciding::{UNION, load};
 use crate::support::fleet::Fleet;
 use crate::support::redis::{Redis, is_wanted};
-use crate::support::{Client, Server, cut, heal, pair, server, strict_trio, until, whole};
+use crate::support::{
+    Client, Server, cut, heal, pair, server, strict_trio, until, wait_until_healthy,
+};
 
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
-/// Asks for an export as `redis-cli --rdb` does. Returns the mark that ends it.
+/// Requests an export as `redis-cli --rdb` does. Returns the mark that ends the file.
 fn begin(client: &mut Client) -> String {
     client.ask("replconf capa eof rdb-only 1", "+OK|");
     client.send("SYNC\r\n");
@@ -224,7 +230,8 @@ fn an_export_of_a_strict_table_has_every_acknowledged_write_or_is_refused() {
     client.refused("sync", &["TRYAGAIN", "strict table"]);
 }
 
-/// Makes a stream of several nodes, with a gap, two groups, and a pending entry that is deleted.
+/// Creates a stream that spans several RDB nodes, with a gap, two groups, and a pending entry that
+/// was deleted.
 fn make_stream(client: &mut Client) {
     let adds = "for at = 1, 250 do redis.call('xadd', 's', at .. '-' .. at % 3, 'f' .. at % 2, at, \
                 'long', string.rep('x', at % 7 * 40)) end";
@@ -239,7 +246,7 @@ fn make_stream(client: &mut Client) {
     );
 }
 
-fn carry(from: &mut Client, to: &mut Client, key: &str) {
+fn copy_by_dump(from: &mut Client, to: &mut Client, key: &str) {
     from.send("dump s\r\n");
     to.command(&[b"restore", key.as_bytes(), b"0", &from.bulk(), b"replace"]);
     to.expect("+OK\r\n");
@@ -250,14 +257,14 @@ fn a_stream_keeps_its_groups_in_a_dump() {
     let servers = pair();
     let mut client = servers[1].connect();
     make_stream(&mut client);
-    carry(&mut servers[0].connect(), &mut client, "copy");
+    copy_by_dump(&mut servers[0].connect(), &mut client, "copy");
     let full = "full count 0";
     let before = client.call(&format!("xinfo stream s {full}"));
     assert!(before.to_string().contains("eve"));
     assert_eq!(client.call(&format!("xinfo stream copy {full}")), before);
     // A stream without entries exists, too.
     run(&mut client, "xtrim s maxlen 0");
-    carry(&mut servers[0].connect(), &mut client, "copy");
+    copy_by_dump(&mut servers[0].connect(), &mut client, "copy");
     client.refused("xadd copy 250-1 f v", &["equal or smaller"]);
 }
 
@@ -270,7 +277,7 @@ fn a_stream_of_redis_is_restored_with_its_groups() {
     let (_server, mut here) = server();
     let mut there = redis.connect();
     make_stream(&mut there);
-    carry(&mut there, &mut here, "s");
+    copy_by_dump(&mut there, &mut here, "s");
     let next = "xreadgroup group work bob count 2 streams s >";
     let again = "xreadgroup group work ada streams s 0";
     for question in ["xrange s - +", "xinfo groups s", "xpending s work", next, again] {
@@ -289,10 +296,10 @@ fn a_dump_after_a_partition_skips_no_entry_that_a_group_has_yet_to_deliver() {
     run(&mut one, "xreadgroup group g ada streams s >");
     run(&mut two, "xgroup delconsumer s g ada");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("the sides have merged", || one.call("xlen s") == 2);
     let (_other, mut other) = server();
-    carry(&mut one, &mut other, "s");
+    copy_by_dump(&mut one, &mut other, "s");
     assert_eq!(other.call("xpending s g"), json!([1, "2-1", "2-1", [["ada", "1"]]]));
     let read = other.call("xreadgroup group g bob count 1 streams s >");
     assert_eq!(read, json!([["s", [["1-1", ["from", "two"]]]]]));
@@ -310,7 +317,7 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
     let library = LIBRARY.replace("redis", "server");
     client.command(&[b"function", b"load", library.as_bytes()]);
     assert_eq!(client.line(), "$4");
-    let whole = export(&mut server.connect());
+    let wait_until_healthy = export(&mut server.connect());
     for (name, has_expiry, has_library) in [
         ("redis-6.2", false, false),
         ("redis-7.0.15", false, false),
@@ -322,9 +329,9 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
         client.ask(&format!("replconf rdb-for {name}"), "+OK|");
         let file = export(&mut client);
         let [hash, log] = ["h", "log"].map(|key| (0, key.to_owned()));
-        assert_eq!(file.keys[&log].1.last(), whole.keys[&log].1.last(), "{name}");
-        assert_eq!(file.keys[&hash] == whole.keys[&hash], has_expiry, "{name}");
-        assert_eq!(file.libraries == whole.libraries, has_library, "{name}");
+        assert_eq!(file.keys[&log].1.last(), wait_until_healthy.keys[&log].1.last(), "{name}");
+        assert_eq!(file.keys[&hash] == wait_until_healthy.keys[&hash], has_expiry, "{name}");
+        assert_eq!(file.libraries == wait_until_healthy.libraries, has_library, "{name}");
         assert_eq!(file.left_out.len(), usize::from(!has_expiry) + usize::from(!has_library));
     }
     server.connect().refused("replconf rdb-for redis-4.0", &["Redis 5 or later"]);
@@ -465,7 +472,7 @@ fn write_both(servers: &[Server; 2], clients: &mut [Client; 2], [older, newer]: 
         std::thread::sleep(Duration::from_millis(20));
     }
     heal(servers);
-    whole(servers);
+    wait_until_healthy(servers);
 }
 
 #[test]
@@ -490,7 +497,7 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     assert!(owned.starts_with("table online: 2 records are tied to the node"), "{owned}");
     assert!(members.starts_with("table teams: 3 set members"), "{members}");
 
-    // A daemon has no Rust resolver, so it exports the newest value and says so.
+    // A server has no Rust resolver, so it exports the newest value, and adds a note about that.
     let resolve =
         |it| tombolo_node::TableConfig { policy: tombolo_node::Policy::Resolve("r".into()), ..it };
     tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
@@ -526,7 +533,7 @@ fn a_backup_and_an_export_have_the_result_of_the_function() {
     load(&mut admin, UNION);
     admin.ask("tombolo create t policy lua(union) index 4", "+OK|");
     let [mut one, mut two] = ["n1", "n2"].map(|name| fleet.database(name, 4));
-    // No result is written while n3 is away, so the table keeps all siblings.
+    // No resolution is written while n3 is down, so the table keeps all siblings.
     fleet.isolate("n3");
     fleet.isolate("n1");
     one.ask("mset k a gone a bad a", "+OK|");
@@ -603,7 +610,7 @@ fn an_export_names_a_hash_that_raced_with_an_alteration() {
         clients[0].ask(&format!("tombolo alter t {options}"), "+OK|");
         clients[1].ask("hset h f v", ":1|");
         heal(&servers);
-        whole(&servers);
+        wait_until_healthy(&servers);
         until("n1 has the hash", || !servers[0].node.raw_table("t").unwrap().is_empty());
         let content = export(&mut servers[0].connect());
         assert!(!content.keys.contains_key(&(4, "h".into())));

@@ -1,57 +1,61 @@
-//! The listeners of real nodes over real sockets, in one process.
+//! Integration tests of the Redis server and of HTTP.
+//!
+//! Each test starts real nodes inside this process, and talks to their ports; `support` has the
+//! helpers. A test with `#[apply(simulated)]` has simulated sockets, disks and clocks, so its waits
+//! take no time. A test with `#[test]` uses the real ones.
 
 mod acl;
 mod acl_beside_redis;
+mod acl_revocation;
 mod backups;
-mod batches;
 mod beside_redis;
-mod browse;
 mod caching;
-mod catalog;
 mod catching_up;
-mod clearing;
+mod client_order;
+mod conflict_functions;
 mod conflicts;
-mod deciding;
+mod dashboard_api;
+mod data_types;
+mod database_numbers;
 mod declared_tables;
+mod embedded_nodes;
 mod eviction;
 mod export;
 mod failover;
+mod forwarded_batches;
+mod garbage;
 mod generated;
-mod history;
 mod http;
-mod killing;
-mod kinds;
+mod killed_clients;
 mod lease_admin;
 mod lease_freeing;
 mod leases;
 mod limits;
 mod local_batches;
-mod mixed;
-mod numbers;
-mod one_redis;
+mod many_connections;
+mod newer_commands;
 mod operations;
 mod pausing;
 mod pubsub;
+mod range_tombstones;
 mod resp;
-mod resp_crowd;
-mod revoking;
 mod risks;
 mod routes;
 mod scanning;
 mod scripting;
 mod sentinel;
-mod sharing;
+mod serial_order;
+mod shared_tables;
 mod site_restart;
 mod sites;
 mod spring;
 mod statistics;
 mod streams;
 mod strict;
+mod strict_numbers;
 mod support;
-mod turns;
-mod types;
+mod table_kinds;
 mod unresolved;
-mod version;
 mod voters;
 mod waiting;
 mod watching;

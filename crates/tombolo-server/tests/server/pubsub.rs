@@ -1,6 +1,12 @@
-//! Channels over the Redis protocol, on one node and across nodes.
+//! Pub/sub and keyspace notifications, on one node and across nodes.
+//!
+//! Once a `SUBSCRIBE` on n1 is confirmed, the client must get every message that is published on
+//! any node. A subscriber that has missed a message, for example during a partition, must be
+//! disconnected, so that it notices the gap.
 
-use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
+use crate::support::{
+    Server, cut, has_only_strings, heal, pair, server, until, wait_until_healthy,
+};
 use serde_json::json;
 use tombolo_node::Node;
 use tombolo_server::resp::Settings;
@@ -12,7 +18,7 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     let two = Server::named("n2", &[&one], Settings::default(), false);
     let three = Server::named("n3", &[&one], Settings::default(), false);
     let servers = [one, two, three];
-    whole(&servers);
+    wait_until_healthy(&servers);
     let mut subscribers = servers.each_ref().map(Server::connect);
     for subscriber in &mut subscribers {
         subscriber.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
@@ -35,12 +41,13 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     until("the end of the subscribers is known", || client.call("publish news x") == 0);
 }
 
-/// Two nodes, of which the second can be [blocked](Server::block). Subscriptions wait for it then.
+/// Starts two nodes, of which the second can be [blocked](Server::block). While it is blocked, the
+/// confirmation of a subscription has to wait.
 fn pair_with_blockable_node() -> [Server; 2] {
     let one = Server::start(Settings::default());
     let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
     let servers = [one, Server::built(two, Settings::default(), false)];
-    whole(&servers);
+    wait_until_healthy(&servers);
     servers
 }
 
@@ -126,7 +133,7 @@ fn subscriptions_are_counted_and_end() {
     client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
     client.ask("punsubscribe", "*3|$12|punsubscribe|$-1|:0|");
     client.ask("get a", "$-1|");
-    // The name under which other nodes know the shard channel x.
+    // Subscribe to the internal topic of the shard channel `x`.
     client.call(r#"subscribe "\x00shard:x""#);
     client.call("sunsubscribe x");
     client.ask("unsubscribe", "*3|$11|unsubscribe|$-1|:0|");
@@ -152,7 +159,7 @@ fn resp3_clients_go_on_with_commands() {
 }
 
 #[apply(simulated)]
-fn shard_channels_are_apart() {
+fn shard_channels_are_separate_from_plain_channels() {
     let servers = pair();
     let mut subscriber = servers[0].connect();
     subscriber.ask("ssubscribe s", "*3|$10|ssubscribe|$1|s|:1|");
@@ -266,10 +273,10 @@ fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
 }
 
 #[apply(simulated)]
-fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
-    let [asked, other] = pair();
-    asked.connect().ask("config set notify-keyspace-events Eg", "+OK|");
-    drop(asked);
+fn notifications_stay_on_after_the_node_that_enabled_them_has_gone() {
+    let [configured, other] = pair();
+    configured.connect().ask("config set notify-keyspace-events Eg", "+OK|");
+    drop(configured);
     let mut subscriber = other.connect();
     subscriber.call("subscribe __keyevent@0__:del");
     let mut client = other.connect();
@@ -298,7 +305,8 @@ fn a_command_on_several_elements_is_one_event() {
         ("rpop k 2", "rpop"),
         ("lpop k", "lpop"),
     ];
-    // All are sent first: events must not run together because the subscriber is slow.
+    // Send all commands before reading any event. Events must not be merged because the subscriber
+    // is slow.
     steps.iter().for_each(|(command, _)| drop(client.call(command)));
     for (command, events) in steps {
         events.split(' ').for_each(|event| assert_eq!(subscriber.reply()[2], event, "{command}"));
@@ -345,7 +353,8 @@ fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
     until("they are apart", || servers[0].node.subscribers("news") == 0);
     client.ask("publish news x", ":0|");
     client.ask("spublish s x", ":0|");
-    // The sync brings no trace of this key.
+    // This key is written and deleted during the partition, so the sync after the heal has no trace
+    // of it.
     client.ask("set k 1", "+OK|");
     client.ask("del k", ":1|");
     heal(&servers);

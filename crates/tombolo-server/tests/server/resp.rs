@@ -1,4 +1,5 @@
-//! The Redis protocol against a real node, byte for byte.
+//! The Redis protocol against a real node, byte for byte: basic commands, pipelining, RESP3,
+//! authentication, and the errors for malformed input.
 
 use std::{io::Write, thread, time::Duration};
 
@@ -404,13 +405,13 @@ fn a_client_needs_the_password() {
     client.ask("hello 2 auth default wrong", wrong);
     client.send("hello 2 auth default secret\r\n");
     assert_eq!(client.line(), "*14");
-    let mut stranger = server.connect();
-    stranger.ask("*11", "-ERR Protocol error: unauthenticated multibulk length|");
-    stranger.expect_end();
-    let mut stranger = server.connect();
-    stranger.send("*1\r\n$16385\r\n");
-    stranger.expect("-ERR Protocol error: unauthenticated bulk length\r\n");
-    stranger.expect_end();
+    let mut outsider = server.connect();
+    outsider.ask("*11", "-ERR Protocol error: unauthenticated multibulk length|");
+    outsider.expect_end();
+    let mut outsider = server.connect();
+    outsider.send("*1\r\n$16385\r\n");
+    outsider.expect("-ERR Protocol error: unauthenticated bulk length\r\n");
+    outsider.expect_end();
 }
 
 #[test]
@@ -503,8 +504,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
                    missing []; 3 nodes are required and only 1 is linked, counting this one; \
                    replication continues, \
                    so do not repeat the write\r\n";
-    // After its first write the node leads. Before that, a pipeline would be one request with one
-    // reply.
+    // The first write makes the node the leader. Before that, a pipeline would be forwarded as one
+    // request, and all its commands would get the same error.
     client.ask("set a 0", refusal);
     client.send("set a 1\r\nget a\r\nset b 2\r\ndel nothing\r\nmset c 3 d 4\r\nget d\r\n");
     client.expect(refusal);
@@ -513,8 +514,8 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     client.expect(":0\r\n");
     client.expect(refusal);
     client.expect("$1\r\n4\r\n");
-    // A batch waits once, and a read never. Otherwise each of these loops would take minutes, and
-    // the test would be ended.
+    // A batch waits for acknowledgements only once, and a read does not wait at all. Otherwise each
+    // of these loops would take minutes, and the test would time out.
     client.send("set a 1\r\n".repeat(200));
     client.expect(refusal.repeat(200));
     for _ in 0..200 {

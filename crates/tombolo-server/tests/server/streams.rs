@@ -1,4 +1,8 @@
-//! Streams on several nodes: blocked readers, notifications, and a partition.
+//! Streams on several nodes: blocked readers, notifications, and partitions.
+//!
+//! For example, consumers wait in `XREADGROUP … BLOCK` on different nodes. Each new entry must go
+//! to exactly one consumer of a group. After a partition, the group must also deliver the entries
+//! that the other side has added.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +11,9 @@ use tombolo_node::Consistency;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, cut, heal, pair, strict_trio, trio, trio_with, until, whole};
+use crate::support::{
+    Client, Server, cut, heal, pair, strict_trio, trio, trio_with, until, wait_until_healthy,
+};
 
 /// Sends a command to a node, and returns the client once it waits.
 fn waiting(server: &Server, line: &str) -> Client {
@@ -31,13 +37,13 @@ fn values(reply: &Value) -> Vec<String> {
 }
 
 /// Every reader and every group gets an entry, and the consumers of a group take turns.
-fn serves_all_that_wait(servers: &[Server; 3]) {
+fn serves_all_blocked_readers(servers: &[Server; 3]) {
     let mut writer = servers[0].connect();
     writer.ask("xadd s 1 n old", "$3|1-0|");
     writer.ask("xgroup create s g $", "+OK|");
     writer.ask("xgroup create s h $", "+OK|");
     let node = &servers[1];
-    // The first reader never gets anything, and must hold up nobody.
+    // The first reader waits for an id that never comes, and must not delay the others.
     let _ahead = waiting(node, "xread block 0 streams s 99");
     let [mut ada, mut bob] = ["ada", "bob"]
         .map(|name| waiting(node, &format!("xreadgroup group g {name} block 0 streams s >")));
@@ -59,20 +65,20 @@ fn serves_all_that_wait(servers: &[Server; 3]) {
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_an_ordered_table() {
-    serves_all_that_wait(&trio());
+fn all_blocked_readers_are_served_in_an_ordered_table() {
+    serves_all_blocked_readers(&trio());
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_an_eventual_table() {
+fn all_blocked_readers_are_served_in_an_eventual_table() {
     let settings = Settings { consistency: Consistency::Eventual, ..Settings::default() };
-    serves_all_that_wait(&trio_with(&settings));
+    serves_all_blocked_readers(&trio_with(&settings));
 }
 
 #[apply(simulated)]
-fn all_that_wait_are_served_in_a_strict_table() {
+fn all_blocked_readers_are_served_in_a_strict_table() {
     let dir = tempfile::tempdir().unwrap();
-    serves_all_that_wait(&strict_trio(dir.path(), Settings::default()));
+    serves_all_blocked_readers(&strict_trio(dir.path(), Settings::default()));
 }
 
 #[apply(simulated)]
@@ -160,7 +166,8 @@ fn watches_only_the_entries(servers: &[Server; 3]) {
         watcher.ask("multi\r\nxlen s\r\nincr other", "+OK|+QUEUED|+QUEUED|");
         assert_eq!(watcher.call("exec") == json!([]), is_change, "{line}");
     }
-    // In a strict table, the work of a busy consumer and the transaction meet in one round.
+    // In a strict table, the claims of the consumers and the transaction end up in one batch of the
+    // leader.
     writer.call("xadd s 1 n 1");
     writer.call("xgroup create s g 0");
     for _ in 0..20 {
@@ -224,7 +231,8 @@ fn a_cached_range_is_invalidated_by_an_entry() {
 
 #[apply(simulated)]
 fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
-    // Large entries are applied in parts. The nodes are catching up meanwhile, and hold some back.
+    // A sync applies large entries in several steps. Meanwhile the nodes are catching up, and hide
+    // some entries from readers.
     for padding in [0, 1 << 20].map(|size| vec![b'x'; size]) {
         let servers = pair();
         let mut clients = servers.each_ref().map(Server::connect);
@@ -245,7 +253,8 @@ fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
             ids.insert(client.reply().as_str().unwrap().to_owned());
         }
         assert_eq!(ids.len(), 24);
-        // One side reads all that it has, so the other's entries lie before its last delivery.
+        // One side reads all its entries. The entries of the other side then have ids below the
+        // group's last delivered id.
         let read = "xreadgroup group g c block 0 streams s >";
         let mut delivered = values(&clients[0].call(read));
         let mut consumer = waiting(&servers[0], read);
@@ -255,7 +264,7 @@ fn after_a_partition_a_group_delivers_the_entries_of_both_sides() {
             delivered.extend(values(&consumer.call(read)));
         }
         assert_eq!(delivered.iter().collect::<BTreeSet<_>>().len(), 24, "{delivered:?}");
-        whole(&servers);
+        wait_until_healthy(&servers);
         until("both sides agree", || clients.iter_mut().all(|it| it.call("xpending s g")[0] == 24));
         clients[1].ask("xlen s", ":24|");
         clients[1].ask("xreadgroup group g c streams s >", "*-1|");
@@ -272,7 +281,7 @@ fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
         client.call(&format!("eval \"{fill}\" 0"));
     }
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have all", || clients.iter_mut().all(|it| it.call("xlen s") == 400));
     (0..4).for_each(|_| drop(clients[0].call("xtrim s maxlen ~ 10 limit 100")));
     clients[0].ask("xlen s", ":10|");
@@ -287,7 +296,7 @@ fn watch_sees_the_delete_of_a_stream_of_which_a_partition_has_left_only_a_group(
     one.ask("del s", ":1|");
     two.call("xreadgroup group g c streams s >");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have merged", || one.call("exists s") == 1 && two.call("xlen s") == 0);
     two.ask("watch s", "+OK|");
     one.ask("del s", ":1|");

@@ -1,7 +1,8 @@
-//! Commands on keys whose siblings wait for a resolver that no daemon has.
+//! Commands on keys with an unresolved conflict, whose policy needs a Rust resolver that no node
+//! has.
 
 use crate::conflicts::declared;
-use crate::support::{Client, Server, cut, heal, until, whole};
+use crate::support::{Client, Server, cut, heal, until, wait_until_healthy};
 use std::collections::BTreeSet;
 use tombolo_node::{Policy, TableConfig};
 use tombolo_platform::task::block_on;
@@ -13,13 +14,14 @@ use tombolo_world::{apply, simulated};
 /// Examples of every command on data.
 const CORPUS: &str = include_str!("../../../tombolo-redis/tests/commands/corpus.txt");
 
-/// The commands that have a form which replaces a key without looking at it.
+/// The commands that have a form which replaces a key without reading it.
 const BLIND: &str = "del delex mset psetex restore set setex unlink";
 
-/// Starts two daemons, on which the keys from 0 to `keys` have siblings.
+/// Starts two servers, on which the keys from 0 to `keys` have siblings.
 fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
     let (servers, mut clients) = declared(&format!("policy newest consistency {consistency}"));
-    // As a Rust application would, which has left since. A server refuses such a policy.
+    // Set the policy through the node, as a Rust application that has left since would have done. A
+    // server refuses such a policy.
     let change = |it| TableConfig { policy: Policy::Resolve("r".into()), ..it };
     block_on(servers[0].node.admin().alter_with("t", change)).unwrap();
     cut(&servers);
@@ -28,7 +30,7 @@ fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
         client.ask(&format!("mset {}", pairs.join(" ")), "+OK|");
     }
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     until("both have all", || servers.iter().all(|it| (0..keys).all(|key| has_both(it, key))));
     (servers, clients)
 }

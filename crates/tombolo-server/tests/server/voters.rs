@@ -1,4 +1,8 @@
-//! The voters of the strict tables, as a cluster grows, shrinks and is replaced.
+//! The voters of the strict tables, as a cluster grows, shrinks and has its machines replaced.
+//!
+//! The nodes choose their voters by themselves. Each test changes the cluster, for example by
+//! adding four nodes and then removing the first ones. It checks which nodes vote afterwards, and
+//! that the strict database still has its data. A minority must never recover without an operator.
 
 use std::time::Duration;
 
@@ -9,10 +13,10 @@ use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::support::fleet::{Fleet, insist};
+use crate::support::fleet::{Fleet, retry_until_ok};
 use crate::support::until;
 
-/// A cluster whose strict database 7 has counted to one.
+/// Starts a cluster, and increments a counter in its strict database 7 to 1.
 fn counting(nodes: &str) -> Fleet {
     let fleet = Fleet::new(nodes);
     let first = fleet.servers().next().unwrap();
@@ -23,7 +27,7 @@ fn counting(nodes: &str) -> Fleet {
 
 fn next_id(fleet: &Fleet, name: &str) -> u64 {
     let mut client = fleet.database(name, 7);
-    insist(&mut client, "get id");
+    retry_until_ok(&mut client, "get id");
     client.call("incr id").as_u64().unwrap()
 }
 
@@ -35,7 +39,7 @@ fn a_cluster_grows_from_one_node_to_seven_and_is_removed_down_to_another() {
     until("three may fail", || fleet.group("n7").survives == Some(3));
     for (removed, voters) in (1..).zip([5, 5, 3, 3, 2, 1]) {
         let name = format!("n{removed}");
-        insist(&mut fleet["n7"].connect(), &format!("tombolo remove {name}"));
+        retry_until_ok(&mut fleet["n7"].connect(), &format!("tombolo remove {name}"));
         fleet.stop(&name);
         until("the voters follow", || fleet.group("n7").voters().count() == voters);
         assert_eq!(next_id(&fleet, "n7"), removed + 1);
@@ -71,7 +75,7 @@ fn a_voter_that_is_forgotten_right_after_its_stop_loses_its_vote() {
     let mut fleet = counting("n1 n2 n3");
     fleet.until_voters("n1", "n1 n2 n3");
     fleet.stop("n3");
-    insist(&mut fleet["n1"].connect(), "tombolo forget n3");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo forget n3");
     fleet.until_voters("n1", "n1 n2");
 }
 
@@ -110,7 +114,7 @@ fn with_three_zones_the_loss_of_the_largest_leaves_a_majority() {
         let group = fleet.group("n4");
         group.warnings.is_empty() && group.voters().filter_map(|it| it.zone.as_ref()).count() == 3
     });
-    // The last step of the change is committed a moment after it shows.
+    // The status shows the change of the voters a moment before its last step is committed.
     sleep(Duration::from_secs(1));
     fleet.isolate("n1 n2 n3");
     assert_eq!(next_id(&fleet, "n5"), 2);
@@ -128,7 +132,7 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(next_id(&fleet, "n2"), 3);
     operator.ask("tombolo remove n3", ":1|");
     fleet.until_voters("n2", "n1 n2");
-    // It has not learned of its removal.
+    // n3 has not learned of its removal, so it starts again, and must then stop.
     fleet.start("n3");
     assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
 }
@@ -156,7 +160,7 @@ fn the_end_of_a_node_ends_its_blocked_commands() {
     let fleet = counting("n1 n2 n3");
     let mut worker = fleet["n3"].connect();
     worker.send("blpop jobs 0\r\n");
-    insist(&mut fleet["n1"].connect(), "tombolo remove n3");
+    retry_until_ok(&mut fleet["n1"].connect(), "tombolo remove n3");
     assert!(worker.reply().get("error").is_some());
 }
 
@@ -177,19 +181,19 @@ fn of_two_nodes_that_remove_each_other_one_stays() {
 }
 
 #[apply(simulated)]
-fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
+fn nodes_that_are_stopped_count_for_the_bootstrap_until_they_are_forgotten() {
     let mut fleet = Fleet::new("n1 n2 n3");
     fleet.stop("n2 n3");
     let create = "tombolo create ids consistency strict";
     let mut operator = fleet["n1"].connect();
     operator.refused(create, &["TRYAGAIN", "majority of the 3 nodes", "start the other nodes"]);
     for name in ["n2", "n3"] {
-        insist(&mut operator, &format!("tombolo forget {name}"));
+        retry_until_ok(&mut operator, &format!("tombolo forget {name}"));
     }
-    insist(&mut operator, create);
+    retry_until_ok(&mut operator, create);
 }
 
-/// Two voters, with the names of the leader and the follower.
+/// Starts two voters. Returns them with the names of the leader and the follower.
 fn pair() -> (Fleet, [&'static str; 2]) {
     let fleet = counting("n1 n2");
     ["n1", "n2"].iter().for_each(|name| fleet.until_voters(name, "n1 n2"));
@@ -198,7 +202,8 @@ fn pair() -> (Fleet, [&'static str; 2]) {
     (fleet, if leads { ["n1", "n2"] } else { ["n2", "n1"] })
 }
 
-/// Cuts a leader's link to a peer, between its choice of new voters and the entry that has them.
+/// Cuts a leader's link to a peer as soon as the leader logs that it has chosen new voters, before
+/// it sends the Raft entry with that change.
 struct CutAtChange(Node, &'static str);
 
 impl<S: tracing::Subscriber> Layer<S> for CutAtChange {
@@ -242,7 +247,7 @@ fn a_removed_voter_does_not_recover_by_itself() {
     assert_no_recovery_without(&mut fleet, leader);
 }
 
-/// For all that it knows, the leader has committed the removal, and has gone on alone.
+/// The follower cannot rule out that the leader has committed the removal, and has continued alone.
 #[apply(simulated)]
 fn a_voter_that_has_only_logged_its_removal_does_not_recover_by_itself() {
     let (mut fleet, [leader, follower]) = pair();

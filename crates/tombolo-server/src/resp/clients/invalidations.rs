@@ -93,7 +93,7 @@ impl InvalidationQueue {
     }
 
     fn charge_memory(&self, bytes: usize) {
-        // If the budget refuses, it has already closed the connection.
+        // Ignore the error: if the budget is exceeded, the node has already closed this connection.
         let _ = self.account.set_usage(bytes);
     }
 
@@ -159,7 +159,8 @@ impl InvalidationQueue {
     }
 }
 
-/// What the current command of a tracking client has used.
+/// The keys that the current command of a tracking client has used, which decide the order of its
+/// reply and its invalidations.
 #[derive(Default)]
 pub(crate) struct CommandKeys {
     /// The keys that the command names or has read.
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn too_many_keys_become_everything() {
+    async fn too_many_queued_keys_invalidate_the_entire_cache() {
         let queue = queue().await;
         let key: Arc<[u8]> = Arc::from(vec![b'k'; MAX_QUEUED_BYTES / 4]);
         (0..100).for_each(|_| queue.add(vec![Arc::clone(&key)]));

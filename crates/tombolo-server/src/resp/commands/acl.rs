@@ -1,4 +1,15 @@
-//! `ACL`: lists and changes the users. A change applies to all nodes; see [`crate::resp::acl`].
+//! `ACL`: the subcommands that list, test and change the users.
+//!
+//! In Redis, a user exists on one server. Here the users are replicated ([`crate::resp::acl`]), so
+//! a change applies to all nodes. `SETUSER`, `DELUSER` and `LOAD` all go through [`change_users`].
+//! For example, `ACL DELUSER chat` on node A takes these steps:
+//!
+//! 1. A writes the deletion to the table of users, which replicates it.
+//! 2. A closes its own connections of `chat`. Node B does the same when the deletion arrives.
+//! 3. A saves the table to disk, so that a crash cannot bring the user back.
+//! 4. A revokes the leases of `chat`, and replies once the write is acknowledged.
+//!
+//! `ACL LOG` and `ACL SAVE` are local: each node has its own log and its own file.
 
 use std::sync::Arc;
 
@@ -268,7 +279,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
     let path = file.path().to_owned();
     let commands = session.server().commands();
     // Read the file first, so that the users are not locked while the disk is accessed.
-    let read = on_the_disk(move || AclFile::read(&path, commands)).await?;
+    let read = run_file_operation(move || AclFile::read(&path, commands)).await?;
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
     session.server().users().note_file(read.users.clone());
     let replace = |known: &mut UserMap| {
@@ -284,10 +295,10 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
 async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
     let server = Arc::clone(session.server());
     let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
-    // Save the table of users first. At startup its snapshot overrides the file, so it must not be
-    // older.
+    // Save the table of users first. At startup its snapshot overrides the file, so the snapshot
+    // must not be older than the file.
     internal_tables::save(server.node(), USERS).await?;
-    on_the_disk(move || server.users().save(&file)).await?.map_err(|error| {
+    run_file_operation(move || server.users().save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
             "ERR There was an error trying to save the ACLs. Please check the server logs for more \
@@ -299,7 +310,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
 }
 
 /// Runs an operation on the ACL file on a blocking thread. After a timeout, it may still complete.
-async fn on_the_disk<R: Send + 'static>(
+async fn run_file_operation<R: Send + 'static>(
     step: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, Failure> {
     let hangs = |_| {
@@ -319,7 +330,7 @@ async fn change_users<R>(
 ) -> Result<R, Failure> {
     let (written, result) = session.server().users().change(change).await?;
     if let Some((table, receipt)) = written {
-        session.writes_mut().wrote(&table, receipt);
+        session.writes_mut().record_write(&table, receipt);
     }
     // Exempt the calling connection, which must stay open for the reply.
     session.server().enforce_permissions(Some(session.client().id));

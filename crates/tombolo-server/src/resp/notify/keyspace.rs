@@ -24,8 +24,8 @@ use crate::collections::collection_at;
 /// Classes that the letter `A` stands for.
 const CLASSES_OF_A: u16 = (1 << 10) - 1;
 
-/// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
-/// for key-miss events.
+/// The letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m`
+/// enables the event `keymiss`.
 const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
 
 /// A set of event classes: the value of `notify-keyspace-events`.
@@ -301,8 +301,8 @@ pub(super) struct KeyEndTracker {
     refilled: HashSet<Arc<[u8]>>,
     /// Keys that were reported as expired, and that the current transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
-    /// See [`KeyEndTracker::mark_next`].
-    is_marked: bool,
+    /// See [`KeyEndTracker::mark_next_as_expiry`].
+    next_is_expiry: bool,
 }
 
 impl KeyEndTracker {
@@ -337,7 +337,7 @@ impl KeyEndTracker {
                 self.shrunk = Some(Arc::clone(key));
             }
         } else {
-            self.written(key);
+            self.mark_written(key);
             if is_removal_record(subject, event) {
                 self.shrunk = Some(Arc::clone(key));
             }
@@ -354,7 +354,7 @@ impl KeyEndTracker {
                 self.shrunk = Some(Arc::clone(key));
                 &[(b's', "srem")]
             }
-            // As in Redis, adding an existing member again is no event.
+            // As in Redis, adding an existing member again causes no event.
             WatchEvent::Update { .. } => &[],
             _ => &[(b's', "sadd")],
         }
@@ -375,7 +375,7 @@ impl KeyEndTracker {
             return &[];
         }
         self.refilled.remove(key);
-        let was_reported = self.written(key);
+        let was_reported = self.mark_written(key);
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
             self.expired.insert(Arc::clone(key));
@@ -388,45 +388,50 @@ impl KeyEndTracker {
     }
 
     /// Notes that a command has written `key`. Returns true if it was reported as expired.
-    fn written(&mut self, key: &[u8]) -> bool {
+    fn mark_written(&mut self, key: &[u8]) -> bool {
         self.freed.remove(key) | self.expired.remove(key)
     }
 
     /// Notes that a transaction with announcements has written `key`.
-    pub(super) fn written_in_transaction(&mut self, key: &Arc<[u8]>) {
-        if self.written(key) {
+    pub(super) fn mark_written_in_transaction(&mut self, key: &Arc<[u8]>) {
+        if self.mark_written(key) {
             self.rewritten.insert(Arc::clone(key));
         }
     }
 
-    /// Records that the next change in the feed is not a write of the current transaction. It is
-    /// the expiry of an old record, which the transaction then replaces.
-    pub(super) fn mark_next(&mut self) {
-        self.is_marked = true;
+    /// Records that the next change in the feed is not a write of the current transaction, but the
+    /// expiry of an old record which the transaction then replaces. Announcements do not cover that
+    /// expiry, so it needs a notification of its own.
+    pub(super) fn mark_next_as_expiry(&mut self) {
+        self.next_is_expiry = true;
     }
 
-    /// Returns true if `event` is the expiry that [`KeyEndTracker::mark_next`] has marked, and
-    /// `key` was not reported as expired yet.
-    pub(super) fn is_overtaken(
+    /// Returns true if `event` is the expiry that [`KeyEndTracker::mark_next_as_expiry`] has
+    /// marked, and `key` was not reported as expired yet.
+    pub(super) fn is_unreported_marked_expiry(
         &mut self,
         table: &RawTable,
         key: &[u8],
         event: &WatchEvent,
     ) -> bool {
-        let is_marked = std::mem::take(&mut self.is_marked);
+        let next_is_expiry = std::mem::take(&mut self.next_is_expiry);
         let WatchEvent::Delete { expires: Some(at), .. } = event else { return false };
-        is_marked && has_passed(table, *at) && !self.rewritten.contains(key)
+        next_is_expiry && has_passed(table, *at) && !self.rewritten.contains(key)
     }
 
     /// Notes that all changes of a transaction with announcements were read.
     pub(super) fn end_transaction(&mut self) {
         self.rewritten = HashSet::new();
-        self.is_marked = false;
+        self.next_is_expiry = false;
     }
 
     /// Returns the key whose last element the latest changes have deleted, if any. `next` is the
     /// key of the following change: while that is the same collection, the decision is postponed.
-    pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
+    pub(super) fn take_emptied(
+        &mut self,
+        table: &RawTable,
+        next: Option<&[u8]>,
+    ) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
         let exists = table.read_transaction(|at| {
             at.show_sets();
@@ -436,12 +441,12 @@ impl KeyEndTracker {
             self.refilled.insert(key);
             return None;
         }
-        self.deleted(table, &key);
+        self.mark_deleted(table, &key);
         Some(key)
     }
 
     /// Records that `key` is reported as deleted, because it has lost its last element.
-    pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
+    pub(super) fn mark_deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
         self.refilled.remove(key);
         // The key's own TTL may pass later, which must not give a second event.
         if table.read_transaction(|at| at.has_ttl_record(key)) {
@@ -449,15 +454,15 @@ impl KeyEndTracker {
         }
     }
 
-    /// Returns true if the announcement `it` shows that its key had become empty. That is so if it
-    /// is the event `new`, for a collection that had lost elements before.
+    /// Returns true if the announcement `it` proves that its key had become empty: it is the event
+    /// `new`, for a collection that had lost elements before.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
         let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
         (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"
     }
 
     /// Notes that all changes so far were read.
-    pub(super) fn caught_up(&mut self) {
+    pub(super) fn mark_caught_up(&mut self) {
         self.refilled = HashSet::new();
         self.freed = HashSet::new();
     }

@@ -1,4 +1,7 @@
-//! Servers with data directories that are stopped and started again.
+//! A cluster of servers with data directories, which a test can stop, restart and partition.
+//!
+//! Methods take the names of nodes in one string. For example, `Fleet::new("n1 n2 n3")` starts
+//! three nodes, `fleet.isolate("n3")` cuts one off, and `fleet["n1"]` is a running [`Server`].
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -13,7 +16,7 @@ use tombolo_server::resp::Settings;
 
 use super::{Client, Server, until};
 
-/// A cluster. A node such as `n1@eu/a` has a zone.
+/// A cluster under test. A name such as `n1@eu/a` starts the node `n1` in the zone `eu/a`.
 pub struct Fleet {
     running: BTreeMap<String, Server>,
     /// The latest address of each node, also of those that are stopped.
@@ -94,8 +97,8 @@ impl Fleet {
             let beyond = self.running.keys().filter(|other| is_cut(other) != is_cut(name));
             beyond.for_each(|other| server.node.admin().cut(other).unwrap());
         }
-        let most = nodes.split(' ').count() - 1;
-        let is_alone = |name| self[name].node.status().links.len() == most;
+        let peers_on_side = nodes.split(' ').count() - 1;
+        let is_alone = |name| self[name].node.status().links.len() == peers_on_side;
         until("the nodes are cut off", || nodes.split(' ').all(is_alone));
     }
 
@@ -105,7 +108,7 @@ impl Fleet {
     }
 
     pub fn until_healthy(&self) {
-        until("the cluster is whole", || {
+        until("the cluster is healthy", || {
             self.servers().all(|server| {
                 let status = server.node.status();
                 matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
@@ -131,7 +134,7 @@ impl Fleet {
     pub fn database(&self, name: &str, number: u8) -> Client {
         until("the node is ready", || self[name].node.status().ready);
         let mut client = self[name].connect();
-        insist(&mut client, &format!("select {number}"));
+        retry_until_ok(&mut client, &format!("select {number}"));
         client
     }
 
@@ -148,9 +151,9 @@ impl Index<&str> for Fleet {
     }
 }
 
-/// Repeats a command until it is not refused.
+/// Repeats a command until its reply is not an error, and returns that reply.
 #[track_caller]
-pub fn insist(client: &mut Client, line: &str) -> Value {
+pub fn retry_until_ok(client: &mut Client, line: &str) -> Value {
     let mut reply = Value::Null;
     until(line, || {
         reply = client.call(line);

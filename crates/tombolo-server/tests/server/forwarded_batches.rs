@@ -84,7 +84,7 @@ fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
     let limited = Settings { max_reply: 1_000, ..Settings::default() };
     let two = Server::named("n2", &[&one], limited, false);
     let servers = [one, two];
-    crate::support::whole(&servers);
+    crate::support::wait_until_healthy(&servers);
     let value = "v".repeat(400);
     let replies =
         pipeline(&servers[1], &(format!("rpush l {value};").repeat(10) + &"lpop l;".repeat(10)));
@@ -111,7 +111,8 @@ fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
     let server = Server::start(Settings::default());
     let [mut writer, mut reader] = [(); 2].map(|()| server.connect());
     writer.ask("sadd here coin", ":1|");
-    // Many keys between the first and the last give a commit the time to come in between.
+    // Many keys between the first and the last make it likely that a commit happens during the
+    // read.
     let between = "none ".repeat(500);
     std::thread::scope(|scope| {
         let writes = scope.spawn(move || {

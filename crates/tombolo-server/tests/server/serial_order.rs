@@ -1,5 +1,8 @@
-//! While the cluster is healthy, a numbered database behaves like one Redis, whichever nodes get
-//! the commands.
+//! While the cluster is healthy, a numbered database behaves like one Redis server, whichever nodes
+//! get the commands.
+//!
+//! The tests send racing commands to different nodes, and check that the result is that of some
+//! serial order. For example, if several clients move the same key at once, exactly one succeeds.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -10,19 +13,20 @@ use tombolo_server::resp::Settings;
 
 use crate::support::web::post;
 use crate::support::{
-    Client, Server, cut, encode, heal, pair, server, trio, trio_with, until, whole,
+    Client, Server, cut, encode, heal, pair, server, trio, trio_with, until, wait_until_healthy,
 };
 
 /// Number of times that a race is run.
 const ROUNDS: usize = 12;
 
-/// Sends each client its line before any reply is read. Returns the replies.
+/// Sends one command on each client before any reply is read, so that the commands race. Returns
+/// the replies.
 fn at_once<const N: usize>(clients: &mut [Client; N], lines: [&str; N]) -> [Value; N] {
     clients.iter_mut().zip(lines).for_each(|(client, line)| client.send(format!("{line}\r\n")));
     clients.each_mut().map(Client::reply)
 }
 
-/// Returns what the keys of the races hold, and whether they expire.
+/// Returns the content of the keys that the races use, and whether each key expires.
 fn state(client: &mut Client) -> Value {
     let of_key = |key| {
         let content = match client.call(&format!("type {key}")).as_str().unwrap() {
@@ -101,10 +105,10 @@ fn of_several_clients_that_move_a_key_one_succeeds_and_one_copy_is_left() {
         let replies = at_once(&mut clients, ["move k 1", "move k 2", "move k 1"]);
         let winners: Vec<_> = (0..3).filter(|at| replies[*at] == 1).collect();
         assert_eq!(winners.len(), 1, "{replies:?}");
-        let held = databases.each_mut().map(|client| client.call("lrange k 0 -1"));
+        let contents = databases.each_mut().map(|client| client.call("lrange k 0 -1"));
         let mut expected = [json!([]), json!([]), json!([])];
         expected[[1, 2, 1][winners[0]]] = json!(["a", "b"]);
-        assert_eq!(held, expected);
+        assert_eq!(contents, expected);
     }
 }
 
@@ -118,8 +122,11 @@ fn a_write_beside_a_move_is_not_lost() {
         there.call("flushall");
         clients[0].ask("rpush k a", ":1|");
         assert_eq!(at_once(&mut clients, ["move k 1", "rpush k b"])[0], 1);
-        let held = json!([clients[0].call("lrange k 0 -1"), there.call("lrange k 0 -1")]);
-        assert!(held == json!([[], ["a", "b"]]) || held == json!([["b"], ["a"]]), "{held}");
+        let contents = json!([clients[0].call("lrange k 0 -1"), there.call("lrange k 0 -1")]);
+        assert!(
+            contents == json!([[], ["a", "b"]]) || contents == json!([["b"], ["a"]]),
+            "{contents}"
+        );
     }
 }
 
@@ -146,7 +153,7 @@ fn large_commands_give_the_same_results_on_every_node() {
         lines.each_ref().map(|line| {
             client.command(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
             match client.reply() {
-                // SPOP has no order.
+                // Sort the elements, because `SPOP` returns them in no defined order.
                 Value::Array(all) => all.iter().map(Value::to_string).collect(),
                 Value::Object(error) => panic!("{}: {error:?}", &line[..9]),
                 other => BTreeSet::from([other.to_string()]),
@@ -273,7 +280,7 @@ fn an_operator_writes_and_resolves_through_a_follower() {
     leader.ask("set k earlier", "+OK|");
     follower.ask("set k later", "+OK|");
     heal(&servers);
-    whole(&servers);
+    wait_until_healthy(&servers);
     follower.ask("tombolo resolve default k value mine", "+OK|");
     leader.ask("get k", "$4|mine|");
     let resolution = json!({ "table": "default", "key": "k", "value": "theirs" });

@@ -1,4 +1,7 @@
 //! The commands and fields that Redis has gained from version 7.0 to 7.4, and those of Valkey.
+//!
+//! Tombolo reports the version 7.4, so clients rely on these features. The comparisons with a real
+//! Redis may run against 7.0, and so cannot cover them.
 
 use serde_json::json;
 use tombolo_server::resp::Settings;
@@ -111,7 +114,7 @@ fn wrong_ranges_of_bits_are_refused_for_a_missing_key() {
 }
 
 #[test]
-fn the_additions_of_valkey_are_there() {
+fn the_additions_of_valkey_are_supported() {
     let (_server, mut client) = server();
     client.ask("client capa redirect\r\nzadd z 1 m", "+OK|:1|");
     assert_eq!(client.call("zscan z 0 noscores"), json!(["0", ["m"]]));

@@ -1,4 +1,8 @@
-//! The work of a killed client is cancelled, wherever it waits.
+//! The queued work of a killed client is cancelled, wherever it waits.
+//!
+//! Suppose that a write waits at a busy leader, and an operator kills its client or deletes its
+//! user. The write must not run afterwards. The tests keep the leader busy with a long call, queue
+//! writes through each node, and kill their clients.
 
 use std::sync::{Mutex, mpsc};
 use std::thread;
@@ -8,7 +12,7 @@ use crate::support::{Client, Server, pair, strict_trio, trio, until};
 use tombolo_node::{Ack, Call};
 use tombolo_server::resp::Settings;
 
-/// One write for each way to the leader.
+/// One write for each path by which a write can reach the leader.
 const WRITES: [&str; 5] = [
     "set a 1",
     "incr b\r\nincr c",
@@ -29,7 +33,7 @@ fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
         server.node.set_procedure("busy", move |at, _| {
             let _ = begins.send(());
             let wait = || released.lock().unwrap().recv_timeout(Duration::from_millis(50));
-            // A call without progress would be given up.
+            // Check the meter regularly, because the node cancels a call that makes no progress.
             while wait() == Err(mpsc::RecvTimeoutError::Timeout) {
                 at.meter().unwrap().check(0);
             }
@@ -48,8 +52,9 @@ fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
     busy.join().unwrap();
 }
 
-/// Waits until the leader has what the nodes have sent so far, by writes to another table.
-fn pass_the_links(servers: &[Server]) {
+/// Waits until the leader has received everything that the nodes have sent so far. Each node writes
+/// to another table, and that write follows the earlier requests on the same link.
+fn flush_links(servers: &[Server]) {
     for server in servers {
         let mut client = server.connect();
         client.ask("select 1", "+OK|");
@@ -84,7 +89,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
     for user in users {
         admin.ask(&format!("acl setuser {user} on >pw ~* +@all"), "+OK|");
     }
-    pass_the_links(servers);
+    flush_links(servers);
     while_busy(servers, || {
         let mut clients = Vec::new();
         for server in servers {
@@ -92,7 +97,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
             server.connect().send("incr left\r\n");
         }
         let posts: Vec<_> = servers.iter().map(post_write).collect();
-        pass_the_links(servers);
+        flush_links(servers);
         for server in servers {
             assert_eq!(server.connect().call("client kill user killed"), WRITES.len());
         }
@@ -102,7 +107,7 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
         for mut post in posts {
             assert!(post.line().starts_with("HTTP/1.1 40"));
         }
-        pass_the_links(servers);
+        flush_links(servers);
     });
     until("the others are served", || admin.call("incrby left 0") == servers.len());
     admin.ask("keys *", "*1|$4|left|");
@@ -125,17 +130,17 @@ fn a_write_is_dropped_although_large_ones_of_other_clients_wait_behind_it() {
     let servers = pair();
     let [mut admin, mut killed, mut bystander] = [(); 3].map(|()| servers[1].connect());
     let id = killed.call("client id");
-    pass_the_links(&servers);
+    flush_links(&servers);
     while_busy(&servers, || {
         killed.send("incr dropped\r\n");
-        pass_the_links(&servers);
+        flush_links(&servers);
         let received = || servers[0].node.memory().clients;
         let before = received();
         bystander.command(&[&b"SET"[..], b"large", &vec![b'v'; 5 << 20]]);
         until("the leader has it", || received() > before + (4 << 20));
         admin.ask(&format!("client kill id {id}"), ":1|");
         killed.expect_end();
-        pass_the_links(&servers);
+        flush_links(&servers);
     });
     bystander.expect("+OK\r\n");
     admin.ask("keys *", "*1|$5|large|");
@@ -151,7 +156,8 @@ fn a_long_call_through_a_relay_does_not_run_again_for_each_attempt() {
     let (begins, runs) = mpsc::channel();
     leader.node.set_procedure("slow", move |at, _| {
         let _ = begins.send(());
-        // The asker repeats its request after one second, and again after three.
+        // The call takes 1.8 s. The requester repeats its request after one second, and again after
+        // three.
         for _ in 0..36 {
             thread::sleep(Duration::from_millis(50));
             at.meter().unwrap().check(0);
@@ -162,6 +168,6 @@ fn a_long_call_through_a_relay_does_not_run_again_for_each_attempt() {
     let call = Call { procedure: "slow", long: true, ..Call::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(table.call(call, Ack::Local, Duration::from_secs(30))).unwrap();
-    // An attempt may cross the reply.
+    // Allow a second run, because a repeated request may cross the reply on its way.
     assert!(runs.try_iter().count() <= 2);
 }

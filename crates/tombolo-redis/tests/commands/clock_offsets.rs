@@ -1,4 +1,9 @@
-//! Users of a table whose time has an offset give and see only the cluster time.
+//! A table's clock can have an offset from the cluster time, but clients must never see that
+//! offset.
+//!
+//! For example, `PEXPIREAT k T` must expire the key at the cluster time T, and `PEXPIRETIME k` must
+//! reply T, whatever the offset is. The tests check every command that takes or returns an absolute
+//! time, with several offsets.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -203,7 +208,7 @@ fn a_backup_is_restored_with_its_times_whatever_the_offsets_are() {
             let (piece, _) = Piece::decode(&bytes).unwrap();
             let mut comparison = target.transact(|at| {
                 let now = millis_at(at.now());
-                at.value(key, |held| Comparison::begin(&piece, held, now))
+                at.value(key, |stored| Comparison::begin(&piece, stored, now))
             });
             comparison.add(&piece);
             assert_eq!(comparison.state(), KeyState::Same);

@@ -2,8 +2,8 @@
 
 use crate::support::{Database, strings};
 
-/// Checks the strings in the reply to the last command: alone, and with any first commands alone
-/// and the others in EXEC.
+/// Checks the strings in the reply to the last of `commands`. The check is repeated for each cut,
+/// with the commands before the cut run alone, and the rest in one `EXEC`.
 fn gives(commands: &str, expected: &str) {
     let lines: Vec<&str> = commands.split("; ").collect();
     for cut in 0..lines.len() {
@@ -44,8 +44,8 @@ fn a_scan_of_a_small_sorted_set_is_by_score() {
 
 #[test]
 fn the_order_holds_up_to_the_limits_of_redis_and_survives_a_dump() {
-    let descending = |most: usize| (0..most).rev().map(|number| number.to_string());
-    let texts = |most| descending(most).map(|number| format!("m{number}")).collect::<Vec<_>>();
+    let descending = |count: usize| (0..count).rev().map(|number| number.to_string());
+    let texts = |count| descending(count).map(|number| format!("m{number}")).collect::<Vec<_>>();
     let mut database = Database::new();
     for name in texts(512).iter().chain(texts(512).iter().rev()) {
         database.run(&format!("hset h {name} v"));

@@ -1,13 +1,18 @@
-//! Hashes, sets, sorted sets and lists on two nodes that are partitioned for a while
-//! (`docs/reference/data-types.md`).
+//! How hashes, sets, sorted sets, lists and counters merge after a partition
+//! (`docs/reference/data-types.md`), and how their commands behave across nodes.
+//!
+//! Most tests use a [`Split`]. For example, n1 and n2 each set another field of the hash `h` while
+//! they are partitioned. After the heal, both nodes must have both fields.
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, Server, cut, has_only_strings, heal, pair, until, whole};
+use crate::support::{
+    Client, Server, cut, has_only_strings, heal, pair, until, wait_until_healthy,
+};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 
-/// Two nodes that are apart, with a client for each.
+/// Two nodes on different sides of a partition, with a client for each.
 struct Split {
     servers: [Server; 2],
     clients: [Client; 2],
@@ -33,10 +38,10 @@ impl Split {
         self.clients[0].call(question)
     }
 
-    /// Lets the nodes meet again, and waits until they have the same.
+    /// Heals the partition, and waits until both nodes have the same fingerprint.
     fn join(&mut self) {
         heal(&self.servers);
-        whole(&self.servers);
+        wait_until_healthy(&self.servers);
         let clients = &mut self.clients;
         until("both nodes have the same", || {
             let [one, other] = clients.each_mut().map(|it| it.call("tombolo fingerprint"));
@@ -59,7 +64,7 @@ fn sorted(value: Value) -> Value {
 }
 
 #[test]
-fn fields_of_both_sides_are_there() {
+fn a_merged_hash_has_the_fields_of_both_sides() {
     let split = Split::after(&["hset h old 1 gone 1"]);
     let sides: [&[&str]; 2] =
         [&["hset h a 1", "hdel h gone", "hdel h old"], &["hset h b 2", "hset h old 3"]];
@@ -68,7 +73,7 @@ fn fields_of_both_sides_are_there() {
 }
 
 #[test]
-fn a_delete_takes_what_it_saw() {
+fn a_delete_removes_only_the_elements_that_it_saw() {
     let split = Split::after(&["sadd s a b"]);
     let members = split.merge([&["del s"], &["sadd s b c"]], "smembers s");
     assert_eq!(sorted(members), json!(["b", "c"]));
@@ -131,7 +136,7 @@ fn a_string_wins_over_elements_and_a_delete_ends_both() {
         assert_eq!(client.call("type k"), json!("string"));
         client.refused("hget k f", &["WRONGTYPE"]);
     }
-    until("the hash is in the ledger of one node", || {
+    until("the hash is in the conflict log of one node", || {
         let of_all = split.servers.iter().flat_map(|server| {
             let table = server.node.raw_table("default").expect("the numbered table");
             table.conflicts().into_iter().map(|conflict| conflict.key_text)
@@ -207,7 +212,7 @@ fn fields_are_read_and_written_together_with_their_expiry() {
     assert_eq!(clients[1].call("httl h fields 2 a c"), json!([-1, -2]));
     assert_eq!(clients[1].call("hgetex h persist fields 2 b c"), json!(["2", null]));
     assert_eq!(clients[0].call("httl h fields 1 b"), json!([-1]));
-    // The time is over, so the field is deleted once it was read.
+    // The new expiry is in the past, so the field is read and then deleted.
     assert_eq!(clients[0].call("hgetex h pxat 1 fields 1 b"), json!(["2"]));
     assert_eq!(clients[1].call("hgetdel h fields 3 a a b"), json!(["5", null, null]));
     for client in &mut clients {
@@ -248,7 +253,7 @@ fn nothing_is_left_of_expired_collections_in_any_table() {
     }
 }
 
-/// Waits until this many clients of a server wait for others.
+/// Waits until this many clients of a server are blocked.
 fn until_blocked(server: &Server, count: usize) {
     let mut client = server.connect();
     let line = format!("blocked_clients:{count}\r\n");
@@ -284,7 +289,7 @@ fn an_element_is_not_lost_to_a_client_that_has_gone() {
     let mut client = server.connect();
     accepted(&mut client, "rpush l a");
     assert_eq!(client.call("lrange l 0 -1"), json!(["a"]));
-    // A missing array is read as an empty one.
+    // The test's client parses a null array as an empty array.
     assert_eq!(client.call("bzpopmin z 0.01"), json!([]));
 }
 

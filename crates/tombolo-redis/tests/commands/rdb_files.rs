@@ -1,11 +1,15 @@
-//! Data files of Redis, Valkey and KeyDB: intact, damaged and hostile.
+//! Reading and writing the data files (RDB) of Redis, Valkey and KeyDB: intact, damaged and
+//! hostile.
+//!
+//! The tests build files byte by byte. For example, one test truncates a valid file at every
+//! position, and flips every bit of it. The reader must refuse each result, without a panic.
 
 use crc::{CRC_64_REDIS, Crc};
 use tombolo_redis::rdb::{self, Entry, Item, ReadError, Reader, StreamId, StreamItem};
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
-/// Returns a file with the right end.
+/// Builds a file from its header and parts, and appends the end opcode and the checksum.
 fn file(header: &str, parts: &[&[u8]]) -> Vec<u8> {
     let checked = [header.as_bytes(), &parts.concat(), &[0xff]].concat();
     let checksum = CHECKSUM.checksum(&checked).to_le_bytes();
@@ -198,13 +202,14 @@ fn a_stream_that_contradicts_itself_is_refused() {
 
 #[test]
 fn every_cut_and_every_changed_bit_is_refused() {
-    let whole = mixed();
-    for at in 0..whole.len() {
-        assert!(read(&whole[..at]).is_err());
+    let intact = mixed();
+    for at in 0..intact.len() {
+        assert!(read(&intact[..at]).is_err());
         for bit in 0..8 {
-            let mut damaged = whole.clone();
+            let mut damaged = intact.clone();
             damaged[at] ^= 1 << bit;
-            // A version before 5 has no checksum. The caller finds bytes behind the end then.
+            // A flipped bit may turn the version into one before 5, which has no checksum. The
+            // reader then stops early, and its caller finds bytes after the end.
             let is_old = Reader::open(&damaged[..]).is_ok_and(|file| file.version() < 5);
             assert!(is_old || read(&damaged).is_err(), "byte {at}, bit {bit}");
         }
@@ -226,11 +231,11 @@ fn a_changed_stream_with_a_right_checksum_is_read_or_refused() {
 
 #[test]
 fn lengths_that_a_file_only_claims_take_no_memory() {
-    let most = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
+    let max_length = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
     for before in [&b"\x00\x01k"[..], b"\x01\x01k", b"\x0f\x01k", b"\x00\x01k\xc3"] {
-        assert!(read(&file("REDIS0009", &[before, most])).is_err());
+        assert!(read(&file("REDIS0009", &[before, max_length])).is_err());
     }
-    let bomb = read(&file("REDIS0009", &[b"\x00\x01k\xc3\x02", most, b"\0\0"]));
+    let bomb = read(&file("REDIS0009", &[b"\x00\x01k\xc3\x02", max_length, b"\0\0"]));
     assert!(matches!(bomb, Err(ReadError::TooLarge { .. })));
     assert!(matches!(read(b"*1\r\n$4\r\nPING\r\n"), Err(ReadError::NotRdb)));
 }
