@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reply_tells_nothing() {
+    fn a_slow_clock_reply_is_ignored() {
         let mut bench = TestClocks::new(1);
         let late = bench.monotonic.plus(DRIFT + 1);
         bench.clock.measured(Incarnation(1), bench.monotonic, late, bench.monotonic);

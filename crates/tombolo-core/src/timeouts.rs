@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_node_says_so_before_it_counts_as_paused_and_that_before_it_is_skipped() {
+    fn the_busy_heartbeat_precedes_the_pause_timeout_which_precedes_the_skip_timeout() {
         for ping in [50, 200, 1_000, 3_600_000].map(Duration::from_millis) {
             let timeouts = LivenessTimeouts { ping_interval: ping, ..LivenessTimeouts::default() };
             assert!(timeouts.idle_tick().max(TICK) < timeouts.busy_after());

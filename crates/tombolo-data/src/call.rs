@@ -278,8 +278,8 @@ fn restage(
         EncodedKind::UpdateCopyTtl(owner) => {
             return transaction.update_copy_ttl(record, Incarnation(owner), expires);
         }
-        EncodedKind::Withdraw(owner) => {
-            return transaction.withdraw_copy(record, Incarnation(owner));
+        EncodedKind::RemoveOwnerCopy(owner) => {
+            return transaction.remove_owner_copy(record, Incarnation(owner));
         }
         EncodedKind::Put => ChangeKind::Put(None),
         EncodedKind::PutFor(owner) => ChangeKind::Put(Some(Incarnation(owner))),
@@ -447,7 +447,7 @@ fn is_small(op: &AtomicOp) -> bool {
     // Any other condition returns the stored string if it fails.
     let is_small_condition =
         matches!(op.expect, Expect::Anything | Expect::NewKey | Expect::Present);
-    is_small_edit && is_small_condition && !op.tell_previous
+    is_small_edit && is_small_condition && !op.return_previous
 }
 
 /// Marks part `index` as cancelled in an encoded `argument`. Ignores an index that no shared call

@@ -82,7 +82,7 @@ pub enum TransactionError {
         "the node that was down has returned, and may have written this key since, so the cleanup \
          must not change the key; skip it"
     )]
-    Spared,
+    Protected,
     /// The table is a bag, and the operation needs another type than a set.
     #[error(
         "this table is a bag, in which every key is a set: it has no strings, hashes, sorted \

@@ -8,7 +8,7 @@
 //!
 //! The [`Evictor`] works like the CLOCK algorithm. The store spreads keys over [`SAMPLE_SLOTS`]
 //! slots by their hashes, and a *hand* sweeps these slots in a circle. Each search samples the next
-//! 128 or so keys, lowers their [`UsageLevel`]s, and chooses the quarter that the eviction policy
+//! 128 or so keys, lowers their [`LfuCounter`]s, and chooses the quarter that the eviction policy
 //! ranks lowest.
 //!
 //! # Keys with a TTL
@@ -28,9 +28,9 @@
 //! A collection is not evicted while a sync has brought only a part of it, because the rest would
 //! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
 
-use crate::encoding::{PartKey, TtlRecord};
+use crate::encoding::{Subkey, TtlRecord};
 use crate::error::TransactionError;
-use crate::records::{Collection, CollectionRecord, Records, SAMPLE_SLOTS, SampledKey, UsageLevel};
+use crate::records::{Collection, CollectionRecord, LfuCounter, Records, SAMPLE_SLOTS, SampledKey};
 use crate::timeouts::{KEYS_PER_PAUSE_MS, LFU_HALF_LIFE_MS, MIN_EVICTION_PAUSE_MS};
 use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
@@ -90,7 +90,7 @@ pub(crate) struct Evictor {
     /// When the last halving sweep began, or else the first sweep.
     halved: Option<Millis>,
     /// The number of slots that the hand has swept since it last found a candidate.
-    fruitless_slots: u64,
+    empty_slots: u64,
     /// The period in which no search starts, because a full sweep has found no candidate.
     pause: Range<Millis>,
 }
@@ -152,7 +152,7 @@ impl Evictor {
 
     /// Ends a pause early. A key has got a TTL, so a `volatile-…` policy may find a victim again.
     pub(crate) fn wake(&mut self) {
-        self.fruitless_slots = 0;
+        self.empty_slots = 0;
         self.pause = Range::default();
     }
 
@@ -206,10 +206,10 @@ impl Evictor {
             left -= slots.end - slots.start;
             self.advance(slots.end, now);
         }
-        self.fruitless_slots =
-            if found.is_empty() { self.fruitless_slots + SAMPLE_SLOTS - left } else { 0 };
-        if self.fruitless_slots >= SAMPLE_SLOTS {
-            self.fruitless_slots = 0;
+        self.empty_slots =
+            if found.is_empty() { self.empty_slots + SAMPLE_SLOTS - left } else { 0 };
+        if self.empty_slots >= SAMPLE_SLOTS {
+            self.empty_slots = 0;
             self.pause = now..now.plus(MIN_EVICTION_PAUSE_MS.max(keys / KEYS_PER_PAUSE_MS));
         }
         let mut chosen = best_quarter(found);
@@ -221,7 +221,7 @@ impl Evictor {
     }
 
     /// Returns the usage level that a key has after the hand has passed it.
-    fn aged(&self, policy: Evict, usage: UsageLevel) -> UsageLevel {
+    fn aged(&self, policy: Evict, usage: LfuCounter) -> LfuCounter {
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         match goes_by_number {
             true if self.halves => usage.halved(),
@@ -261,7 +261,7 @@ struct Candidate {
     table: Option<TableId>,
     policy: Evict,
     /// Rank among the candidates of one policy: the lowest is evicted first.
-    rank: (UsageLevel, Millis),
+    rank: (LfuCounter, Millis),
     victim: Victim,
 }
 
@@ -270,7 +270,7 @@ type TableVisitor<'a> = dyn FnMut(Option<TableId>, Evict, &dyn Records) + 'a;
 
 /// Returns the rank of a key under a policy. `None` if the policy does not evict the key.
 #[deny(clippy::wildcard_enum_match_arm)]
-fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
+fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(LfuCounter, Millis)> {
     if policy.only_expiring() && key.expires.is_none() {
         return None;
     }
@@ -280,8 +280,8 @@ fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(UsageLevel, Millis)> {
             Some((key.usage, key.written))
         }
         // Slots follow from the hashes of the keys, so the sample is already random.
-        Evict::AllKeysRandom | Evict::VolatileRandom => Some((UsageLevel::NEW, Millis(0))),
-        Evict::VolatileTtl => Some((UsageLevel::NEW, key.expires?)),
+        Evict::AllKeysRandom | Evict::VolatileRandom => Some((LfuCounter::NEW, Millis(0))),
+        Evict::VolatileTtl => Some((LfuCounter::NEW, key.expires?)),
         _ => unreachable!("clippy refuses an eviction policy without an arm"),
     }
 }
@@ -306,7 +306,7 @@ pub struct Victim {
     key: Box<[u8]>,
     /// The usage level when the key was chosen. A higher level later means that the key was used
     /// since.
-    usage: UsageLevel,
+    usage: LfuCounter,
     /// True if the key had a TTL then.
     expires: bool,
     pub(crate) bytes: usize,
@@ -389,8 +389,10 @@ impl Victim {
         }
         // Remove the TTL record before the elements. A node that still had that record would keep
         // the elements.
-        transaction.delete_part(PartKey::ttl(&self.key))?;
-        found.entries().try_for_each(|element| transaction.free_part(element.key(), Some(now)))?;
+        transaction.delete_subkey(Subkey::ttl(&self.key))?;
+        found
+            .entries()
+            .try_for_each(|element| transaction.free_subkey(element.key(), Some(now)))?;
         Ok(true)
     }
 
@@ -404,7 +406,7 @@ impl Victim {
             found.flatten().filter(is_plain).is_some_and(|it| it.ttl_record().is_some());
         let is_deleted = transaction.delete_stored(&self.key)?;
         if is_deleted && has_ttl_record {
-            transaction.delete_part(PartKey::ttl(&self.key))?;
+            transaction.delete_subkey(Subkey::ttl(&self.key))?;
         }
         Ok(is_deleted)
     }

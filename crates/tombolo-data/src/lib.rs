@@ -64,11 +64,11 @@ pub use gc::GcProgress;
 pub use meter::{Allowance, HaltReason, Meter, Supervisor};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use records::{
-    BagSnapshot, Collection, CollectionRecord, DueCollection, KeyClone, KeyView, KeyVisitor,
-    Member, NewRows, OpenKeys, Records, SAMPLE_SLOTS, SampledKey, ShownObject, UsageLevel,
+    BagSnapshot, Collection, CollectionRecord, DueCollection, Element, KeyClone, KeyView,
+    KeyVisitor, LfuCounter, NewRows, OpenKeys, Records, SAMPLE_SLOTS, SampledKey, ShownObject,
 };
 pub use rules::{MemoryPressure, Order, TableRules};
-pub use subject::{Aspect, StreamPart, Subject};
+pub use subject::{Aspect, StreamRecord, Subject};
 pub use transaction::read_set::ReadSet;
 pub use transaction::{Announcement, ReadWriteSet, Transaction, TransactionContext};
 pub use types::counter::LongDouble;
@@ -80,7 +80,7 @@ pub use types::stream::{
     ClaimResult, Consumer, DedupLimits, Fields, Group, GroupMut, Keep, Message, NewId,
     PendingEntry, Producers, References, Stream, StreamEntry, StreamMut,
 };
-pub use types::{Members, MembersRef, StringValue, Value};
+pub use types::{Elements, ElementsRef, StringValue, Value};
 pub use watch::{Arrivals, WatchedKeys};
 pub use writer::strict::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition};
 pub use writer::{Keyspace, Outbox, Refusal, Writer};

@@ -93,7 +93,7 @@ pub trait Supervisor: Send + Sync {
 #[derive(Clone)]
 pub struct Meter(Arc<MeterState>);
 
-// Only one thread changes the fields. They are atomic so that `Members`, which holds a meter, can
+// Only one thread changes the fields. They are atomic so that `Elements`, which holds a meter, can
 // be sent to other threads.
 struct MeterState {
     spent: AtomicU64,

@@ -27,7 +27,7 @@ pub struct AtomicOp {
     /// Change to make.
     pub edit: Edit,
     /// True to return the string that an [`Edit::Put`] or [`Edit::Delete`] replaced.
-    pub tell_previous: bool,
+    pub return_previous: bool,
 }
 
 /// The state that a key must have for an operation to be executed.
@@ -165,7 +165,7 @@ impl From<Option<SystemTime>> for Expiry {
 impl AtomicOp {
     /// An operation without a condition, which does not return the previous value.
     pub fn new(key: impl Into<Vec<u8>>, edit: Edit) -> AtomicOp {
-        AtomicOp { key: key.into(), expect: Expect::Anything, edit, tell_previous: false }
+        AtomicOp { key: key.into(), expect: Expect::Anything, edit, return_previous: false }
     }
 }
 
@@ -177,9 +177,9 @@ impl Transaction<'_> {
     /// The error of the edit, for example [`TransactionError::WrongType`]. A condition that does
     /// not hold is no error, but [`AtomicResult::Unmet`].
     pub fn apply(&mut self, op: &AtomicOp) -> Result<AtomicResult, TransactionError> {
-        let AtomicOp { key, expect, edit, tell_previous } = op;
+        let AtomicOp { key, expect, edit, return_previous } = op;
         let mut previous = None;
-        if *expect != Expect::Anything || *tell_previous {
+        if *expect != Expect::Anything || *return_previous {
             let is_met = self.value(key, |value| {
                 let string =
                     if let Value::String(text) = value { Some(text.bytes()) } else { None };
@@ -189,7 +189,7 @@ impl Transaction<'_> {
                     Expect::Present => !value.is_missing(),
                     Expect::Value(wanted) => string == Some(wanted),
                 };
-                let is_wanted = *tell_previous || !is_met && *expect != Expect::NewKey;
+                let is_wanted = *return_previous || !is_met && *expect != Expect::NewKey;
                 previous = string.filter(|_| is_wanted).map(Box::from);
                 is_met
             });

@@ -16,7 +16,7 @@
 //! and the conflict policy has chosen it among its siblings.
 
 use crate::encoding::{
-    BagFormat, Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
+    BagFormat, Bytes, CollectionType, OriginTally, RecordRole, RunExtents, Subkey, TtlRecord,
     composite,
 };
 use crate::error::TransactionError;
@@ -50,7 +50,7 @@ pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
     /// The usage level before this sample has aged it.
-    pub usage: UsageLevel,
+    pub usage: LfuCounter,
     /// The time of the latest write.
     pub written: Millis,
     /// The expiry of the key.
@@ -68,7 +68,7 @@ pub struct NewRows<'r, 'm> {
     /// The process that will make the writes.
     pub origin: Incarnation,
     /// The metadata of each write, such as its owner and configuration version.
-    pub mark: WriteMeta,
+    pub meta: WriteMeta,
     /// The name and the stored value of each element, ascending by [`CollectionType::page_order`]
     /// and then by name. No name is repeated.
     pub elements: &'r mut dyn Iterator<Item = (&'m [u8], &'m [u8])>,
@@ -180,7 +180,7 @@ pub trait Records {
     fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
     /// Returns the usage level of `key`, if the key exists.
-    fn usage(&self, key: &[u8]) -> Option<UsageLevel>;
+    fn usage(&self, key: &[u8]) -> Option<LfuCounter>;
 
     /// Passes the keys in `slots` to `visit`, and replaces the usage level of each by the result of
     /// `age`. Keys of all types are spread evenly over the slots below [`SAMPLE_SLOTS`].
@@ -191,7 +191,7 @@ pub trait Records {
         &self,
         slots: Range<u64>,
         now: Millis,
-        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        age: &dyn Fn(LfuCounter) -> LfuCounter,
         visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64;
 
@@ -321,7 +321,7 @@ pub trait Collection: Any + Send + Sync {
     fn last_position(&self) -> u64;
 
     /// Returns the element with this name. Its value includes the increments in its counter shards.
-    fn get(&self, name: &[u8]) -> Option<Member<'_>>;
+    fn get(&self, name: &[u8]) -> Option<Element<'_>>;
 
     /// Returns the rank of an element. A sorted set is ordered by score, and a list by position.
     fn rank(&self, name: &[u8]) -> Option<usize>;
@@ -339,26 +339,26 @@ pub trait Collection: Any + Send + Sync {
         number: u64,
         from: &[u8],
         to: &[u8],
-    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>);
+    ) -> (usize, Box<dyn Iterator<Item = Element<'_>> + '_>);
 
     /// The runs that the entries of a stream belong to.
     fn extents(&self) -> Cow<'_, RunExtents>;
 
     /// Returns the element with this rank.
-    fn nth(&self, rank: usize) -> Option<Member<'_>>;
+    fn nth(&self, rank: usize) -> Option<Element<'_>>;
 
     /// Passes the values of a list's elements with these ranks to `visit`, until it returns false.
     fn values(&self, ranks: Range<usize>, visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// The elements with these ranks, from the first to the last.
-    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_>;
 
     /// The elements with these ranks, from the last to the first.
-    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_>;
 
     /// Passes about `count` elements to `visit`, in an order that all nodes share. Returns the next
     /// cursor.
-    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64;
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Element<'_>)) -> u64;
 
     /// Returns the *base* of an element: the value that it was last set to, without its increments.
     fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
@@ -430,9 +430,9 @@ pub trait KeyClone: Send + Sync {
     /// record.
     fn collection(&mut self, now: Millis) -> Option<&dyn Collection>;
 
-    /// Makes `version` the only version of the record `part`. `None` removes the record. A range
+    /// Makes `version` the only version of the record `subkey`. `None` removes the record. A range
     /// tombstone removes all elements.
-    fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>);
+    fn edit(&mut self, subkey: Subkey<'_>, version: Option<EntryRef<'_>>);
 }
 
 /// The collection under a key, as a transaction has found it.
@@ -507,8 +507,8 @@ impl<'a> CollectionRecord<'a> {
 
     /// The key of the record.
     #[inline]
-    pub fn key(&self) -> PartKey<'_> {
-        PartKey { role: self.role, key: self.key, name: &self.name }
+    pub fn key(&self) -> Subkey<'_> {
+        Subkey { role: self.role, key: self.key, name: &self.name }
     }
 
     /// Returns the version with its value.
@@ -527,17 +527,17 @@ impl<'a> CollectionRecord<'a> {
 /// One element of any collection: a hash field with its value, a set member, a member with its
 /// score, a list item, or a record of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Member<'a> {
+pub struct Element<'a> {
     name: Bytes<'a>,
     value: Bytes<'a>,
     pub(crate) expires: Option<Millis>,
     pub(crate) position: u64,
     /// The offset between the table's time and the cluster time. The store does not know the
-    /// offset, so [`Members`](crate::Members) sets this field.
+    /// offset, so [`Elements`](crate::Elements) sets this field.
     pub(crate) offset: ClockOffset,
 }
 
-impl<'a> Member<'a> {
+impl<'a> Element<'a> {
     /// Builds an element of a collection of the type `of`, from the name and the stored value of
     /// its record.
     #[inline]
@@ -546,13 +546,13 @@ impl<'a> Member<'a> {
         name: Bytes<'a>,
         stored: Bytes<'a>,
         expires: Option<Millis>,
-    ) -> Member<'a> {
+    ) -> Element<'a> {
         if !of.has_positions() {
-            return Member::with_position(name, 0, stored, expires);
+            return Element::with_position(name, 0, stored, expires);
         }
         let (position, value) = of.split(&stored);
         let skipped = stored.len() - value.len();
-        Member::with_position(name, position, stored.skipped(skipped), expires)
+        Element::with_position(name, position, stored.skipped(skipped), expires)
     }
 
     /// The element with this name, position and value.
@@ -562,8 +562,8 @@ impl<'a> Member<'a> {
         position: u64,
         value: Bytes<'a>,
         expires: Option<Millis>,
-    ) -> Member<'a> {
-        Member { name, value, expires, position, offset: ClockOffset::NONE }
+    ) -> Element<'a> {
+        Element { name, value, expires, position, offset: ClockOffset::NONE }
     }
 
     /// Returns the hash field or the member. For a list item, returns its encoded list position.
@@ -626,7 +626,7 @@ impl<'a> Member<'a> {
     }
 
     #[inline]
-    pub(crate) fn with_offset(mut self, offset: ClockOffset) -> Member<'a> {
+    pub(crate) fn with_offset(mut self, offset: ClockOffset) -> Element<'a> {
         self.offset = offset;
         self
     }
@@ -664,25 +664,25 @@ pub struct KeyView<'a> {
 /// How recently or how often a key was used, in four bits. LRU and LFU evict the keys with the
 /// lowest levels. Uses raise the level, and each sweep of the eviction search may lower it.
 ///
-/// The scale is logarithmic, like the LFU counter of Redis. Above [`UsageLevel::ONCE`], each level
-/// stands for twice as many uses as the level below. Below [`UsageLevel::NEW`], each level stands
+/// The scale is logarithmic, like the LFU counter of Redis. Above [`LfuCounter::ONCE`], each level
+/// stands for twice as many uses as the level below. Below [`LfuCounter::NEW`], each level stands
 /// for one more sweep that has found the key unused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct UsageLevel(u8);
+pub struct LfuCounter(u8);
 
-impl UsageLevel {
+impl LfuCounter {
     /// Number of bits of a level.
     pub const BITS: u32 = 4;
     /// The level of a key that was just created.
-    pub const NEW: UsageLevel = UsageLevel(5);
+    pub const NEW: LfuCounter = LfuCounter(5);
     /// The level of a key that was just used for the first time.
-    pub const ONCE: UsageLevel = UsageLevel(6);
-    const MAX: u8 = (1 << UsageLevel::BITS) - 1;
+    pub const ONCE: LfuCounter = LfuCounter(6);
+    const MAX: u8 = (1 << LfuCounter::BITS) - 1;
 
     /// The level in the lowest bits of `bits`.
     #[inline]
-    pub fn from_bits(bits: u8) -> UsageLevel {
-        UsageLevel(bits & UsageLevel::MAX)
+    pub fn from_bits(bits: u8) -> LfuCounter {
+        LfuCounter(bits & LfuCounter::MAX)
     }
 
     /// The level as a number.
@@ -696,21 +696,21 @@ impl UsageLevel {
     /// hot key therefore seldom changes, and its readers seldom write to shared memory.
     #[inline]
     #[must_use]
-    pub fn plus(self, other: UsageLevel, random: u32) -> UsageLevel {
+    pub fn plus(self, other: LfuCounter, random: u32) -> LfuCounter {
         let high = self.max(other).0;
         let low = self.min(other);
-        let rises = low >= UsageLevel::ONCE && random.trailing_zeros() >= u32::from(high - low.0);
-        UsageLevel((high + u8::from(rises)).min(UsageLevel::MAX))
+        let rises = low >= LfuCounter::ONCE && random.trailing_zeros() >= u32::from(high - low.0);
+        LfuCounter((high + u8::from(rises)).min(LfuCounter::MAX))
     }
 
     /// Returns the next lower level, which stands for half the uses.
-    pub(crate) fn halved(self) -> UsageLevel {
-        UsageLevel(self.0.saturating_sub(1))
+    pub(crate) fn halved(self) -> LfuCounter {
+        LfuCounter(self.0.saturating_sub(1))
     }
 
     /// Returns a lower level that tells only how long ago the key was used, not how often.
-    pub(crate) fn aged(self) -> UsageLevel {
-        self.halved().min(UsageLevel::ONCE)
+    pub(crate) fn aged(self) -> LfuCounter {
+        self.halved().min(LfuCounter::ONCE)
     }
 }
 
@@ -723,10 +723,10 @@ mod tests {
         // Consecutive numbers can serve as `random`: their trailing zeros have the same
         // distribution.
         let after = |uses: u32| {
-            (1..=uses).fold(UsageLevel(0), |it, random| it.plus(UsageLevel::ONCE, random))
+            (1..=uses).fold(LfuCounter(0), |it, random| it.plus(LfuCounter::ONCE, random))
         };
-        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(UsageLevel));
-        assert_eq!(UsageLevel(9).plus(UsageLevel(9), 1), UsageLevel(10));
-        assert_eq!(UsageLevel::NEW.plus(UsageLevel(12), 0), UsageLevel(12));
+        assert_eq!([1, 2, 4, 64, 1 << 20].map(after), [6, 7, 8, 12, 15].map(LfuCounter));
+        assert_eq!(LfuCounter(9).plus(LfuCounter(9), 1), LfuCounter(10));
+        assert_eq!(LfuCounter::NEW.plus(LfuCounter(12), 0), LfuCounter(12));
     }
 }

@@ -11,12 +11,12 @@
 use crate::encoding::stream::{RunId, copied, is_name, with_times};
 use crate::encoding::{Bytes, CollectionType};
 use crate::error::TransactionError;
-use crate::records::Member;
+use crate::records::Element;
 use crate::time::{millis_at, moment};
 use crate::transaction::Transaction;
 use crate::types::editor::Editor;
 use crate::types::list::End;
-use crate::types::{Members, Value};
+use crate::types::{Elements, Value};
 use serde::{Deserialize, Serialize, Serializer};
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -52,7 +52,7 @@ pub struct Piece<'a> {
 enum Content<'a> {
     Missing,
     String(#[serde(serialize_with = "serialize_as_bytes")] &'a [u8]),
-    Members(SavedType, #[serde(borrow)] Vec<SavedElement<'a>>),
+    Elements(SavedType, #[serde(borrow)] Vec<SavedElement<'a>>),
 }
 
 /// The type of a collection, as a file names it.
@@ -98,14 +98,14 @@ fn has_passed(expires: Option<u64>, now: Millis) -> bool {
 #[derive(Clone, Debug)]
 struct RemainingElements {
     of: SavedType,
-    members: Members,
+    elements: Elements,
     rank: usize,
 }
 
 impl RemainingElements {
     fn of(value: Value<'_>) -> Option<RemainingElements> {
-        let members = value.members()?;
-        let of = match members.of() {
+        let elements = value.elements()?;
+        let of = match elements.of() {
             CollectionType::Hash => SavedType::Hash,
             CollectionType::Set => SavedType::Set,
             CollectionType::SortedSet => SavedType::SortedSet,
@@ -113,20 +113,20 @@ impl RemainingElements {
             CollectionType::Stream => SavedType::Stream,
             CollectionType::Counter => unreachable!("readers see a counter as a string"),
         };
-        Some(RemainingElements { of, members, rank: 0 })
+        Some(RemainingElements { of, elements, rank: 0 })
     }
 
     /// The elements that have not expired, each with the rank after it.
     fn items(&self) -> impl Iterator<Item = (usize, SavedElement<'_>)> {
-        let ranked = (self.rank + 1..).zip(self.members.range(self.rank..self.members.ranks()));
-        let shown = ranked.filter(|(_, member)| self.members.shows(member));
-        shown.map(|(next, member)| (next, self.item(member)))
+        let ranked = (self.rank + 1..).zip(self.elements.range(self.rank..self.elements.ranks()));
+        let shown = ranked.filter(|(_, element)| self.elements.shows(element));
+        shown.map(|(next, element)| (next, self.item(element)))
     }
 
-    fn item<'m>(&self, member: Member<'m>) -> SavedElement<'m> {
-        let expires = millis(member.expires());
-        let offset = member.offset;
-        let (name, mut value) = member.into_name_and_value();
+    fn item<'m>(&self, element: Element<'m>) -> SavedElement<'m> {
+        let expires = millis(element.expires());
+        let offset = element.offset;
+        let (name, mut value) = element.into_name_and_value();
         if self.of == SavedType::Stream
             && let Cow::Owned(converted) = with_times(&name, &value, |at| offset.to_cluster(at))
         {
@@ -154,10 +154,10 @@ impl CollectionSaver {
         let (content, expires) = match value {
             Value::Missing => (Content::Missing, None),
             Value::String(text) => (Content::String(text.bytes()), millis(text.expires())),
-            members => {
+            elements => {
                 return CollectionSaver {
                     key: key.into(),
-                    remaining: RemainingElements::of(members)?,
+                    remaining: RemainingElements::of(elements)?,
                 }
                 .save_next(out);
             }
@@ -168,7 +168,7 @@ impl CollectionSaver {
 
     /// Appends the next piece to `out`. Returns the saver again if more pieces follow.
     pub fn save_next(mut self, out: &mut Vec<u8>) -> Option<CollectionSaver> {
-        let RemainingElements { of, ref members, rank } = self.remaining;
+        let RemainingElements { of, ref elements, rank } = self.remaining;
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut next = None;
@@ -180,8 +180,8 @@ impl CollectionSaver {
             bytes += item.name.len() + item.value.len();
             items.push(item);
         }
-        let expires = millis(members.expires());
-        let content = Content::Members(of, items);
+        let expires = millis(elements.expires());
+        let content = Content::Elements(of, items);
         Piece { key: &self.key, expires, content, is_first: rank == 0, is_last: next.is_none() }
             .encode(out);
         self.remaining.rank = next?;
@@ -196,11 +196,11 @@ impl<'a> Piece<'a> {
         let (piece, rest): (Piece<'a>, _) = postcard::take_from_bytes(bytes).ok()?;
         let is_valid = match &piece.content {
             Content::Missing | Content::String(_) => piece.is_first && piece.is_last,
-            Content::Members(SavedType::SortedSet, items) => {
+            Content::Elements(SavedType::SortedSet, items) => {
                 items.iter().all(|it| it.score().is_some())
             }
-            Content::Members(SavedType::Stream, items) => items.iter().all(|it| is_name(&it.name)),
-            Content::Members(..) => true,
+            Content::Elements(SavedType::Stream, items) => items.iter().all(|it| is_name(&it.name)),
+            Content::Elements(..) => true,
         };
         is_valid.then_some((piece, rest))
     }
@@ -210,7 +210,7 @@ impl<'a> Piece<'a> {
         match &self.content {
             Content::Missing => 0,
             Content::String(_) => 1,
-            Content::Members(_, items) => items.len(),
+            Content::Elements(_, items) => items.len(),
         }
     }
 
@@ -229,11 +229,11 @@ impl<'a> Piece<'a> {
     }
 
     fn of(&self) -> Option<SavedType> {
-        if let Content::Members(of, _) = self.content { Some(of) } else { None }
+        if let Content::Elements(of, _) = self.content { Some(of) } else { None }
     }
 
     fn items(&self) -> &[SavedElement<'a>] {
-        if let Content::Members(_, items) = &self.content { items } else { &[] }
+        if let Content::Elements(_, items) = &self.content { items } else { &[] }
     }
 
     /// Writes the piece. The first one of a key replaces whatever the key holds.
@@ -242,7 +242,7 @@ impl<'a> Piece<'a> {
         let of = match self.content {
             Content::Missing => return transaction.delete_stored(key).map(drop),
             Content::String(value) => return transaction.put(key, value, time(self.expires)),
-            Content::Members(of, _) => of,
+            Content::Elements(of, _) => of,
         };
         if self.is_first {
             transaction.delete_stored(key)?;
@@ -347,13 +347,13 @@ impl Comparison {
     pub fn begin(piece: &Piece<'_>, current: Value<'_>, now: Millis) -> Comparison {
         let remaining = RemainingElements::of(current.clone());
         let of = piece.of();
-        let is_alike = match (&piece.content, &current) {
+        let is_same_type = match (&piece.content, &current) {
             (Content::String(saved), Value::String(text)) => *saved == text.bytes(),
             _ => remaining.as_ref().is_some_and(|remaining| Some(remaining.of) == of),
         };
         let state = match current {
             Value::Missing => KeyState::Missing,
-            _ if !is_alike => KeyState::Different,
+            _ if !is_same_type => KeyState::Different,
             current if piece.expires == millis(current.clone().expires()) => KeyState::Same,
             _ => KeyState::Different,
         };

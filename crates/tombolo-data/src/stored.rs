@@ -1,7 +1,7 @@
 //! Access to raw records, for tools that work below the data types: scans, dumps, snapshots and the
 //! conflict log.
 
-use crate::encoding::{CollectionType, PartKey, RecordRole};
+use crate::encoding::{CollectionType, RecordRole, Subkey};
 use crate::error::TransactionError;
 use crate::records::{Collection, CollectionRef, Records};
 use crate::time::ClockOffset;
@@ -23,24 +23,24 @@ pub fn visit_merging_counters(
     now: Millis,
     visit: impl FnOnce(&[u8], EntryRef<'_>),
 ) {
-    let part = PartKey::parse(record);
-    if part.is_some_and(|part| part.role != RecordRole::Element(CollectionType::Counter)) {
+    let subkey = Subkey::parse(record);
+    if subkey.is_some_and(|subkey| subkey.role != RecordRole::Element(CollectionType::Counter)) {
         return visit(record, entry);
     }
-    let key = part.map_or(record, |part| part.key);
+    let key = subkey.map_or(record, |subkey| subkey.key);
     let found = records.collection(key, now);
-    if let Some(part) = part {
+    if let Some(subkey) = subkey {
         // Report the counter only once: at its string, or at its first shard if it has no string.
         let mut is_set = false;
         records.read(key, now, &mut |_| is_set = true);
         let first = found.as_ref().and_then(|found| found.entries().next());
-        if is_set || first.is_none_or(|first| first.key() != part) {
+        if is_set || first.is_none_or(|first| first.key() != subkey) {
             return;
         }
     }
     // `visit` gets an entry, whose expiry stays in the table's time. So no offset is needed.
     show(
-        part.is_none().then_some(&entry),
+        subkey.is_none().then_some(&entry),
         found.map(CollectionRef::Shared),
         now,
         ClockOffset::NONE,
@@ -57,8 +57,8 @@ pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>,
     let found = records.collection(key, now);
     let entries = found.iter().flat_map(|found| found.entries());
     let elements =
-        entries.filter(|part| part.role() != RecordRole::Element(CollectionType::Counter));
-    elements.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
+        entries.filter(|record| record.role() != RecordRole::Element(CollectionType::Counter));
+    elements.map(|record| (record.key().to_bytes(), record.entry().to_entry())).collect()
 }
 
 /// Adds `record` to the transaction's reads, so that the commit fails if the record has changed.

@@ -6,7 +6,7 @@
 
 use crate::encoding::stream::{Run, Section};
 use crate::encoding::{
-    CollectionType, CounterShard, ListPosition, MergedSiblings, PartKey, RecordRole, StreamId,
+    CollectionType, CounterShard, ListPosition, MergedSiblings, RecordRole, StreamId, Subkey,
     TtlRecord,
 };
 use crate::time::moment;
@@ -44,7 +44,7 @@ pub enum Aspect<'a> {
 
 /// A record of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StreamPart<'a> {
+pub enum StreamRecord<'a> {
     /// An entry, which [`StreamEntry::of`](crate::StreamEntry::of) reads.
     Entry(StreamId),
     /// The ids and counts of one writer. Written with each entry, and when the ids change.
@@ -61,19 +61,19 @@ impl<'a> Subject<'a> {
     /// Returns the subject of the record with this key.
     #[inline]
     pub fn of(record: &'a [u8]) -> Subject<'a> {
-        let Some(part) = PartKey::parse(record) else {
+        let Some(subkey) = Subkey::parse(record) else {
             return Subject { key: record, aspect: Aspect::String };
         };
-        let aspect = match part.role {
+        let aspect = match subkey.role {
             RecordRole::Ttl => Aspect::Ttl,
             RecordRole::RangeTombstone => Aspect::RangeTombstone,
             RecordRole::Element(CollectionType::Counter) => {
                 Aspect::Increments(CollectionType::Counter, &[])
             }
-            RecordRole::Element(of) => Aspect::Element(of, part.name),
-            RecordRole::Increments(of) => Aspect::Increments(of, part.element_name()),
+            RecordRole::Element(of) => Aspect::Element(of, subkey.name),
+            RecordRole::Increments(of) => Aspect::Increments(of, subkey.element_name()),
         };
-        Subject { key: part.key, aspect }
+        Subject { key: subkey.key, aspect }
     }
 
     /// Returns true if a table with collections refuses this key to its clients.
@@ -90,16 +90,16 @@ impl<'a> Subject<'a> {
     #[inline(always)]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         use CollectionType::{Hash, List, Set, SortedSet};
-        match PartKey::parse(record) {
+        match Subkey::parse(record) {
             None => Some(record),
             // The fast path: a write of such an element is an arrival, whatever its value.
-            Some(PartKey {
+            Some(Subkey {
                 role: RecordRole::Element(Hash | SortedSet | Set | List), key, ..
             }) => Some(key),
-            Some(part) if part.role.is_shard() => {
-                CounterShard::has_increments(value).then_some(part.key)
+            Some(subkey) if subkey.role.is_shard() => {
+                CounterShard::has_increments(value).then_some(subkey.key)
             }
-            Some(part) => Subject::of(record).gains(value).then_some(part.key),
+            Some(subkey) => Subject::of(record).gains(value).then_some(subkey.key),
         }
     }
 
@@ -112,24 +112,24 @@ impl<'a> Subject<'a> {
     /// WATCH, and consumers that wait for an entry would wake each other for ever.
     #[inline]
     pub(crate) fn is_of_group(self) -> bool {
-        !matches!(self.stream_part(), None | Some(StreamPart::Entry(_) | StreamPart::Run))
+        !matches!(self.stream_record(), None | Some(StreamRecord::Entry(_) | StreamRecord::Run))
     }
 
     /// Returns true if this value of the record was written by `XSETID`.
     pub fn sets_last_id(self, value: &[u8]) -> bool {
-        self.stream_part() == Some(StreamPart::Run) && Run::parse(value).is_set
+        self.stream_record() == Some(StreamRecord::Run) && Run::parse(value).is_set
     }
 
     /// Returns the part of a stream that the record holds, if it belongs to one.
     #[inline]
-    pub fn stream_part(self) -> Option<StreamPart<'a>> {
+    pub fn stream_record(self) -> Option<StreamRecord<'a>> {
         let Aspect::Element(CollectionType::Stream, name) = self.aspect else { return None };
         Some(match name {
-            name if Section::Entries.has(name) => StreamPart::Entry(StreamId::ending(name)),
-            name if Section::Runs.has(name) => StreamPart::Run,
-            name if Section::Groups.has(name) => StreamPart::Group(&name[1..]),
-            name if Section::Consumers.has(name) => StreamPart::Consumer(Section::split(name).0),
-            _ => StreamPart::Delivery,
+            name if Section::Entries.has(name) => StreamRecord::Entry(StreamId::ending(name)),
+            name if Section::Runs.has(name) => StreamRecord::Run,
+            name if Section::Groups.has(name) => StreamRecord::Group(&name[1..]),
+            name if Section::Consumers.has(name) => StreamRecord::Consumer(Section::split(name).0),
+            _ => StreamRecord::Delivery,
         })
     }
 
@@ -185,7 +185,7 @@ impl<'a> Subject<'a> {
         let is_payload = match subject.aspect {
             // The record with the announcements of a transaction has a reserved key.
             Aspect::String => !Subject::is_reserved(subject.key),
-            Aspect::Element(..) => subject.stream_part() != Some(StreamPart::Run),
+            Aspect::Element(..) => subject.stream_record() != Some(StreamRecord::Run),
             Aspect::Ttl | Aspect::RangeTombstone | Aspect::Increments(..) => false,
         };
         if is_payload {
@@ -194,7 +194,7 @@ impl<'a> Subject<'a> {
         if let Aspect::Element(of @ (Hash | Set | SortedSet), name) = subject.aspect
             && name.len() > KEPT_NAME_BYTES
         {
-            let record = PartKey::element(of, subject.key, &name[..KEPT_NAME_BYTES]).to_bytes();
+            let record = Subkey::element(of, subject.key, &name[..KEPT_NAME_BYTES]).to_bytes();
             change.key = record.into();
         }
     }
@@ -205,6 +205,6 @@ impl<'a> Subject<'a> {
         record: &[u8],
         values: impl ExactSizeIterator<Item = &'v [u8]>,
     ) -> Option<MergedSiblings> {
-        Some(PartKey::parse(record)?.role.merge(values))
+        Some(Subkey::parse(record)?.role.merge(values))
     }
 }

@@ -16,7 +16,7 @@
 //! [`Arrivals`] also wakes the clients that are blocked on a key, as in `BLPOP`.
 
 use crate::records::Records;
-use crate::subject::{Aspect, StreamPart, Subject};
+use crate::subject::{Aspect, StreamRecord, Subject};
 use crate::transaction::read_set::ReadSet;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tombolo_core::{Millis, Store, Table, VersionVector};
@@ -143,8 +143,8 @@ impl Arrivals {
         let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
         // Blocked consumers of a group must also be woken if the group may have been removed.
         let may_end_group = matches!(subject.aspect, Aspect::Ttl | Aspect::RangeTombstone)
-            || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
-        let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
+            || matches!(subject.stream_record(), Some(StreamRecord::Group(_)));
+        let is_taken = value.is_none() || subject.stream_record() == Some(StreamRecord::Delivery);
         let is_news = is_arrival || may_end_group;
         if !is_news && !is_taken {
             return;

@@ -108,7 +108,7 @@ pub enum WriteError {
     Unresolved,
     /// A [guarded](crate::NodeDownEvent::guarded) cleanup tried to change the value or expiry of a
     /// record that the other node may have written after it returned. The record is unchanged.
-    #[error("{}", TransactionError::Spared)]
+    #[error("{}", TransactionError::Protected)]
     Protected,
     /// The operation is not valid for the key's current value, or for this table. For example, it
     /// increments a value that is not a number.
@@ -213,7 +213,7 @@ impl From<TransactionError> for WriteError {
             TransactionError::TooLarge { size, limit } => WriteError::TooLarge { size, limit },
             TransactionError::MemoryFull => WriteError::MemoryFull,
             TransactionError::Unresolved => WriteError::Unresolved,
-            TransactionError::Spared => WriteError::Protected,
+            TransactionError::Protected => WriteError::Protected,
             other => WriteError::Invalid(other),
         }
     }

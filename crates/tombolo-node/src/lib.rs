@@ -94,7 +94,7 @@ pub use tombolo_core::{
     TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
 };
 pub use tombolo_data::{
-    AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
+    AtomicOp, AtomicResult, CollectionType, Edit, Element, Elements, End, Expect, Expiry, Order,
     StreamId, StringsOnly, Transaction, TransactionError,
 };
 pub use tombolo_discovery as discovery;

@@ -15,7 +15,7 @@ use tombolo_core::{
     TableConfig, TableId, Timestamp, WriteMeta,
 };
 use tombolo_data::Order;
-use tombolo_data::encoding::{PartKey, RecordRole};
+use tombolo_data::encoding::{RecordRole, Subkey};
 use tombolo_status::ClusterState;
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::hello::{ConnectionKind, Hello, Refusal, Secret};
@@ -422,14 +422,14 @@ async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
     assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![1] });
 }
 
-/// `tombolo-wire` cannot depend on `PartKey`, and so duplicates its layout. This test checks that
+/// `tombolo-wire` cannot depend on `Subkey`, and so duplicates its layout. This test checks that
 /// the two agree.
 #[test]
 fn all_records_of_a_key_share_an_op_whatever_their_role() {
     for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {
         let name = |role| if role == RecordRole::Ttl { &b""[..] } else { b"name" };
         let parts =
-            RecordRole::ALL.map(|role| PartKey { role, key: &key, name: name(role) }.to_bytes());
+            RecordRole::ALL.map(|role| Subkey { role, key: &key, name: name(role) }.to_bytes());
         let keys: Vec<&[u8]> = parts.iter().chain([&key]).map(Vec::as_slice).collect();
         let mut encoder = OpsEncoder::new(TableId(1));
         for (seq, key) in (1..).zip(&keys) {

@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use serde_json::{Value, json};
-use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_data::{CollectionType, Element, Elements, Stream, StreamEntry, StreamId};
 use tombolo_node::RawTable;
 
 /// Returns the name that Redis has for a type.
@@ -22,7 +22,7 @@ pub(crate) fn type_name(of: CollectionType) -> &'static str {
 }
 
 /// Returns the number of elements. For a stream, only its entries count.
-pub(crate) fn length(collection: &Members) -> usize {
+pub(crate) fn length(collection: &Elements) -> usize {
     match collection.of() {
         CollectionType::Stream => Stream::from(collection.clone()).len(),
         _ => collection.len(),
@@ -31,7 +31,7 @@ pub(crate) fn length(collection: &Members) -> usize {
 
 /// Returns the value of an element: that of a hash field or list item, or the score in a sorted
 /// set.
-pub(crate) fn value_of(of: CollectionType, element: Member<'_>) -> Value {
+pub(crate) fn value_of(of: CollectionType, element: Element<'_>) -> Value {
     match of {
         CollectionType::SortedSet => json!(element.score()),
         CollectionType::Set => Value::Null,
@@ -42,7 +42,7 @@ pub(crate) fn value_of(of: CollectionType, element: Member<'_>) -> Value {
 /// Returns about `max_bytes` bytes of a collection as JSON, and true if that is the entire
 /// collection. The last text may be truncated. Hashes and sorted sets become objects; sets, lists
 /// and streams become arrays.
-pub(crate) fn to_json(collection: &Members, max_bytes: usize) -> (String, bool) {
+pub(crate) fn to_json(collection: &Elements, max_bytes: usize) -> (String, bool) {
     let budget = DisplayBudget { left: max_bytes.into(), is_complete: true.into() };
     let of = collection.of();
     let shown = collection.iter().take_while(|_| budget.admits());
@@ -104,6 +104,6 @@ fn text(bytes: &[u8]) -> Value {
 }
 
 /// Returns the collection under a key, if there is one.
-pub(crate) fn collection_at(table: &RawTable, key: &[u8]) -> Option<Members> {
-    table.read_transaction(|at| at.value(key, |value| value.members()))
+pub(crate) fn collection_at(table: &RawTable, key: &[u8]) -> Option<Elements> {
+    table.read_transaction(|at| at.value(key, |value| value.elements()))
 }

@@ -53,8 +53,8 @@ impl World {
         expect: Expect,
         edit: Edit,
     ) -> bool {
-        let tell_previous = self.rng.chance(50);
-        let operation = AtomicOp { key: key.into(), expect, edit, tell_previous };
+        let return_previous = self.rng.chance(50);
+        let operation = AtomicOp { key: key.into(), expect, edit, return_previous };
         let mut argument = Vec::new();
         let call = Call::of_operations(std::slice::from_ref(&operation), &mut argument);
         self.ask(process, table, &call, |asked| asked.operation = Some(operation))

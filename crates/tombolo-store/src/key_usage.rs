@@ -1,7 +1,7 @@
 //! Records which keys were used recently, so that this node can report them to its peers.
 //!
 //! LRU and LFU eviction need to know how much each key is used. Every record has a small counter
-//! for that, its *LFU counter* ([`UsageLevel`]). But each node sees only the reads of its own
+//! for that, its *LFU counter* ([`LfuCounter`]). But each node sees only the reads of its own
 //! clients. If clients read `x` only on node B, the leader A would consider `x` unused and evict
 //! it.
 //!
@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use tombolo_data::UsageLevel;
+use tombolo_data::LfuCounter;
 
 /// Maximum number of keys in the table. The uses of further keys are dropped.
 const SLOTS: usize = 8_192;
@@ -25,7 +25,7 @@ const SLOTS: usize = 8_192;
 const BUCKET: usize = 8;
 
 /// The bits of a slot that contain the LFU counter. The other bits are those of the key's hash.
-pub(crate) const USAGE_MASK: u64 = (1 << UsageLevel::BITS) - 1;
+pub(crate) const USAGE_MASK: u64 = (1 << LfuCounter::BITS) - 1;
 
 /// The hashes of the recently used keys, each with a count of its uses. Readers update the table
 /// without a lock, so concurrent uses may overwrite each other.
@@ -67,7 +67,7 @@ impl RecentUses {
         else {
             return;
         };
-        let noted = name | u64::from(used_again(UsageLevel::from_bits(current as u8)).bits());
+        let noted = name | u64::from(used_again(LfuCounter::from_bits(current as u8)).bits());
         // The counter of a hot key rarely changes. Skipping the store lets all readers keep the
         // cache line in the shared state.
         if noted != current {
@@ -104,6 +104,6 @@ pub(crate) fn next_random() -> u32 {
 
 /// Returns the LFU counter after one more use. As in Redis, a high counter grows only with a low
 /// probability.
-pub(crate) fn used_again(usage: UsageLevel) -> UsageLevel {
-    usage.plus(UsageLevel::ONCE, next_random())
+pub(crate) fn used_again(usage: LfuCounter) -> LfuCounter {
+    usage.plus(LfuCounter::ONCE, next_random())
 }

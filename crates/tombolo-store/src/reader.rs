@@ -33,9 +33,9 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
 use tombolo_core::{ChunkPage, Entry, EntryRef, Millis, VisibleOwners, WalkCursor};
 use tombolo_data as data;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 use tombolo_data::{
-    BagFormat, DueCollection, SAMPLE_SLOTS, SampledKey, TransactionError, UsageLevel,
+    BagFormat, DueCollection, LfuCounter, SAMPLE_SLOTS, SampledKey, TransactionError,
 };
 
 /// Number of keys of a range read whose records are prefetched together.
@@ -97,7 +97,7 @@ impl Reader {
         now: impl Fn() -> Millis,
         inspect: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
-        if let Some(record) = self.records.part(key) {
+        if let Some(record) = self.records.collection_record(key) {
             return self.records.settings.context(now).with_visible(key, Some(&record), inspect);
         }
         self.read_plain(key, now, inspect)
@@ -121,7 +121,7 @@ impl Reader {
 
     /// Returns the visible version of `key`, in a form that the caller can keep.
     pub fn get(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<OwnedRecord> {
-        if let Some(record) = self.records.part(key) {
+        if let Some(record) = self.records.collection_record(key) {
             return self.records.settings.context(now).visible_record(key, &record);
         }
         let pin = self.records.map.pin();
@@ -168,7 +168,7 @@ impl Reader {
     /// The visible siblings of `key`, newest last. There are several if writes were concurrent and
     /// no later write has replaced them.
     pub fn siblings(&self, key: &[u8], now: Millis) -> Vec<OwnedRecord> {
-        if let Some(record) = self.records.part(key) {
+        if let Some(record) = self.records.collection_record(key) {
             return self.records.settings.context(|| now).siblings(&record);
         }
         let pin = self.records.map.pin();
@@ -182,7 +182,7 @@ impl Reader {
     /// table's lock, so that the lock is needed for a shorter time. The loads overlap, so some
     /// dozens of keys take little longer than one.
     pub fn prefetch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        let key_of_entry = |key| PartKey::parse(key).map_or(key, |part| part.key);
+        let key_of_entry = |key| Subkey::parse(key).map_or(key, |subkey| subkey.key);
         self.records.map.pin().prefetch_keys(keys.into_iter().map(key_of_entry));
     }
 
@@ -214,7 +214,7 @@ impl Reader {
                 RecordFilter::All,
                 None,
                 |key, versions| {
-                    context.with_visible_part(key, versions, |entry| visit(key, entry));
+                    context.with_visible_record(key, versions, |entry| visit(key, entry));
                     ControlFlow::Continue(())
                 },
             );
@@ -293,7 +293,7 @@ impl Reader {
             }
             let last = map.collection_in(key_entry).and_then(|collection| {
                 StoredCollection::of(Some(&collection)).walk(parts, after, |key, versions| {
-                    context.with_visible_part(key, versions, |entry| {
+                    context.with_visible_record(key, versions, |entry| {
                         enough |= visit(key, entry).is_break()
                     });
                     skipped += 1;
@@ -354,7 +354,7 @@ impl Reader {
                 RecordFilter::All,
                 None,
                 |key, versions| {
-                    context.with_visible_part(key, versions, |_| first = Some(key.into()));
+                    context.with_visible_record(key, versions, |_| first = Some(key.into()));
                     let is_done = first.is_some() || !may_go_on(1);
                     if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 },
@@ -425,7 +425,7 @@ impl Reader {
     }
 
     /// Returns and forgets the uses since the last call, for at most 8,192 keys. Each number is the
-    /// hash of a key, whose lowest bits are replaced by a [`UsageLevel`] that counts the uses.
+    /// hash of a key, whose lowest bits are replaced by a [`LfuCounter`] that counts the uses.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }
@@ -434,7 +434,7 @@ impl Reader {
     /// from [`Reader::take_uses`] of a table with the same seed, so that the hashes agree.
     pub fn add_uses(&self, uses: &[u64]) {
         for used in uses {
-            let more = UsageLevel::from_bits(*used as u8);
+            let more = LfuCounter::from_bits(*used as u8);
             self.change_usage(*used, |usage| usage.plus(more, next_random()));
         }
     }
@@ -445,14 +445,14 @@ impl Reader {
     pub(crate) fn change_usage(
         &self,
         hash: u64,
-        change: impl Fn(UsageLevel) -> UsageLevel,
-    ) -> Option<UsageLevel> {
+        change: impl Fn(LfuCounter) -> LfuCounter,
+    ) -> Option<LfuCounter> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | USAGE_MASK == hash | USAGE_MASK;
         let pin = records.map.pin();
         let entry = pin.find(hash, |entry| is_meant(entry.key()))?;
         let parts = entry.string().into_iter().chain(entry.collection());
-        parts.map(|part| part.change_usage(&change)).max()
+        parts.map(|record| record.change_usage(&change)).max()
     }
 
     /// Passes the keys in `buckets` to `visit` as candidates for eviction, and lowers their LFU
@@ -464,7 +464,7 @@ impl Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        age: &dyn Fn(LfuCounter) -> LfuCounter,
         visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         let context = self.records.settings.context(|| now).without_resolver();
@@ -516,7 +516,7 @@ impl data::Records for Reader {
 
     #[inline]
     fn key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
-        if PartKey::parse(key).is_some() {
+        if Subkey::parse(key).is_some() {
             return self.read_reserved_key(key, now, visit);
         }
         let pin = self.records.map.pin();
@@ -598,7 +598,7 @@ impl data::Records for Reader {
         self.note_use_of_key(found.key());
     }
 
-    fn usage(&self, key: &[u8]) -> Option<UsageLevel> {
+    fn usage(&self, key: &[u8]) -> Option<LfuCounter> {
         self.change_usage(self.records.map.hash(key), |usage| usage)
     }
 
@@ -637,7 +637,7 @@ impl data::Records for Reader {
         &self,
         buckets: Range<u64>,
         now: Millis,
-        age: &dyn Fn(UsageLevel) -> UsageLevel,
+        age: &dyn Fn(LfuCounter) -> LfuCounter,
         visit: &mut dyn FnMut(SampledKey<'_>),
     ) -> u64 {
         self.sample(buckets, now, age, visit)
@@ -744,10 +744,10 @@ impl OrderedKeys<'_> {
             // key.
             pin.prefetch_keys(batch.keys());
             for key in batch.keys() {
-                let part = self.records.part(key);
+                let subkey = self.records.collection_record(key);
                 let key_entry = pin.entry(key);
                 let string = key_entry.as_deref().and_then(Record::string);
-                context.with_visible(key, part.as_ref().or(string), |entry| match entry {
+                context.with_visible(key, subkey.as_ref().or(string), |entry| match entry {
                     Some(entry) => visit(key, entry),
                     None => ControlFlow::Continue(()),
                 })?;

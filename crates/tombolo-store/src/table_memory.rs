@@ -40,7 +40,7 @@ use crate::view::ReadSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use tombolo_core::{EntryRef, LeaseId, Millis, VisibleOwners};
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 use tombolo_data::{Announcement, BagFormat};
 
 /// The memory of one table, which its writer and its readers share. [`TableMemory::open`] creates
@@ -82,16 +82,16 @@ impl TableMemory {
     /// Returns a copy of a collection's record, such as one field of a hash, by its encoded `key`.
     /// Returns `None` if the record does not exist, or if `key` is an ordinary key.
     #[inline]
-    pub(crate) fn part(&self, key: &[u8]) -> Option<Record> {
-        self.collections.record(key, PartKey::parse(key)?)
+    pub(crate) fn collection_record(&self, key: &[u8]) -> Option<Record> {
+        self.collections.record(key, Subkey::parse(key)?)
     }
 
     /// Calls `inspect` with the record of `key`, whether or not that belongs to a collection.
     fn with_record<R>(&self, key: &[u8], inspect: impl FnOnce(Option<&Record>) -> R) -> R {
-        let part = self.part(key);
+        let subkey = self.collection_record(key);
         let pin = self.map.pin();
         let entry = pin.entry(key);
-        inspect(part.as_ref().or(entry.as_deref().and_then(Record::string)))
+        inspect(subkey.as_ref().or(entry.as_deref().and_then(Record::string)))
     }
 
     /// Returns the ordered index, if the table has one and `record` belongs in it. The records of

@@ -75,8 +75,8 @@ impl ViewResult {
         match self {
             ViewResult::Sibling(index) => Some(siblings.get(*index).copied().unwrap_or(newest)),
             ViewResult::Value { value, expires } => {
-                let mark = WriteMeta { is_resolution: true, ..newest.meta };
-                Some(EntryRef { meta: mark, expires: *expires, value: Some(value), ..newest })
+                let meta = WriteMeta { is_resolution: true, ..newest.meta };
+                Some(EntryRef { meta, expires: *expires, value: Some(value), ..newest })
             }
             ViewResult::Amended { sibling, value } => {
                 Some(EntryRef { value: Some(value), ..*siblings.get(*sibling).unwrap_or(&newest) })
@@ -244,7 +244,7 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
 
     /// Calls `visit` with the version that readers see among the `versions` of a collection's
     /// record. Does not call `visit` if they see none.
-    pub(crate) fn with_visible_part(
+    pub(crate) fn with_visible_record(
         &self,
         key: &[u8],
         versions: &[CollectionRecord<'_>],

@@ -17,7 +17,7 @@ use crate::record::Record;
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use tombolo_core::WalkCursor;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 
 /// Number of strings that a scan of collections may skip for each collection that the caller wants.
 /// Skipping a string only reads its pointer, so this many take about as long as one collection.
@@ -126,9 +126,9 @@ fn scan_among(
 pub(crate) fn resume(
     map: &Map<Record>,
     from: &WalkCursor,
-    mut visit: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
+    mut visit: impl FnMut(&Record, Option<Subkey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
 ) -> Option<WalkCursor> {
-    let after = from.after.as_deref().and_then(PartKey::parse);
+    let after = from.after.as_deref().and_then(Subkey::parse);
     let mut stopped = None;
     let next = scan(map, from.position, |found| {
         let cursor = || cursor_at(map.position(found.key()));

@@ -11,7 +11,7 @@ use common::{NOW, Writer};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker};
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_store::{Compaction, KeyOrder, Reader, allocated_records, set_heap_limit};
 
 const RECORDS: usize = 150_000;
@@ -27,10 +27,10 @@ fn key(number: usize) -> Vec<u8> {
     let name = number.to_be_bytes();
     match number % 3 {
         0 => name.to_vec(),
-        1 => PartKey::element(CollectionType::Hash, b"large", &name).to_bytes(),
+        1 => Subkey::element(CollectionType::Hash, b"large", &name).to_bytes(),
         _ => {
             let owner = if number % 20 < 10 { number + 10 } else { number };
-            PartKey::element(CollectionType::Hash, &owner.to_be_bytes(), &name).to_bytes()
+            Subkey::element(CollectionType::Hash, &owner.to_be_bytes(), &name).to_bytes()
         }
     }
 }

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Barrier;
 use std::thread;
 use tombolo_core::{BatchKind, Store};
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_store::{KeyOrder, allocated_records};
 
 static MEASURING: Mutex<()> = Mutex::new(());
@@ -20,7 +20,7 @@ static MEASURING: Mutex<()> = Mutex::new(());
 const ALLOWANCE: usize = 100_000;
 
 fn fields(numbers: Range<u32>) -> impl Iterator<Item = Vec<u8>> {
-    numbers.map(|it| PartKey::element(CollectionType::Hash, b"hash", &it.to_be_bytes()).to_bytes())
+    numbers.map(|it| Subkey::element(CollectionType::Hash, b"hash", &it.to_be_bytes()).to_bytes())
 }
 
 fn growth_since(start: usize) -> usize {

@@ -91,7 +91,7 @@ fn read(map: &Map<Item>, key: u8) -> Option<u8> {
 }
 
 /// Runs `write` and `inspect` concurrently, on a map that starts with the keys `0..items`.
-fn beside(
+fn run_concurrently(
     items: u8,
     write: impl Fn(&mut MapWriter<Item>) + Send + Sync + Copy + 'static,
     inspect: impl Fn(&Map<Item>) + Send + Sync + Copy + 'static,
@@ -107,7 +107,7 @@ fn beside(
 
 #[test]
 fn an_overwritten_item_is_never_absent_and_never_goes_back() {
-    beside(
+    run_concurrently(
         1,
         |writer| {
             put(writer, 0, 1);
@@ -136,7 +136,7 @@ fn an_item_that_was_looked_up_before_its_slots_moved_is_overwritten_in_its_new_s
 
 #[test]
 fn an_unchanged_item_is_found_while_others_come_and_go() {
-    beside(
+    run_concurrently(
         2,
         |writer| {
             remove(writer, 0);
@@ -151,7 +151,7 @@ fn an_unchanged_item_is_found_while_others_come_and_go() {
 
 #[test]
 fn an_item_found_by_a_pinned_reader_outlives_its_removal() {
-    beside(
+    run_concurrently(
         1,
         |writer| {
             remove(writer, 0);
@@ -169,7 +169,7 @@ fn an_item_found_by_a_pinned_reader_outlives_its_removal() {
 #[test]
 fn an_unchanged_item_is_found_while_the_shard_moves_to_a_larger_array() {
     // A group has room for six items, so that the seventh makes the shard move.
-    beside(
+    run_concurrently(
         6,
         |writer| put(writer, 6, 6),
         |map| {
@@ -181,7 +181,7 @@ fn an_unchanged_item_is_found_while_the_shard_moves_to_a_larger_array() {
 
 #[test]
 fn a_walk_returns_an_unchanged_item_once_while_the_shard_moves() {
-    beside(
+    run_concurrently(
         6,
         |writer| {
             put(writer, 6, 6);

@@ -21,9 +21,9 @@ fn incarnation(number: u64) -> Incarnation {
 
 fn table(me: Incarnation) -> Table<BTreeStore> {
     let store = BTreeStore::default();
-    let declaration = TableConfig::last_writer_wins();
+    let config = TableConfig::last_writer_wins();
     let mut table =
-        Table::new(me, store, TableLimits::default(), &declaration, ConfigHistory::default());
+        Table::new(me, store, TableLimits::default(), &config, ConfigHistory::default());
     table.set_wall(NOW);
     table
 }
@@ -36,10 +36,9 @@ fn outlive(table: &mut Table<BTreeStore>, count: u64) {
         table.attach(origin);
         table.on_attach(origin, 0);
         let dot = Dot { origin, seq: 1 };
-        let stamp = Timestamp((NOW.0 << 16) + number);
-        let mark = WriteMeta::default();
-        let entry =
-            EntryRef { dot, timestamp: stamp, meta: mark, expires: None, value: Some(b"value") };
+        let timestamp = Timestamp((NOW.0 << 16) + number);
+        let meta = WriteMeta::default();
+        let entry = EntryRef { dot, timestamp, meta, expires: None, value: Some(b"value") };
         table.apply_op(
             origin,
             &OpRef { key: b"key", entry, replaces: &replaces, after: &[], request: None },
@@ -64,30 +63,30 @@ fn sync(
 ) -> (usize, usize, f64) {
     let one = incarnation(u64::MAX);
     let other = incarnation(u64::MAX - 1);
-    let begun = Instant::now();
-    let mut asked = 0;
-    let mut answered = 0;
+    let started = Instant::now();
+    let mut request_bytes = 0;
+    let mut response_bytes = 0;
     let (mut session, mut body) = requester.request_sync(other, SyncGoal::Merge, Vec::new(), NOW);
     let begin = loop {
-        asked += bytes(&body);
-        let SyncBody::Request(ask) = body else { panic!("a question") };
-        match responder.begin_response(one, session, ask) {
+        request_bytes += bytes(&body);
+        let SyncBody::Request(request) = body else { panic!("a question") };
+        match responder.begin_response(one, session, request) {
             SyncBody::Begin(begin) => break begin,
             SyncBody::NeedOrigins { parts } => {
-                answered += bytes(&SyncBody::NeedOrigins { parts: parts.clone() });
+                response_bytes += bytes(&SyncBody::NeedOrigins { parts: parts.clone() });
                 (session, body) = requester.request_sync(other, SyncGoal::Merge, parts, NOW);
             }
             _ => panic!("an answer"),
         }
     };
-    answered += bytes(&SyncBody::Begin(begin.clone()));
+    response_bytes += bytes(&SyncBody::Begin(begin.clone()));
     requester.on_begin(other, session, &begin, NOW);
     loop {
         match responder.response_step(one) {
             ResponseStep::Nothing => break,
             ResponseStep::Walked => {}
             ResponseStep::Send(_, body) => {
-                answered += bytes(&body);
+                response_bytes += bytes(&body);
                 match body {
                     SyncBody::Chunk(chunk) => {
                         requester.on_chunk(other, session, &chunk, NOW);
@@ -101,7 +100,7 @@ fn sync(
         }
     }
     while !matches!(requester.finish_step(other), FinishStep::Complete(_)) {}
-    (asked, answered, begun.elapsed().as_secs_f64() * 1e3)
+    (request_bytes, response_bytes, started.elapsed().as_secs_f64() * 1e3)
 }
 
 /// The resident memory of this process in bytes.
@@ -127,16 +126,18 @@ fn main() {
     }
     println!("{count} incarnations in `seen`");
     println!("memory of one table       {:>10} bytes", memory);
-    let tell = |what: &str, (asked, answered, millis): (usize, usize, f64)| {
-        println!("{what:<26}{asked:>10} bytes asked, {answered:>10} answered, {millis:>8.2} ms");
+    let print_row = |what: &str, (request_bytes, response_bytes, millis): (usize, usize, f64)| {
+        println!(
+            "{what:<26}{request_bytes:>10} bytes asked, {response_bytes:>10} answered, {millis:>8.2} ms"
+        );
     };
-    tell("a fresh node's first sync", sync(&mut fresh, &mut old));
+    print_row("a fresh node's first sync", sync(&mut fresh, &mut old));
     while fresh.gc(NOW, NOW, SweepScope::All) {}
-    tell("a sync of two equal nodes", sync(&mut fresh, &mut old));
+    print_row("a sync of two equal nodes", sync(&mut fresh, &mut old));
     old.write(NOW, b"key", Change::Put { value: b"new", expires: None, owner: None });
-    tell("after one more write", sync(&mut fresh, &mut old));
+    print_row("after one more write", sync(&mut fresh, &mut old));
     old.attach(incarnation(count));
     old.on_attach(incarnation(count), 0);
     outlive(&mut old, 1);
-    tell("and the other way", sync(&mut old, &mut fresh));
+    print_row("and the other way", sync(&mut old, &mut fresh));
 }

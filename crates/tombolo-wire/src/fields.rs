@@ -103,10 +103,10 @@ pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> D
 fn flags_of(entry: &EntryRef<'_>) -> u8 {
     let has_value = u8::from(entry.value.is_some()) * HAS_VALUE;
     let expires = u8::from(entry.expires.is_some()) * EXPIRES;
-    let outcome = u8::from(entry.meta.is_resolution) * RESOLUTION;
+    let is_resolution = u8::from(entry.meta.is_resolution) * RESOLUTION;
     let owner = u8::from(entry.meta.owner.is_some()) * OWNER;
     let original = u8::from(entry.meta.original.is_some()) * ORIGINAL;
-    has_value | expires | outcome | owner | original
+    has_value | expires | is_resolution | owner | original
 }
 
 pub(crate) fn write_original(out: &mut Vec<u8>, original: OriginalWrite) {
@@ -257,11 +257,11 @@ pub(crate) fn read_set(reader: &mut FieldReader<'_>, field: &'static str) -> Dec
 pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
     write_dot(out, entry.dot);
     write::u64(out, entry.timestamp.0);
-    let epoch = entry.meta.config_version;
-    let altered = u8::from(epoch > 0) * CONFIG_VERSION;
+    let config_version = entry.meta.config_version;
+    let altered = u8::from(config_version > 0) * CONFIG_VERSION;
     out.push(flags_of(&entry.as_ref()) | altered);
-    if epoch > 0 {
-        out.push(epoch);
+    if config_version > 0 {
+        out.push(config_version);
     }
     if let Some(owner) = entry.meta.owner {
         write::u64(out, owner.0);
@@ -280,18 +280,18 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
 
 pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     let dot = read_dot(reader, "entry's dot")?;
-    let stamp = Timestamp(reader.u64("entry's stamp")?);
+    let timestamp = Timestamp(reader.u64("entry's stamp")?);
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
     if flags & !(HAS_VALUE | EXPIRES | RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL) != 0 {
         return Err(reader.unknown("entry's flags", flags));
     }
-    let epoch = match flags & CONFIG_VERSION {
+    let config_version = match flags & CONFIG_VERSION {
         0 => 0,
         _ => match reader.u8("entry's epoch")? {
             // The flag is only set for versions above 0, so that every entry has a single encoding.
             0 => return Err(reader.unknown("entry's epoch", 0_u8)),
-            epoch => epoch,
+            config_version => config_version,
         },
     };
     let owner = match flags & OWNER {
@@ -310,13 +310,9 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
         0 => None,
         _ => Some(Arc::from(reader.bytes("entry's value")?)),
     };
-    let mark = WriteMeta {
-        config_version: epoch,
-        is_resolution: flags & RESOLUTION != 0,
-        owner,
-        original,
-    };
-    Ok(Entry { dot, timestamp: stamp, meta: mark, expires, value })
+    let meta =
+        WriteMeta { config_version, is_resolution: flags & RESOLUTION != 0, owner, original };
+    Ok(Entry { dot, timestamp, meta, expires, value })
 }
 
 fn write_node(out: &mut Vec<u8>, node: &NodeInfo) {
@@ -376,13 +372,13 @@ fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeInfo> {
     })
 }
 
-pub(crate) fn write_nodes(out: &mut Vec<u8>, members: &[NodeInfo]) {
-    write::list(out, members, write_node);
+pub(crate) fn write_nodes(out: &mut Vec<u8>, nodes: &[NodeInfo]) {
+    write::list(out, nodes, write_node);
 }
 
 pub(crate) fn read_nodes(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<NodeInfo>> {
-    let members = reader.list("members", MIN_NODE_BYTES, read_node)?;
-    reader.check_count("members", members.len(), MAX_NODES).map(|()| members)
+    let nodes = reader.list("members", MIN_NODE_BYTES, read_node)?;
+    reader.check_count("members", nodes.len(), MAX_NODES).map(|()| nodes)
 }
 
 pub(crate) fn write_node_id(out: &mut Vec<u8>, node: &NodeId) {

@@ -28,7 +28,7 @@ use tombolo_core::{
 const READY: u8 = 1;
 const FOLLOWING: u8 = 2;
 const PROBE: u8 = 3;
-const ECHO: u8 = 4;
+const PROBE_REPLY: u8 = 4;
 const RELAYED: u8 = 5;
 const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
@@ -36,14 +36,14 @@ const DEFER: u8 = 8;
 const CAUGHT_UP: u8 = 9;
 
 // Tags of the variants of `Reply`.
-const DONE: u8 = 1;
-const AGAIN: u8 = 2;
+const EXECUTED: u8 = 1;
+const RETRY: u8 = 2;
 const UNCERTAIN: u8 = 3;
 const REFUSED: u8 = 4;
 
 /// Shortest encoding of an executed request in a sync: a dot, the same fields as in an op, and a
 /// flag.
-const MIN_REMEMBERED_BYTES: usize = MIN_DOT_BYTES + ExecutedRequestCodec::MIN_BYTES + 1;
+const MIN_EXECUTED_REQUEST_BYTES: usize = MIN_DOT_BYTES + ExecutedRequestCodec::MIN_BYTES + 1;
 
 const LEADER_PRIORITIES: Tags<LeaderPriority> =
     &[(1, LeaderPriority::Preferred), (2, LeaderPriority::Ordinary), (3, LeaderPriority::Leaving)];
@@ -68,7 +68,7 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
             write::varint(out, *serial);
         }
         AtomicMessage::ProbeReply { serial, serves } => {
-            out.push(ECHO);
+            out.push(PROBE_REPLY);
             write::varint(out, *serial);
             write::flag(out, *serves);
         }
@@ -101,19 +101,19 @@ pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMe
         RELAYED => {
             let path = read_path(reader)?;
             let serial = reader.varint("route")?;
-            let what = reader.u8("what")?;
-            Ok(AtomicMessage::Relayed { path, serial, body: read_relayable(reader, what)?.into() })
+            let tag = reader.u8("what")?;
+            Ok(AtomicMessage::Relayed { path, serial, body: read_relayable(reader, tag)?.into() })
         }
-        what => read_relayable(reader, what),
+        tag => read_relayable(reader, tag),
     }
 }
 
 /// Reads one of the messages that may be relayed. `Relayed` itself is not among them, so a peer
 /// cannot nest messages without limit.
-fn read_relayable(reader: &mut FieldReader<'_>, what: u8) -> DecodeResult<AtomicMessage> {
-    match what {
+fn read_relayable(reader: &mut FieldReader<'_>, tag: u8) -> DecodeResult<AtomicMessage> {
+    match tag {
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
-        ECHO => {
+        PROBE_REPLY => {
             let serial = reader.varint("route")?;
             Ok(AtomicMessage::ProbeReply { serial, serves: reader.flag("serves")? })
         }
@@ -155,50 +155,34 @@ fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
     let attempt = reader.narrow_varint("attempt")?;
-    let is_recall = reader.flag("recall")?;
+    let is_lookup_only = reader.flag("recall")?;
     let after = reader.varint("after")?;
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
-    let patience = reader.u32("patience")?;
-    Ok(Request {
-        id,
-        floor,
-        attempt,
-        is_lookup_only: is_recall,
-        after,
-        call,
-        copies,
-        ack_timeout: patience,
-    })
+    let ack_timeout = reader.u32("patience")?;
+    Ok(Request { id, floor, attempt, is_lookup_only, after, call, copies, ack_timeout })
 }
 
 fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
     match reply {
-        Reply::Executed(ExecutedReply {
-            dot,
-            read,
-            payload: told,
-            is_payload_lost: lost,
-            by,
-            missing,
-        }) => {
-            out.push(DONE);
+        Reply::Executed(ExecutedReply { dot, read, payload, is_payload_lost, by, missing }) => {
+            out.push(EXECUTED);
             write_option(out, *dot, write_dot);
             write_option(out, *read, write_dot);
-            write_option(out, told.as_deref(), write::bytes);
-            write::flag(out, *lost);
+            write_option(out, payload.as_deref(), write::bytes);
+            write::flag(out, *is_payload_lost);
             write_names(out, by);
             write_names(out, missing);
         }
         Reply::Refused(refused) => out.extend([REFUSED, refused.number() as u8]),
-        Reply::Retry => out.push(AGAIN),
+        Reply::Retry => out.push(RETRY),
         Reply::Uncertain => out.push(UNCERTAIN),
     }
 }
 
 fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
     match reader.u8("answer")? {
-        DONE => Ok(Reply::Executed(ExecutedReply {
+        EXECUTED => Ok(Reply::Executed(ExecutedReply {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
             read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
             payload: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
@@ -211,7 +195,7 @@ fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
             let refused = Refused::ALL.get(usize::from(number)).cloned();
             refused.map(Reply::Refused).ok_or_else(|| reader.unknown("refusal", number))
         }
-        AGAIN => Ok(Reply::Retry),
+        RETRY => Ok(Reply::Retry),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),
     }
@@ -221,26 +205,27 @@ fn read_names(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<String>> {
     reader.list("names", 1, |reader| read_name(reader, "name"))
 }
 
-pub(crate) fn write_remembered(out: &mut Vec<u8>, requests: &[ExecutedRequest]) {
-    write::list(out, requests, |out, known| {
-        write_dot(out, known.dot);
-        let ExecutedRequest { id, floor, is_payload_lost: lost, .. } = *known;
+pub(crate) fn write_executed_requests(out: &mut Vec<u8>, requests: &[ExecutedRequest]) {
+    write::list(out, requests, |out, request| {
+        write_dot(out, request.dot);
+        let ExecutedRequest { id, floor, is_payload_lost, .. } = *request;
         write_executed_request(
             out,
-            &RequestRef { id, floor, payload: known.payload.as_deref(), is_payload_lost: lost },
+            &RequestRef { id, floor, payload: request.payload.as_deref(), is_payload_lost },
         );
-        write::flag(out, known.old);
+        write::flag(out, request.old);
     });
 }
 
-pub(crate) fn read_remembered(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<ExecutedRequest>> {
-    reader.list("requests", MIN_REMEMBERED_BYTES, |reader| {
+pub(crate) fn read_executed_requests(
+    reader: &mut FieldReader<'_>,
+) -> DecodeResult<Vec<ExecutedRequest>> {
+    reader.list("requests", MIN_EXECUTED_REQUEST_BYTES, |reader| {
         let dot = read_dot(reader, "dot")?;
-        let RequestRef { id, floor, payload: told, is_payload_lost: lost } =
-            read_executed_request(reader)?;
-        let told = told.map(Arc::from);
+        let RequestRef { id, floor, payload, is_payload_lost } = read_executed_request(reader)?;
+        let payload = payload.map(Arc::from);
         let old = reader.flag("old")?;
-        Ok(ExecutedRequest { id, floor, dot, payload: told, is_payload_lost: lost, old })
+        Ok(ExecutedRequest { id, floor, dot, payload, is_payload_lost, old })
     })
 }
 
@@ -267,10 +252,10 @@ fn write_route(out: &mut Vec<u8>, route: &Route) {
 fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
     let name = read_name(reader, "leader's name")?;
     let leader = NodeId { name, started: read_start(reader, "leader's start")? };
-    let standing = reader.tag("standing", LEADER_PRIORITIES)?;
+    let priority = reader.tag("standing", LEADER_PRIORITIES)?;
     let term = reader.varint("term")?;
     let path = read_path(reader)?;
-    Ok(Route { leader, priority: standing, term, path, cost: reader.u32("cost")? })
+    Ok(Route { leader, priority, term, path, cost: reader.u32("cost")? })
 }
 
 fn write_path(out: &mut Vec<u8>, path: &[Incarnation]) {
@@ -302,7 +287,7 @@ pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>
         // them.
         _ if request.is_payload_lost => ExecutedRequestCodec::LOST,
         None => ExecutedRequestCodec::NO_PAYLOAD,
-        Some(told) => told.len() as u16,
+        Some(payload) => payload.len() as u16,
     };
     out.extend_from_slice(&request.id.origin.0.to_le_bytes());
     out.extend_from_slice(&request.id.number.to_le_bytes());
@@ -319,7 +304,7 @@ pub(crate) fn read_executed_request<'a>(
     let id = RequestId { origin, number: reader.u64("number")? };
     let floor = reader.u64("floor")?;
     let length = reader.u16("told")?;
-    let (told, lost) = match length {
+    let (payload, is_payload_lost) = match length {
         ExecutedRequestCodec::NO_PAYLOAD => (None, false),
         ExecutedRequestCodec::LOST => (None, true),
         length if usize::from(length) > MAX_REMEMBERED_PAYLOAD => {
@@ -329,5 +314,5 @@ pub(crate) fn read_executed_request<'a>(
         }
         length => (Some(reader.take("told", length.into())?), false),
     };
-    Ok(RequestRef { id, floor, payload: told, is_payload_lost: lost })
+    Ok(RequestRef { id, floor, payload, is_payload_lost })
 }

@@ -33,7 +33,7 @@ const ATTACH: u8 = 3;
 const ACK: u8 = 4;
 const SYNC: u8 = 5;
 const REPORT: u8 = 6;
-const MEMBERS: u8 = 7;
+const MEMBERSHIP: u8 = 7;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 const MERGE_BLOCKED: u8 = 11;
@@ -177,8 +177,8 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
 fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message> {
     Ok(match kind {
         DECLARE => {
-            let (name, declaration, epochs) = read_declare(reader)?;
-            Message::Declare { name, config: declaration, history: epochs }
+            let (name, config, history) = read_declare(reader)?;
+            Message::Declare { name, config, history }
         }
         ATTACH => Message::Attach {
             table: read_table(reader.name_frame("attach"))?,
@@ -216,7 +216,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             read_dropped,
         )?),
         RELEASED => Message::Released,
-        MEMBERS => Message::Membership(read_nodes(reader.name_frame("members"))?),
+        MEMBERSHIP => Message::Membership(read_nodes(reader.name_frame("members"))?),
         CLOCK_REQUEST => {
             Message::ClockRequest { sent_at: Millis(reader.name_frame("ask clock").u64("asked")?) }
         }
@@ -231,11 +231,9 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
 /// Appends a frame with a message of the replication core.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
-        Message::Declare { name, config: declaration, history: epochs } => {
-            framed(out, DECLARE, |out| {
-                write_declare(out, ConfigLayout::Message, name, declaration, epochs);
-            })
-        }
+        Message::Declare { name, config, history } => framed(out, DECLARE, |out| {
+            write_declare(out, ConfigLayout::Message, name, config, history);
+        }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {
                 write::string(out, name);
@@ -261,12 +259,12 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold } => {
+        Message::MergeBlocked { table, nodes, lowest, must_block } => {
             framed(out, MERGE_BLOCKED, |out| {
                 write::u64(out, table.0);
-                write::u32(out, *members);
+                write::u32(out, *nodes);
                 write::string(out, lowest);
-                write::flag(out, *must_hold);
+                write::flag(out, *must_block);
             })
         }
         Message::Atomic { table, body } => framed(out, ATOMIC, |out| {
@@ -275,12 +273,12 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         }),
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
-        Message::Membership(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
-        Message::ClockRequest { sent_at: asked } => {
-            framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0))
+        Message::Membership(nodes) => framed(out, MEMBERSHIP, |out| write_nodes(out, nodes)),
+        Message::ClockRequest { sent_at } => {
+            framed(out, CLOCK_REQUEST, |out| write::u64(out, sent_at.0))
         }
-        Message::ClockReply { sent_at: asked, wall } => framed(out, CLOCK, |out| {
-            write::u64(out, asked.0);
+        Message::ClockReply { sent_at, wall } => framed(out, CLOCK, |out| {
+            write::u64(out, sent_at.0);
             write::u64(out, wall.0);
         }),
     }

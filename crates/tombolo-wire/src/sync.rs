@@ -19,7 +19,7 @@ use crate::fields::{
     read_map, read_option, read_seq, read_set, read_vector, write_dot, write_dots, write_entry,
     write_map, write_option, write_set, write_vector,
 };
-use crate::leader::{read_remembered, write_remembered};
+use crate::leader::{read_executed_requests, write_executed_requests};
 use crate::read::{DecodeResult, FieldReader};
 use crate::write;
 use tombolo_core::{
@@ -32,12 +32,12 @@ use tombolo_core::{
 const REQUEST: u8 = 1;
 const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
-const DONE: u8 = 4;
-const REQUEST_MORE: u8 = 5;
+const END: u8 = 4;
+const NEED_ORIGINS: u8 = 5;
 const OFFER: u8 = 6;
-const FULL: u8 = 7;
+const OUT_OF_MEMORY: u8 = 7;
 const CANCEL: u8 = 8;
-const DONE_WITH_LEASES: u8 = 9;
+const END_WITH_LEASES: u8 = 9;
 const CHUNK_WITH_PAGES: u8 = 10;
 
 // Tags for the purpose of a sync request.
@@ -62,7 +62,7 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
             write_request(out, request);
         }
         SyncBody::NeedOrigins { parts } => {
-            out.push(REQUEST_MORE);
+            out.push(NEED_ORIGINS);
             write::bytes(out, parts);
         }
         SyncBody::Begin(begin) => {
@@ -85,17 +85,17 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
         SyncBody::Offer => out.push(OFFER),
         SyncBody::Cancel => out.push(CANCEL),
         SyncBody::OutOfMemory { missing } => {
-            out.push(FULL);
+            out.push(OUT_OF_MEMORY);
             write::u64(out, *missing);
         }
-        SyncBody::End(SyncEnd { live, pending_removals: removed_ahead, reclaimed, leases }) => {
+        SyncBody::End(SyncEnd { live, pending_removals, reclaimed, leases }) => {
             let has_leases = *leases != LeaseNotes::default();
-            out.push(if has_leases { DONE_WITH_LEASES } else { DONE });
+            out.push(if has_leases { END_WITH_LEASES } else { END });
             write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
             });
-            write_map(out, removed_ahead, write_set);
+            write_map(out, pending_removals, write_set);
             write_map(out, reclaimed, write_set);
             if has_leases {
                 write_lease_notes(out, leases);
@@ -155,7 +155,7 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
             let reclaimed = read_sets(reader.name_frame("sync ask"), "reclaimed")?;
             read_request(reader, reclaimed).map(SyncBody::Request)
         }
-        REQUEST_MORE => {
+        NEED_ORIGINS => {
             Ok(SyncBody::NeedOrigins { parts: read_parts(reader.name_frame("sync ask more"))? })
         }
         BEGIN => {
@@ -177,11 +177,11 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
-        FULL => {
+        OUT_OF_MEMORY => {
             Ok(SyncBody::OutOfMemory { missing: reader.name_frame("sync full").u64("missing")? })
         }
-        DONE => read_end(reader.name_frame("sync done")).map(SyncBody::End),
-        DONE_WITH_LEASES => {
+        END => read_end(reader.name_frame("sync done")).map(SyncBody::End),
+        END_WITH_LEASES => {
             let end = read_end(reader.name_frame("sync done"))?;
             Ok(SyncBody::End(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
         }
@@ -191,7 +191,7 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
 
 fn write_request(out: &mut Vec<u8>, request: &SyncRequest) {
     write_vector(out, &request.seen);
-    write_option(out, request.rest.as_ref(), write_rest);
+    write_option(out, request.rest.as_ref(), write_origin_digest);
     write_map(out, &request.live_beyond, write_set);
     write_map(out, &request.checksums, |out, checksum| write::u64(out, *checksum));
     match request.purpose {
@@ -205,16 +205,16 @@ fn write_request(out: &mut Vec<u8>, request: &SyncRequest) {
     }
 }
 
-fn write_rest(out: &mut Vec<u8>, rest: &OriginDigest) {
+fn write_origin_digest(out: &mut Vec<u8>, rest: &OriginDigest) {
     write::bytes(out, &rest.named_parts);
     // There are always `DIGEST_PARTS` checksums, so no count is needed.
     rest.checksums.iter().for_each(|checksum| write::u64(out, *checksum));
 }
 
-fn read_rest(reader: &mut FieldReader<'_>) -> DecodeResult<OriginDigest> {
-    let whole = read_parts(reader)?;
-    let sums = (0..DIGEST_PARTS).map(|_| reader.u64("sums of the rest"));
-    Ok(OriginDigest { named_parts: whole, checksums: sums.collect::<DecodeResult<Vec<u64>>>()? })
+fn read_origin_digest(reader: &mut FieldReader<'_>) -> DecodeResult<OriginDigest> {
+    let named_parts = read_parts(reader)?;
+    let checksums = (0..DIGEST_PARTS).map(|_| reader.u64("sums of the rest"));
+    Ok(OriginDigest { named_parts, checksums: checksums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
 /// Reads a list of parts of a digest. A part is a group of origins, and is named by one byte.
@@ -229,7 +229,7 @@ fn read_request(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<S
     Ok(SyncRequest {
         reclaimed,
         seen: read_vector(reader, "seen")?,
-        rest: read_option(reader, "rest", read_rest)?,
+        rest: read_option(reader, "rest", read_origin_digest)?,
         live_beyond: read_sets(reader, "live beyond")?,
         checksums: read_map(reader, "sums", 16, |reader| reader.u64("sums"))?,
         purpose: read_purpose(reader)?,
@@ -263,7 +263,7 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
         write::list(out, &key.entries, write_entry);
         write_option(out, key.rest_of_key.as_deref(), write_dot_runs);
     });
-    write_remembered(out, &chunk.requests);
+    write_executed_requests(out, &chunk.requests);
 }
 
 fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chunk> {
@@ -277,7 +277,7 @@ fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chu
             rest_of_key: read_option(reader, "rest of a key", read_dot_runs)?,
         })
     })?;
-    let requests = read_remembered(reader)?;
+    let requests = read_executed_requests(reader)?;
     Ok(Chunk { seen_since, ahead, reclaimed, keys, pages: Vec::new(), requests })
 }
 

@@ -10,7 +10,7 @@
 
 mod policy;
 
-pub use policy::{Arguments, Policy, PolicyFacts, Versioned};
+pub use policy::{Arguments, Policy, PolicyInfo, Versioned};
 
 use crate::id::mix;
 use crate::text::words;
@@ -213,7 +213,7 @@ pub enum TableConfigError {
         "policy={0}: the names in a policy must have 1 to 200 bytes, without spaces, commas, \
          brackets or ="
     )]
-    Words(Policy),
+    InvalidPolicyName(Policy),
     /// The TTL is 0, so no record would ever be visible.
     #[error(
         "a ttl of 0 would expire every key immediately; leave the ttl out for keys that do not \
@@ -314,7 +314,7 @@ impl TableConfig {
     }
 
     /// Returns the first setting of this config that a strict table does not allow.
-    fn unfit_for_log(&self) -> Option<&'static str> {
+    fn setting_invalid_for_strict(&self) -> Option<&'static str> {
         let settings = [
             (self.kind == Kind::Bag, "kind=bag"),
             (!matches!(self.policy, Policy::LastWriterWins | Policy::Newest), "this policy"),
@@ -327,7 +327,7 @@ impl TableConfig {
 
     /// Checks that the configuration is valid.
     pub fn check(&self) -> Result<(), TableConfigError> {
-        if let Some(setting) = self.unfit_for_log().filter(|_| self.is_strict()) {
+        if let Some(setting) = self.setting_invalid_for_strict().filter(|_| self.is_strict()) {
             return Err(TableConfigError::Strict(setting));
         }
         if self.owner_down == OwnerDown::Hide {
@@ -341,7 +341,7 @@ impl TableConfig {
         }
         // A name with a comma or a bracket would be read back as another policy.
         if self.policy.to_string().parse::<Policy>().as_ref() != Ok(&self.policy) {
-            return Err(TableConfigError::Words(self.policy.clone()));
+            return Err(TableConfigError::InvalidPolicyName(self.policy.clone()));
         }
         match self.ttl {
             Some(Duration::ZERO) => return Err(TableConfigError::NoTime),

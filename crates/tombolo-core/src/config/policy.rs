@@ -70,7 +70,7 @@ pub struct Versioned {
 
 /// The name, wire number and description of a policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PolicyFacts {
+pub struct PolicyInfo {
     /// Name of the policy in a config.
     pub word: &'static str,
     /// Number of the policy on the wire. The number never changes.
@@ -104,7 +104,7 @@ impl Policy {
 
     /// Returns the policy's name, its number in the protocol between nodes, and its description.
     #[rustfmt::skip]
-    pub fn facts(&self) -> PolicyFacts {
+    pub fn facts(&self) -> PolicyInfo {
         let (number, word, outcome) = match self {
             Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete wins"),
             Policy::Newest => (2, "newest", "the newest value wins"),
@@ -117,7 +117,7 @@ impl Policy {
             Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value wins"),
             Policy::Lua(_) => (9, "lua", "the function decides"),
         };
-        PolicyFacts { word, number, outcome }
+        PolicyInfo { word, number, outcome }
     }
 
     /// Arguments of the policy.

@@ -538,7 +538,8 @@ impl Feed {
             between.extend(is_between.then_some(entry));
         }
         let after = shown(&values, replica);
-        let changes = [turn_between(key, &before, &between), turn_between(key, &between, &after)];
+        let changes =
+            [visibility_change(key, &before, &between), visibility_change(key, &between, &after)];
         let bytes = changes.iter().flatten().map(size).sum();
         changes.into_iter().for_each(|change| self.publish(change));
         bytes
@@ -686,7 +687,7 @@ fn change_between<S: Store>(
 
 /// The change that readers see when the visible values of `key` go from `before` to `after` because
 /// owners were hidden or shown.
-fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
+fn visibility_change(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
     if before == after {
         return None;
     }

@@ -94,9 +94,9 @@ impl LinkSample {
         let data_timeout = millis(DATA_CONNECTION_TIMEOUT);
         if self.data_silent_for >= data_timeout + node_timeout && self.data_ping_age >= data_timeout
         {
-            return Some(LinkFailure::DataLaneSilent);
+            return Some(LinkFailure::DataConnectionTimeout);
         }
-        (self.data_blocked_for >= data_timeout).then_some(LinkFailure::DataLaneBlocked)
+        (self.data_blocked_for >= data_timeout).then_some(LinkFailure::DataConnectionBlocked)
     }
 }
 
@@ -144,9 +144,9 @@ pub enum LinkFailure {
         millis: u64,
     },
     /// The peer replies on another connection, but nothing arrives on the data connection.
-    DataLaneSilent,
+    DataConnectionTimeout,
     /// The peer does not read the data connection.
-    DataLaneBlocked,
+    DataConnectionBlocked,
     /// The peer replies again, but ops for it were dropped while it was unresponsive.
     QueueOverflowed,
     /// The peer replies again, but writers would wait too long behind the ops that it has missed.
@@ -157,10 +157,10 @@ impl fmt::Display for LinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             LinkFailure::Silent { millis } => write!(f, "no reply for {millis} ms"),
-            LinkFailure::DataLaneSilent => {
+            LinkFailure::DataConnectionTimeout => {
                 f.write_str("nothing readable arrives on the replication connection")
             }
-            LinkFailure::DataLaneBlocked => {
+            LinkFailure::DataConnectionBlocked => {
                 f.write_str("the replication connection accepts no data")
             }
             LinkFailure::QueueOverflowed => {

@@ -333,9 +333,9 @@ fn a_link_fails_only_if_the_peer_had_to_reply() {
     let idle = LinkSample { silent_for: 20_000, data_silent_for: 20_000, ..Default::default() };
     assert_eq!(a.sample("b", idle), None);
     let stuck = LinkSample { silent_for: 0, data_ping_age: 10_000, ..idle };
-    assert_eq!(a.sample("b", stuck), Some(LinkFailure::DataLaneSilent));
+    assert_eq!(a.sample("b", stuck), Some(LinkFailure::DataConnectionTimeout));
     let blocked = LinkSample { data_blocked_for: 10_000, ..LinkSample::default() };
-    assert_eq!(a.sample("b", blocked), Some(LinkFailure::DataLaneBlocked));
+    assert_eq!(a.sample("b", blocked), Some(LinkFailure::DataConnectionBlocked));
     for sample in [stuck, blocked] {
         assert_eq!(a.sample("b", LinkSample { is_busy: true, ..sample }), None);
     }

@@ -234,7 +234,7 @@ impl MembershipList {
     /// Merges a process's report about itself, or another node's report about a process that is not
     /// linked. Returns true if the report had new information.
     pub fn learn(&mut self, node: &NodeInfo) -> bool {
-        let news = self.is_believed(node) && self.learn_of(node);
+        let news = self.accepts_report_of(node) && self.learn_of(node);
         self.version += u64::from(news);
         news
     }
@@ -247,7 +247,7 @@ impl MembershipList {
     /// Returns false if a report must not be applied now, because the list is full or because it
     /// names a successor of a linked process. A link is better evidence than gossip, which may be
     /// false. Such a report is deferred until the link is gone, because no node repeats it.
-    fn is_believed(&mut self, node: &NodeInfo) -> bool {
+    fn accepts_report_of(&mut self, node: &NodeInfo) -> bool {
         let Some(entry) = self.others.get_mut(&node.id.name) else {
             return !self.is_full() || node.id.name == self.me.node.id.name;
         };

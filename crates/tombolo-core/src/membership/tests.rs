@@ -70,7 +70,7 @@ fn a_newer_process_of_our_own_name_takes_our_place_once_a_peer_is_linked_with_it
 }
 
 #[test]
-fn the_report_of_one_peer_takes_nobodys_place() {
+fn the_report_of_one_peer_supersedes_no_process() {
     let mut nodes = new_list();
     let mut liar = node_info("liar", 1);
     let b = node_info("b", 1);

@@ -344,12 +344,12 @@ impl ActiveTables {
     }
 
     /// Returns the awake tables that this tick visits. If there are too many, they take turns.
-    pub(super) fn attend(&mut self) -> Vec<TableId> {
+    pub(super) fn tables_for_tick(&mut self) -> Vec<TableId> {
         let first = TableId(if self.awake.len() > MAX_TABLES_PER_TICK { self.turn } else { 0 });
         let in_turn = self.awake.range(first..).chain(self.awake.range(..first));
-        let attended: Vec<TableId> = in_turn.take(MAX_TABLES_PER_TICK).copied().collect();
-        self.concerned.extend(&attended);
-        attended
+        let visited: Vec<TableId> = in_turn.take(MAX_TABLES_PER_TICK).copied().collect();
+        self.concerned.extend(&visited);
+        visited
     }
 
     /// Takes the tables that an event has concerned since the last call.
@@ -370,10 +370,10 @@ impl ActiveTables {
         self.last_round
     }
 
-    /// Ends a tick's work on a table. If `rests` is true, ticks have nothing left to do for the
+    /// Ends a tick's work on a table. If `is_idle` is true, ticks have nothing left to do for the
     /// table, so the table goes to sleep.
-    pub(super) fn end_turn(&mut self, id: TableId, rests: bool) {
-        if rests {
+    pub(super) fn end_table_tick(&mut self, id: TableId, is_idle: bool) {
+        if is_idle {
             self.awake.remove(&id);
         }
         self.turn = id.0.wrapping_add(1);

@@ -211,12 +211,12 @@ impl<T: TableHost> Node<T> {
             // The requests that were sent through the peer may be lost. Another leader may know
             // their results.
             self.leaders.resend_requests(now, peer, table);
-            self.part_from(peer, table);
+            self.stop_sharing(peer, table);
         }
     }
 
     /// Stops sharing `table` with `peer`, in every part of the node.
-    fn part_from(&mut self, peer: Incarnation, table: TableId) {
+    fn stop_sharing(&mut self, peer: Incarnation, table: TableId) {
         self.cx.catalog.set_mismatch(table, peer, None);
         self.replication.detach(&self.cx, peer, table);
         self.blocked_merges.forget(peer, table);
@@ -305,14 +305,14 @@ impl<T: TableHost> Node<T> {
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
         // Gossip comes before the reports, which may be about nodes that a peer does not know yet.
         self.membership.announce(&mut self.cx);
-        let awake = self.cx.active_tables.attend();
+        let awake = self.cx.active_tables.tables_for_tick();
         let rivals = self.merge_control(now).notify_rivals(&awake);
         let lacks_memory = |peer, id| self.blocked_merges.lacks_memory(peer, id);
         self.replication.tick(&mut self.cx, now, &awake, lacks_memory, &rivals);
         self.merge_control(now).tick(&awake);
         if self.cx.active_tables.begin_round(now, self.cx.settings.report_interval) {
             self.replication.report(&mut self.cx, now, &awake);
-            awake.into_iter().for_each(|table| self.end_turn(table));
+            awake.into_iter().for_each(|table| self.end_table_tick(table));
         }
     }
 
@@ -336,7 +336,7 @@ impl<T: TableHost> Node<T> {
 
     /// Ends a tick's work on a table. If the table has siblings, tells the driver to apply the
     /// conflict policy. Lets the table sleep if only a new event can give it work.
-    fn end_turn(&mut self, table: TableId) {
+    fn end_table_tick(&mut self, table: TableId) {
         let cx = &mut self.cx;
         let entry = &cx.catalog[table];
         let has_siblings = cx.catalog.with(table, |table_state| table_state.has_siblings());
@@ -350,12 +350,12 @@ impl<T: TableHost> Node<T> {
                 rank: (keeps && entry.writable).then_some(rank),
             });
         }
-        let rests = entry.writable
+        let is_idle = entry.writable
             && !has_siblings
             && !self.blocked_merges.has_any(table)
             && self.replication.is_at_rest(cx, table)
             && self.leaders.is_at_rest(cx, &self.replication, table);
-        cx.active_tables.end_turn(table, rests);
+        cx.active_tables.end_table_tick(table, is_idle);
     }
 }
 
@@ -418,7 +418,7 @@ impl<T: TableHost> Node<T> {
     /// not know it.
     fn drive_join(&mut self, now: Millis) {
         if self.cx.join.is_pending()
-            && let Some(notice) = self.way_to_join(now)
+            && let Some(notice) = self.join_notice(now)
         {
             self.cx.join.complete();
             self.cx.wake_all();
@@ -429,7 +429,7 @@ impl<T: TableHost> Node<T> {
 
     /// Returns the notice for the way in which the node may join now, if any: all tables are synced
     /// with a joined peer, the node may bootstrap a cluster, or it may restart its site.
-    fn way_to_join(&mut self, now: Millis) -> Option<Notice> {
+    fn join_notice(&mut self, now: Millis) -> Option<Notice> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
             // A node that joined during its initial sync would serve reads that miss records.
@@ -635,10 +635,10 @@ impl<T: TableHost> Node<T> {
             return;
         }
         if must_block {
-            self.part_from(from, id);
+            self.stop_sharing(from, id);
             self.merge_control(now).block_again(from, id);
         } else if self.merge_control(now).is_rival(from, id) {
-            self.part_from(from, id);
+            self.stop_sharing(from, id);
             self.merge_control(now).block_rival(from, id);
         } else if !self.replication[id].has_sent_full_report(from) {
             // A peer normally gets this node's complete `seen` in a sync response. This peer
@@ -742,7 +742,7 @@ impl<T: TableHost> Node<T> {
 
     fn stop_replicating(&mut self, peer: Incarnation, id: TableId) {
         if self.replication[id].has_peer(peer) {
-            self.part_from(peer, id);
+            self.stop_sharing(peer, id);
         }
     }
 
@@ -1050,7 +1050,7 @@ impl<T: TableHost> Node<T> {
     /// between the two nodes, and no write here waits for the peer.
     fn on_mismatch(&mut self, from: Incarnation, id: TableId, found: &Mismatch) {
         if self.shares(from, id) {
-            self.part_from(from, id);
+            self.stop_sharing(from, id);
         }
         self.cx.catalog.set_mismatch(id, from, Some(found));
         // Report only a config that is in use. An unused config is soon replaced by this node's
@@ -1237,11 +1237,11 @@ impl<T: TableHost> Node<T> {
 
     /// Wakes all tables, and returns those that were asleep. The simulator checks that a tick then
     /// finds nothing to do for them.
-    pub fn wake_resting(&mut self) -> Vec<TableId> {
+    pub fn wake_sleeping(&mut self) -> Vec<TableId> {
         self.cx.wake_dirty();
         let awake = self.cx.active_tables.awake();
-        let resting = self.cx.catalog.ids().filter(|id| !awake.contains(id)).collect();
+        let sleeping = self.cx.catalog.ids().filter(|id| !awake.contains(id)).collect();
         self.cx.wake_all();
-        resting
+        sleeping
     }
 }

@@ -28,14 +28,14 @@ pub struct HighWaterMark {
     /// Empty unless the table is catching up.
     ahead: VersionVector,
     /// The time since which `ahead` has not grown, and none of its missing writes could arrive.
-    calm_since: Option<Millis>,
+    idle_since: Option<Millis>,
 }
 
 impl HighWaterMark {
     /// Adds the writes of an origin up to `dot`, which `seen` does not cover.
     pub(super) fn raise(&mut self, dot: Dot) {
         self.ahead.raise(dot.origin, dot.seq);
-        self.calm_since = None;
+        self.idle_since = None;
     }
 
     pub(super) fn is_covered(&self, origins: &Origins) -> bool {
@@ -51,13 +51,18 @@ impl HighWaterMark {
         !self.ahead.is_empty()
     }
 
-    /// Returns true once `expects_more` has been false for `calm` milliseconds of catching up.
-    pub(super) fn is_calm(&mut self, expects_more: bool, now: Millis, calm: u64) -> bool {
+    /// Returns true once `expects_more` has been false for `idle_timeout` milliseconds of catching up.
+    pub(super) fn is_idle_for(
+        &mut self,
+        expects_more: bool,
+        now: Millis,
+        idle_timeout: u64,
+    ) -> bool {
         if expects_more || !self.is_catching_up() {
-            self.calm_since = None;
+            self.idle_since = None;
             return false;
         }
-        now.since(*self.calm_since.get_or_insert(now)) >= calm
+        now.since(*self.idle_since.get_or_insert(now)) >= idle_timeout
     }
 }
 
@@ -92,12 +97,12 @@ impl LeaderDependencies {
     pub(super) fn on_write(&mut self, me: Incarnation, origins: &Origins) {
         self.after.clear();
         if self.is_due {
-            self.name_news(me, origins);
+            self.name_new_writes(me, origins);
         }
     }
 
     #[cold]
-    fn name_news(&mut self, me: Incarnation, origins: &Origins) {
+    fn name_new_writes(&mut self, me: Incarnation, origins: &Origins) {
         self.is_due = false;
         let seen = origins.seen_vector();
         let news = seen.beyond(&self.named);

@@ -334,15 +334,15 @@ impl<S: Store> Replica<S> {
     }
 
     /// Ends catching up if the missing writes seem lost for good: `expects_more`, which says that
-    /// they may still arrive, has been false for `calm` milliseconds. Returns true if this call has
+    /// they may still arrive, has been false for `idle_timeout` milliseconds. Returns true if this call has
     /// ended catching up.
-    pub fn drop_high_water_mark_when_calm(
+    pub fn drop_high_water_mark_when_idle(
         &mut self,
         expects_more: bool,
         now: Millis,
-        calm: u64,
+        idle_timeout: u64,
     ) -> bool {
-        let ends = self.high_water_mark.is_calm(expects_more, now, calm);
+        let ends = self.high_water_mark.is_idle_for(expects_more, now, idle_timeout);
         if ends {
             self.drop_high_water_mark();
         }

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dot_that_came_ahead_of_its_turn_is_kept() {
+    fn a_dot_that_arrived_out_of_order_is_kept() {
         let mut reclaimed = ReclaimedDots::default();
         [5, 6].into_iter().for_each(|seq| reclaimed.insert(dot(seq)));
         age(&mut reclaimed, 5, 0, 1_000);

@@ -385,7 +385,7 @@ pub trait Store {
 
     /// Updates the store's own indexes for a limited number of records whose owners were hidden or
     /// shown. Returns true if more such records are left.
-    fn reindex_step(&mut self, _most: usize) -> bool {
+    fn reindex_step(&mut self, _limit: usize) -> bool {
         false
     }
 }
@@ -461,14 +461,14 @@ pub struct RecordKey<'a> {
     pub key: &'a [u8],
     /// The role of the record in the collection under `key`, and its name there. Only the store
     /// knows what a role means. `None` for the string under `key`.
-    pub part: Option<(u8, &'a [u8])>,
+    pub subkey: Option<(u8, &'a [u8])>,
 }
 
 impl<'a> RecordKey<'a> {
     /// Returns the key of a record that belongs to no collection.
     #[inline]
     pub fn string(key: &'a [u8]) -> RecordKey<'a> {
-        RecordKey { encoded: key, key, part: None }
+        RecordKey { encoded: key, key, subkey: None }
     }
 }
 

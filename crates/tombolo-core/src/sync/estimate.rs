@@ -413,7 +413,7 @@ fn growth<S: Store>(
             }
         }
         // The store measures the changes of a collection together only if they are adjacent.
-        changes[first..].sort_by_key(|change| S::locate(change.key).part.is_some());
+        changes[first..].sort_by_key(|change| S::locate(change.key).subkey.is_some());
     }
     replica.store().growth(&changes, structure)
 }

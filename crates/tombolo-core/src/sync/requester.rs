@@ -159,7 +159,7 @@ impl PartialKeys {
     fn follow<S: Store>(&mut self, chunk: &Chunk) {
         if chunk.pages.is_empty() {
             let last = chunk.keys.last().map(|last| S::locate(&last.key));
-            self.of_records = last.filter(|last| last.part.is_some()).map(|last| last.key.into());
+            self.of_records = last.filter(|last| last.subkey.is_some()).map(|last| last.key.into());
             return;
         }
         let parts = chunk.pages.iter().filter(|page| !page.is_entire_key);

@@ -715,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
+    fn an_element_that_was_restored_before_the_snapshot_does_not_count_as_reclaimed() {
         let before = |replica: &mut _| {
             reclaim(replica);
             restore(replica);

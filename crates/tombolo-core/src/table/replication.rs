@@ -308,14 +308,14 @@ impl<S: Store> Table<S> {
         self.content.replica().ahead()
     }
 
-    /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
+    /// Ends catching up once none of the missing writes could arrive for `idle_timeout` milliseconds.
     /// `may_arrive` is called with the first missing write of each origin.
     ///
     /// If catching up ends now, returns the writes that are still missing. Usually there are none.
     pub fn end_catching_up(
         &mut self,
         now: Millis,
-        calm: u64,
+        idle_timeout: u64,
         may_arrive: impl Fn(&Self, Dot) -> bool,
     ) -> Option<VersionVector> {
         let ahead = self.ahead();
@@ -323,7 +323,7 @@ impl<S: Store> Table<S> {
         let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
         self.content
             .replica_mut()
-            .drop_high_water_mark_when_calm(expects_more, now, calm)
+            .drop_high_water_mark_when_idle(expects_more, now, idle_timeout)
             .then_some(ahead)
     }
 }
@@ -709,7 +709,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the sync with `peer` has had no message for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it continues.
-    pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
+    pub fn abandon_stalled_sync(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
         let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
             self.abandon(peer);

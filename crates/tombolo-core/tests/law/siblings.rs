@@ -73,8 +73,8 @@ fn resolutions_are_not_resolved_again() {
     nodes[0].apply_op(&first[1]);
     nodes[1].apply_op(&first[0]);
     assert_eq!(nodes[0].table.resolvable(NOW, 10).len(), 1);
-    let outcomes = [0, 1].map(|at| nodes[at].resolve(NOW, b"k", true).unwrap());
-    nodes[0].apply_op(&outcomes[1]);
+    let resolutions = [0, 1].map(|at| nodes[at].resolve(NOW, b"k", true).unwrap());
+    nodes[0].apply_op(&resolutions[1]);
     assert_eq!(nodes[0].table.visible(b"k", NOW).len(), 2);
     assert_eq!(nodes[0].table.resolvable(NOW, 10), []);
     let late = nodes[2].write(NOW, b"k", put(2)).unwrap();

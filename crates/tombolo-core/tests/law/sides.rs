@@ -45,11 +45,11 @@ fn really(before: &Contents, after: &Contents) -> Preview {
             *counted += 1;
             continue;
         };
-        let came = has.iter().filter(|entry| !had.contains(entry)).count();
-        let stayed = has.len() - came;
+        let added = has.iter().filter(|entry| !had.contains(entry)).count();
+        let stayed = has.len() - added;
         let differ = has.iter().any(|entry| entry.value != has[0].value);
-        real.updates += u64::from(came > 0 && stayed == 0);
-        real.conflicts += u64::from(came > 0 && stayed > 0 && differ);
+        real.updates += u64::from(added > 0 && stayed == 0);
+        real.conflicts += u64::from(added > 0 && stayed > 0 && differ);
     }
     real
 }
@@ -59,15 +59,15 @@ fn counts(preview: &Preview) -> [u64; 4] {
 }
 
 /// Previews a merge, and then runs it. Returns the preview, and the values before and after.
-fn look_and_join(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
+fn preview_and_merge(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
     let before = (left.snapshot(), left.table.conflict_log().noted());
-    let looked =
+    let previewed =
         exchange(left, right, SyncGoal::Preview).preview.expect("a look ends with a preview");
     let after = (left.snapshot(), left.table.conflict_log().noted());
     assert_eq!(after, before, "a look changes nothing");
     let values = left.values();
     exchange(left, right, SyncGoal::Merge);
-    (looked, values, left.values())
+    (previewed, values, left.values())
 }
 
 /// The value that a reader sees of each key.
@@ -91,14 +91,14 @@ proptest! {
     ) {
         let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
         let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
-        let (looked, before, after) = look_and_join(&mut left, &mut right);
-        prop_assert_eq!(counts(&looked), counts(&really(&before, &after)));
-        let came = after.keys().filter(|key| !before.contains_key(*key));
-        let came: BTreeSet<&[u8]> = came.map(|key| &**key).collect();
-        prop_assert_eq!(looked.added.iter().map(|key| &**key).collect::<BTreeSet<_>>(), came);
+        let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
+        prop_assert_eq!(counts(&previewed), counts(&really(&before, &after)));
+        let added = after.keys().filter(|key| !before.contains_key(*key));
+        let added: BTreeSet<&[u8]> = added.map(|key| &**key).collect();
+        prop_assert_eq!(previewed.added.iter().map(|key| &**key).collect::<BTreeSet<_>>(), added);
         let went = before.keys().filter(|key| !after.contains_key(*key));
         let went: BTreeSet<&[u8]> = went.map(|key| &**key).collect();
-        prop_assert_eq!(looked.deleted.iter().map(|key| &**key).collect::<BTreeSet<_>>(), went);
+        prop_assert_eq!(previewed.deleted.iter().map(|key| &**key).collect::<BTreeSet<_>>(), went);
     }
 
     /// Under last writer wins, a conflict may end either way.
@@ -110,16 +110,16 @@ proptest! {
     ) {
         let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
         let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
-        let (looked, before, after) = look_and_join(&mut left, &mut right);
+        let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
         let real = really(&before, &after);
-        prop_assert!(looked.adds <= real.adds);
-        prop_assert!(looked.deletes <= real.deletes);
-        prop_assert!(looked.updates <= real.updates);
+        prop_assert!(previewed.adds <= real.adds);
+        prop_assert!(previewed.deletes <= real.deletes);
+        prop_assert!(previewed.updates <= real.updates);
         let other = |key: &Vec<u8>, was: &Vec<Entry>| {
             after.get(key).is_some_and(|is| is[0].value != was[0].value)
         };
         let changed = before.iter().filter(|(key, was)| other(key, was)).count() as u64;
-        let all = counts(&looked).iter().sum::<u64>();
+        let all = counts(&previewed).iter().sum::<u64>();
         prop_assert!(real.adds + real.deletes + changed <= all);
     }
 

@@ -29,7 +29,7 @@ impl History {
         let mut history = History { setup, ops, origins, seen };
         let mut now = Millis(1_000);
         for action in actions {
-            history.take_place(action, &mut now);
+            history.perform(action, &mut now);
             for (seen, origin) in history.seen.iter_mut().zip(&history.origins) {
                 seen.push(origin.table.seen());
             }
@@ -37,7 +37,7 @@ impl History {
         history
     }
 
-    fn take_place(&mut self, action: &Action, now: &mut Millis) {
+    fn perform(&mut self, action: &Action, now: &mut Millis) {
         let History { setup, ops, origins, .. } = self;
         match action {
             Action::Write { at, key, value, delete, expires, later } => {
@@ -50,10 +50,10 @@ impl History {
                 };
                 ops[*at].extend(origins[*at].write(*now, &setup.key(*key, value), change));
             }
-            Action::Hear { at, from } if at != from => {
+            Action::Receive { at, from } if at != from => {
                 origins[*at].deliver(ops, *from);
             }
-            Action::Hear { .. } => {}
+            Action::Receive { .. } => {}
             Action::Alter { at } => {
                 let next = origins[*at].config_version + 1;
                 if next <= setup.last_config_version() {
@@ -85,7 +85,7 @@ impl std::fmt::Debug for History {
 #[derive(Clone, Debug)]
 enum Action {
     Write { at: usize, key: u8, value: u8, delete: bool, expires: Option<u64>, later: u64 },
-    Hear { at: usize, from: usize },
+    Receive { at: usize, from: usize },
     Alter { at: usize },
     Resolve { at: usize, key: u8, value: u8 },
     Hide { at: usize, up: [bool; 3] },
@@ -102,12 +102,12 @@ fn action() -> impl Strategy<Value = Action> {
             Action::Write { at, key, value, delete, expires, later }
         },
     );
-    let hear = (0usize..3, 0usize..3).prop_map(|(at, from)| Action::Hear { at, from });
+    let receive = (0usize..3, 0usize..3).prop_map(|(at, from)| Action::Receive { at, from });
     let resolve = (0usize..3, 0u8..4, any::<u8>());
     let hide = (0usize..3, any::<[bool; 3]>());
     prop_oneof![
         9 => write,
-        6 => hear,
+        6 => receive,
         1 => (0usize..3).prop_map(|at| Action::Alter { at }),
         1 => resolve.prop_map(|(at, key, value)| Action::Resolve { at, key, value }),
         1 => hide.prop_map(|(at, up)| Action::Hide { at, up }),

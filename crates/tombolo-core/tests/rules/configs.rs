@@ -6,7 +6,11 @@ use tombolo_core::{
     Notice, Policy, Settings, TableConfig, TableConfigError, TableId,
 };
 
-fn hears(node: &mut Node<Memory>, config: &TableConfig, history: &ConfigHistory) -> Vec<Effect> {
+fn receives_config(
+    node: &mut Node<Memory>,
+    config: &TableConfig,
+    history: &ConfigHistory,
+) -> Vec<Effect> {
     let name = "t".to_owned();
     let config = config.clone();
     let history = history.clone();
@@ -46,7 +50,7 @@ fn notices(effects: &[Effect]) -> Vec<&Notice> {
 #[test]
 fn a_node_creates_the_table_that_a_peer_declares() {
     let mut node = linked();
-    let effects = hears(&mut node, &sorted(), &ConfigHistory::default());
+    let effects = receives_config(&mut node, &sorted(), &ConfigHistory::default());
     assert_eq!(node.tables().made, ["t"]);
     assert_eq!(declared_tables(&effects), ["t"]);
     assert!(matches!(notices(&effects)[..], [Notice::Adopted { table, .. }] if table == "t"));
@@ -58,10 +62,10 @@ fn a_node_creates_the_table_that_a_peer_declares() {
 #[test]
 fn the_alteration_of_a_peer_is_adopted() {
     let mut node = linked();
-    hears(&mut node, &sorted(), &ConfigHistory::default());
+    receives_config(&mut node, &sorted(), &ConfigHistory::default());
     let altered = TableConfig { policy: Policy::Newest, ..sorted() };
     let history = ConfigHistory::default().after(&sorted()).unwrap();
-    let effects = hears(&mut node, &altered, &history);
+    let effects = receives_config(&mut node, &altered, &history);
     let adopted = effects.iter().filter(|effect| matches!(effect, Effect::Adopt { .. }));
     assert_eq!(adopted.count(), 1);
     assert!(
@@ -79,9 +83,9 @@ fn the_alteration_of_a_peer_is_adopted() {
 fn another_kind_is_a_mismatch() {
     let mut node = linked();
     let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
-    hears(&mut node, &sorted(), &in_use);
+    receives_config(&mut node, &sorted(), &in_use);
     let other = TableConfig::last_writer_wins();
-    let effects = hears(&mut node, &other, &in_use);
+    let effects = receives_config(&mut node, &other, &in_use);
     let [Notice::Mismatch(mismatch)] = notices(&effects)[..] else { panic!("{effects:?}") };
     assert_eq!((&mismatch.ours, &mismatch.theirs), (&sorted(), &other));
     assert_eq!(attached(&effects), []);
@@ -98,7 +102,7 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     node.create(NOW, "t", sorted()).unwrap();
     let other = TableConfig::last_writer_wins();
     let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
-    let effects = hears(&mut node, &other, &in_use);
+    let effects = receives_config(&mut node, &other, &in_use);
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
     assert_eq!((declared_tables(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
     let views = node.table_views();
@@ -110,7 +114,7 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
 fn an_invalid_config_is_refused() {
     let mut node = linked();
     let invalid = TableConfig { max_memory: Some(0), ..sorted() };
-    let effects = hears(&mut node, &invalid, &ConfigHistory::default());
+    let effects = receives_config(&mut node, &invalid, &ConfigHistory::default());
     let error = TableConfigError::NoMemory;
     assert_eq!(
         node.create(NOW, "t", invalid).unwrap_err(),
@@ -132,13 +136,13 @@ fn a_new_peer_learns_of_dropped_tables_first() {
     let effects =
         node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
-    let place = |wanted: &dyn Fn(&Message) -> bool| {
+    let position = |wanted: &dyn Fn(&Message) -> bool| {
         let sent =
             |effect: &Effect| matches!(effect, Effect::Send { message, .. } if wanted(message));
         effects.iter().position(sent).expect("it is sent")
     };
-    let declared = place(&|message| matches!(message, Message::Declare { .. }));
-    assert!(place(&|message| *message == dropped) < declared);
+    let declared = position(&|message| matches!(message, Message::Declare { .. }));
+    assert!(position(&|message| *message == dropped) < declared);
 }
 
 #[test]
@@ -168,7 +172,7 @@ fn a_table_stays_closed_while_the_config_of_a_peer_gives_way() {
         let used = ConfigHistory::from_past(Vec::new(), true).unwrap();
         node.restore(NOW, "t", sorted(), used, &[]).unwrap();
         let history = ConfigHistory::from_past(Vec::new(), in_use).unwrap();
-        hears(&mut node, &TableConfig::last_writer_wins(), &history);
+        receives_config(&mut node, &TableConfig::last_writer_wins(), &history);
         node.table_views().iter().all(|view| view.writable)
     };
     assert!(opens(true) && !opens(false));

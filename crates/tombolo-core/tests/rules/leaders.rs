@@ -1,7 +1,7 @@
 //! Leases and requests of one node, message by message (rule "Requests to the leader").
 
 use crate::memory::{Memory, NOW, me, peer};
-use crate::peers::{begun, config, links, messages_to, receives, session, tick};
+use crate::peers::{bootstrapped, config, links, messages_to, receives, session, tick};
 use tombolo_core::{
     AtomicMessage, DialResult, Dot, Effect, Event, ExecutedReply, Following, JoinState,
     LeaderPriority, LinkSample, Message, Millis, NewRequest, Node, NodeId, NodeInfo, Refused,
@@ -98,7 +98,7 @@ fn begin_response(effects: Vec<Effect>) -> Option<Reply> {
 
 /// A node whose request is at `leader`.
 fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links_leader(&mut node, leader);
     let effects = submit_request(&mut node);
     let request = sent_at(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
@@ -125,7 +125,7 @@ fn a_request_whose_leader_seems_to_have_ended_is_looked_up_at_once() {
 }
 
 #[test]
-fn a_request_whose_leader_fell_silent_is_looked_up_after_a_wait() {
+fn a_request_whose_leader_is_unresponsive_is_looked_up_after_a_wait() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
     node.handle(NOW, Event::Unlinked { peer: first, closed: false });
@@ -163,7 +163,7 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_replies(
 
 #[test]
 fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     submit_request(&mut node);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 4_999)), None);
@@ -199,7 +199,7 @@ fn thousands_of_requests_wait_behind_a_window() {
 
 #[test]
 fn a_node_grants_its_lease_only_when_the_earlier_leader_has_stopped() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let [first, next] = ["b", "a"].map(named);
     let is_granted = |effects, leader| {
         let is_lease = |body| matches!(body, AtomicMessage::Following(it) if it.lease);
@@ -229,7 +229,7 @@ fn syncs(
 /// The peer may have writes of an earlier leader, which an earlier sync has not brought.
 #[test]
 fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let leads = |node: &Node<Memory>| node.tables().with(table(), |table| table.leads());
     let effects = links(&mut node, &peer());
@@ -246,7 +246,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
 #[test]
 fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
     for (other, is_skipped) in [(named("z"), true), (named("a"), false)] {
-        let mut node = begun();
+        let mut node = bootstrapped();
         node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let address = format!("{}:1", other.name);
         let own = node.nodes().me().node.clone();
@@ -270,7 +270,7 @@ fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
 #[test]
 fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     let leader = named("z");
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.set_stalled(true);
     links_leader(&mut node, &leader);
     let effects = submit_request(&mut node);
@@ -287,7 +287,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
 #[test]
 fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     let (_, request) = waiting_for(&named("a"));
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     let mut is_served = |serial| {
         let path = [&named("z"), &peer(), &me()].map(NodeId::incarnation).to_vec();
@@ -300,8 +300,8 @@ fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
 
 /// A path that drops large packets lets a link come up again and again, and no sync complete.
 #[test]
-fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking() {
-    let mut node = begun();
+fn a_leader_goes_on_without_the_stalled_sync_of_a_flapping_peer() {
+    let mut node = bootstrapped();
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table);
     let mut now = NOW.0;
@@ -325,7 +325,7 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
 
 #[test]
 fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let leader = named("a");
     let effects = links(&mut node, &peer());
     merges(&mut node, &peer(), effects);
@@ -339,7 +339,7 @@ fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
 #[test]
 fn a_leader_does_not_execute_a_lookup_only_request_that_it_does_not_know() {
     let (_, request) = waiting_for(&named("a"));
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table());
     let early = |is_lookup_only| {
@@ -373,7 +373,7 @@ fn a_leader_that_has_said_goodbye_is_needed_until_it_has_replied() {
 #[test]
 fn writers_skip_a_merging_peer_whose_queue_has_overflowed_until_it_has_the_dropped_ops() {
     for has_merged in [false, true] {
-        let mut node = begun();
+        let mut node = bootstrapped();
         node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let effects = links(&mut node, &peer());
         let id = peer().incarnation();

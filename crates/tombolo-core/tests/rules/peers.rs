@@ -12,7 +12,7 @@ fn third() -> NodeId {
 }
 
 /// A node that has bootstrapped a cluster.
-pub(crate) fn begun() -> Node<Memory> {
+pub(crate) fn bootstrapped() -> Node<Memory> {
     let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Memory::default(), NOW);
@@ -64,7 +64,7 @@ pub(crate) fn tick(node: &mut Node<Memory>, now: u64) -> Vec<Effect> {
 
 #[test]
 fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     let origin = third().incarnation();
     let seen: VersionVector = [(origin, 7)].into_iter().collect();
@@ -95,7 +95,7 @@ fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
 /// (rule "Stability").
 #[test]
 fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let own = me().incarnation();
     let other = peer().incarnation();
@@ -126,8 +126,9 @@ fn an_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     );
 
     let table = TableId::of("t");
-    let apart = Message::MergeBlocked { table, nodes: 1, lowest: "peer".into(), must_block: true };
-    receives(&mut node, &peer(), apart);
+    let blocked =
+        Message::MergeBlocked { table, nodes: 1, lowest: "peer".into(), must_block: true };
+    receives(&mut node, &peer(), blocked);
     node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
     let mut effects = links(&mut node, &third());
     effects.extend(receives(&mut node, &third(), joined()));
@@ -137,7 +138,7 @@ fn an_initial_sync_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
 
 #[test]
 fn nothing_is_kept_of_nodes_that_said_goodbye_long_ago() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let mut forgotten = 0;
     for number in 0..100 {
         let pod = NodeId { name: format!("pod-{number}"), started: 1 };
@@ -174,7 +175,7 @@ fn a_node_that_another_node_forgets_is_forgotten_here() {
 
 #[test]
 fn a_leaving_node_has_unshared_writes_until_a_peer_reports_them() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let change = Change::Put { value: b"v", expires: None, owner: None };
     assert!(node.tables().with(table, |table| table.write(NOW, b"k", change).is_some()));
@@ -215,7 +216,7 @@ fn a_process_that_has_not_joined_is_no_sync_source() {
 /// clients.
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
     let effects = receives(&mut node, &peer(), config());
@@ -257,7 +258,7 @@ fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
 
 #[test]
 fn no_writer_waits_for_an_unresponsive_peer_until_it_replies_or_is_linked_again() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     let silent = |is_silent| {
         let sample =
@@ -291,7 +292,7 @@ fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> NodeInfo {
 /// Returns a node whose link to `third` has died unnoticed. `third` had reported the links `old`
 /// itself, and `peer` has since relayed the links `new`.
 fn with_dead_link_to_third(old: &[NodeId], new: &[NodeId]) -> Node<Memory> {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     links(&mut node, &third());
     let direct = vec![with_links(third(), 1, old), with_links(fourth(), 1, &[])];

@@ -47,7 +47,7 @@ fn me() -> NodeId {
 }
 
 /// A node that has bootstrapped a cluster.
-fn begun() -> Node<Counted> {
+fn bootstrapped() -> Node<Counted> {
     let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
     let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Counted::default(), Millis(0));
@@ -66,7 +66,7 @@ fn second(node: &mut Node<Counted>, from: u64) -> usize {
 
 #[test]
 fn ticks_visit_only_tables_that_something_happened_to() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..1_000 {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
@@ -83,7 +83,7 @@ fn ticks_visit_only_tables_that_something_happened_to() {
 
 #[test]
 fn the_number_of_tables_is_limited() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..CreateTableError::MAX_TABLES {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
@@ -109,7 +109,7 @@ fn sent(effects: Vec<Effect>) -> Vec<(Incarnation, Message)> {
 
 #[test]
 fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let peer = id("n1");
     second(&mut node, 0);
     assert!(node.is_at_rest());
@@ -130,7 +130,7 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
 
 /// Returns a node with links to `count` peers, which have replied to their first probes.
 fn linked_to(count: usize) -> Node<Counted> {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..count {
         let peer = id(&format!("n{number}"));
         let from = peer.incarnation();
@@ -210,7 +210,7 @@ fn one_wrong_clock_makes_a_node_measure_all_of_its_many_peers() {
 #[test]
 fn a_tick_visits_some_of_many_tables_and_all_get_their_turn() {
     let steps_of_a_tick = |tables: usize| {
-        let mut node = begun();
+        let mut node = bootstrapped();
         for number in 0..tables {
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins()).unwrap();
         }
@@ -226,13 +226,13 @@ fn a_tick_visits_some_of_many_tables_and_all_get_their_turn() {
 
 #[test]
 fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let mut now = Millis(0);
     for name in ["x", "y"] {
         node.handle(now, Event::Linked { peer: id(name), site: String::new(), nodes: Vec::new() });
     }
     // Returns the entries that the node gossips after `name` has reported its links.
-    let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
+    let mut gossips = |name: &str, links: &[&str]| -> Vec<String> {
         now = now.plus(100);
         let info = tombolo_core::NodeInfo {
             id: id(name),
@@ -251,14 +251,14 @@ fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
         });
         nodes.map(|info| info.id.name).collect()
     };
-    tells("x", &["y"]);
-    assert!(tells("y", &["x"]).is_empty());
-    assert_eq!(tells("x", &[]), ["y"], "x has not heard of the links of y from this node");
+    gossips("x", &["y"]);
+    assert!(gossips("y", &["x"]).is_empty());
+    assert_eq!(gossips("x", &[]), ["y"], "x has not heard of the links of y from this node");
 }
 
 #[test]
 fn a_new_table_that_waits_for_an_unresponsive_peer_leaves_the_node_ready() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.handle(
         Millis(0),
         Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() },
@@ -269,7 +269,7 @@ fn a_new_table_that_waits_for_an_unresponsive_peer_leaves_the_node_ready() {
 
 #[test]
 fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let linked = || Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() };
     node.handle(Millis(0), linked());
     for broken in [Millis(5_000), Millis(10_000)] {
@@ -297,7 +297,7 @@ fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
 }
 
 #[test]
-fn a_start_that_no_clock_shows_is_not_believed() {
+fn a_start_time_in_the_future_is_rejected() {
     let mut node = linked_to(1);
     let ids = [tombolo_core::LATEST_START, 7].map(|started| NodeId { name: "b".into(), started });
     report(&mut node, ids.into_iter());

@@ -1,7 +1,7 @@
 //! Sync responses on a link whose window is full or small.
 
 use crate::memory::{Memory, NOW, peer};
-use crate::peers::{begun, links, receives};
+use crate::peers::{bootstrapped, links, receives};
 use tombolo_core::{
     Change, Message, Node, ResponseProgress, SyncBody, SyncPurpose, SyncRequest, SyncWindow,
     TableConfig, TableHost,
@@ -11,7 +11,7 @@ const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
 
 /// Returns a node whose empty peer has requested a table with `count` values of 1,000 bytes.
 fn responder(count: u32) -> Node<Memory> {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     for key in 0..count {
         let put = Change::Put { value: &[7; 1_000], expires: None, owner: None };

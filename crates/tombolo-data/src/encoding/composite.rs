@@ -211,7 +211,7 @@ mod tests {
         }
 
         #[test]
-        fn a_range_holds_what_is_under_a_key(
+        fn a_range_contains_the_composites_of_a_key(
             pairs in vec((bytes(), bytes()), 1..30),
             chosen: prop::sample::Index,
         ) {

@@ -25,7 +25,7 @@
 //! Nearly every shard is *plain*: it was never reset or frozen, and has no decimal places. Each
 //! conversion handles a plain shard inline, and passes all others to a slower `…_any` function.
 
-use super::{Bytes, CollectionType, PartKey, at_distance, distance, take_number, try_take_number};
+use super::{Bytes, CollectionType, Subkey, at_distance, distance, take_number, try_take_number};
 use std::fmt;
 use std::ops::{Add, Neg, Sub};
 use tombolo_core::{Dot, EntryRef, Incarnation, Store};
@@ -155,7 +155,7 @@ impl CounterShard {
     /// Returns the dot of the reset with the highest version among the siblings of `record`.
     /// Returns `None` if the record is no shard, or has no reset.
     pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
-        PartKey::parse(record).filter(|part| part.role.is_shard())?;
+        Subkey::parse(record).filter(|subkey| subkey.role.is_shard())?;
         let mut latest = None;
         store.entries(record, &mut |entry| {
             let reset =
@@ -438,9 +438,9 @@ impl CounterShard {
         let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
         // A shard that was reset before may have siblings. Another node may be replacing those by a
         // merged value, which a plain delete would miss.
-        let has_met_reset =
+        let has_seen_reset =
             |value| CounterShard::with_parsed(value, |shard| shard.reset.version > 0);
-        !is_final || entry.value.and_then(has_met_reset) == Some(true)
+        !is_final || entry.value.and_then(has_seen_reset) == Some(true)
     }
 
     /// Returns the shard with all increments so far cancelled, as `SET` or `DEL` writes it.

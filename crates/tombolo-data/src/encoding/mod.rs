@@ -2,7 +2,7 @@
 //!
 //! If a hash were one record, one of two concurrent `HSET`s would be lost, and each would send the
 //! entire hash. So every element is a record of its own, which the core replicates like a string.
-//! The key of such a record is a [`PartKey`]:
+//! The key of such a record is a [`Subkey`]:
 //!
 //! ```text
 //! FF 54 FF | role | length of the key | key of the collection | name
@@ -234,7 +234,7 @@ pub enum MergedSiblings {
 /// The parsed key of a record that is a *part* of a collection. The [module](self) shows the
 /// encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PartKey<'a> {
+pub struct Subkey<'a> {
     /// The role of the record in its collection.
     pub role: RecordRole,
     /// The key of the collection, as users know it.
@@ -244,22 +244,22 @@ pub struct PartKey<'a> {
     pub name: &'a [u8],
 }
 
-impl<'a> PartKey<'a> {
+impl<'a> Subkey<'a> {
     /// Builds the key of an element's record.
     #[inline]
-    pub fn element(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: RecordRole::Element(of), key, name }
+    pub fn element(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> Subkey<'a> {
+        Subkey { role: RecordRole::Element(of), key, name }
     }
 
     /// The key of a record with increments of an element.
-    pub fn increments(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: RecordRole::Increments(of), key, name }
+    pub fn increments(of: CollectionType, key: &'a [u8], name: &'a [u8]) -> Subkey<'a> {
+        Subkey { role: RecordRole::Increments(of), key, name }
     }
 
     /// Returns the key of a collection's TTL record.
     #[inline]
-    pub fn ttl(key: &'a [u8]) -> PartKey<'a> {
-        PartKey { role: RecordRole::Ttl, key, name: &[] }
+    pub fn ttl(key: &'a [u8]) -> Subkey<'a> {
+        Subkey { role: RecordRole::Ttl, key, name: &[] }
     }
 
     /// The name of the element that the record belongs to. One element may have several records.
@@ -285,7 +285,7 @@ impl<'a> PartKey<'a> {
 
     /// Parses the key of a record. Returns `None` if the record belongs to no collection.
     #[inline]
-    pub fn parse(record: &'a [u8]) -> Option<PartKey<'a>> {
+    pub fn parse(record: &'a [u8]) -> Option<Subkey<'a>> {
         let (tag, rest) = record.strip_prefix(&RESERVED_PREFIX)?.split_first()?;
         let role = (*ROLE_BY_TAG.get(usize::from(*tag))?)?;
         let (short, rest) = rest.split_first()?;
@@ -301,7 +301,7 @@ impl<'a> PartKey<'a> {
             short => (usize::from(short), rest),
         };
         let (key, name) = rest.split_at_checked(length)?;
-        (role != RecordRole::Ttl || name.is_empty()).then_some(PartKey { role, key, name })
+        (role != RecordRole::Ttl || name.is_empty()).then_some(Subkey { role, key, name })
     }
 
     /// Encodes the key of the record.
@@ -321,7 +321,7 @@ impl<'a> PartKey<'a> {
     /// Replaces the content of `bytes` by the key of the record.
     #[inline]
     pub fn encode(self, bytes: &mut Vec<u8>) {
-        let PartKey { role, key, name } = self;
+        let Subkey { role, key, name } = self;
         bytes.clear();
         let [first, second, third] = RESERVED_PREFIX;
         let length = u8::try_from(key.len()).unwrap_or(LONG_KEY);
@@ -337,8 +337,8 @@ impl<'a> PartKey<'a> {
     /// Parses any record key into the form in which the core passes it to the store.
     #[inline]
     pub fn locate(encoded: &'a [u8]) -> RecordKey<'a> {
-        PartKey::parse(encoded)
-            .map_or(RecordKey::string(encoded), |part| part.with_encoded(encoded))
+        Subkey::parse(encoded)
+            .map_or(RecordKey::string(encoded), |subkey| subkey.with_encoded(encoded))
     }
 
     /// Encodes the key into `buffer`, and returns it in the form that the core takes.
@@ -348,17 +348,17 @@ impl<'a> PartKey<'a> {
         self.with_encoded(buffer)
     }
 
-    /// The inverse of [`PartKey::to_record`]. Returns `None` if `record` is the key of a string.
+    /// The inverse of [`Subkey::to_record`]. Returns `None` if `record` is the key of a string.
     #[inline]
-    pub fn of_record(record: &RecordKey<'a>) -> Option<PartKey<'a>> {
-        let (tag, name) = record.part?;
+    pub fn of_record(record: &RecordKey<'a>) -> Option<Subkey<'a>> {
+        let (tag, name) = record.subkey?;
         let role = ROLE_BY_TAG[usize::from(tag)].expect("the tag was made from a role");
-        Some(PartKey { role, key: record.key, name })
+        Some(Subkey { role, key: record.key, name })
     }
 
     #[inline]
     fn with_encoded(self, encoded: &'a [u8]) -> RecordKey<'a> {
-        RecordKey { encoded, key: self.key, part: Some((self.role.tag(), self.name)) }
+        RecordKey { encoded, key: self.key, subkey: Some((self.role.tag(), self.name)) }
     }
 }
 
@@ -372,18 +372,18 @@ mod tests {
             let key = vec![7; length];
             for role in RecordRole::ALL {
                 let name = if role == RecordRole::Ttl { &[] } else { &b"name"[..] };
-                let part = PartKey { role, key: &key, name };
-                assert_eq!(PartKey::parse(&part.to_bytes()), Some(part));
+                let subkey = Subkey { role, key: &key, name };
+                assert_eq!(Subkey::parse(&subkey.to_bytes()), Some(subkey));
             }
         }
     }
 
     #[test]
     fn a_record_has_only_one_key() {
-        let ttl_record = PartKey::ttl(b"k").to_bytes();
-        assert_eq!(PartKey::parse(&[&ttl_record[..], b"name"].concat()), None);
+        let ttl_record = Subkey::ttl(b"k").to_bytes();
+        assert_eq!(Subkey::parse(&[&ttl_record[..], b"name"].concat()), None);
         assert_eq!(
-            PartKey::parse(&[&ttl_record[..4], &[LONG_KEY, 0, 0, 0, 1, b'k']].concat()),
+            Subkey::parse(&[&ttl_record[..4], &[LONG_KEY, 0, 0, 0, 1, b'k']].concat()),
             None
         );
     }
@@ -407,11 +407,11 @@ mod tests {
 
     #[test]
     fn other_keys_belong_to_no_collection() {
-        let element = PartKey::element(CollectionType::Hash, b"key", b"").to_bytes();
+        let element = Subkey::element(CollectionType::Hash, b"key", b"").to_bytes();
         for end in 0..element.len() {
-            assert_eq!(PartKey::parse(&element[..end]), None);
+            assert_eq!(Subkey::parse(&element[..end]), None);
         }
-        assert_eq!(PartKey::parse(b"key"), None);
-        assert_eq!(PartKey::parse(b"\xffT\xff\x63\0"), None);
+        assert_eq!(Subkey::parse(b"key"), None);
+        assert_eq!(Subkey::parse(b"\xffT\xff\x63\0"), None);
     }
 }

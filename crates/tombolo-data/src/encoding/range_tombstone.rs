@@ -11,7 +11,7 @@
 //! To know that range without reading all elements, the store keeps an [`OriginTally`] for each
 //! large collection.
 
-use super::{CounterShard, PartKey};
+use super::{CounterShard, Subkey};
 use tombolo_core::{Dot, EntryRef, Incarnation, Timestamp};
 
 /// The writes that a range tombstone deletes: for each origin, all writes to the collection up to
@@ -25,12 +25,12 @@ struct LatestWrite {
     seq: u64,
     /// The HLC timestamp of the origin's latest value. A TTL update has a new dot, and refers to
     /// the value that it updates by this timestamp.
-    stamp: Timestamp,
+    timestamp: Timestamp,
 }
 
 impl LatestWrite {
     fn none(origin: Incarnation) -> LatestWrite {
-        LatestWrite { origin, seq: 0, stamp: Timestamp(0) }
+        LatestWrite { origin, seq: 0, timestamp: Timestamp(0) }
     }
 }
 
@@ -39,15 +39,15 @@ impl TombstoneRange {
     pub fn parse(name: &[u8]) -> TombstoneRange {
         let (numbers, _) = name.as_chunks::<8>();
         let latest = numbers.as_chunks::<3>().0.iter().map(|latest| {
-            let [origin, seq, stamp] = latest.map(u64::from_be_bytes);
-            LatestWrite { origin: Incarnation(origin), seq, stamp: Timestamp(stamp) }
+            let [origin, seq, timestamp] = latest.map(u64::from_be_bytes);
+            LatestWrite { origin: Incarnation(origin), seq, timestamp: Timestamp(timestamp) }
         });
         TombstoneRange(latest.collect())
     }
 
     /// Encodes the range as the name of a range tombstone.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|it| [it.origin.0, it.seq, it.stamp.0]);
+        let numbers = self.0.iter().flat_map(|it| [it.origin.0, it.seq, it.timestamp.0]);
         numbers.flat_map(u64::to_be_bytes).collect()
     }
 
@@ -65,28 +65,28 @@ impl TombstoneRange {
         self.0.iter().copied().find(|it| it.origin == origin).unwrap_or(LatestWrite::none(origin))
     }
 
-    /// Returns true if a tombstone with this range removes `version` of the record `part`.
-    pub fn covers(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+    /// Returns true if a tombstone with this range removes `version` of the record `subkey`.
+    pub fn covers(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
         // The tombstone also covers a TTL update of a covered value (rule "Expiry and clocks"). The
         // update names that value by its timestamp. Exception: if `latest` is far after the
         // update's own timestamp, `latest` came from a wrong clock. Ignore it, or the tombstone
         // would cover values that were written after the delete.
         let updates_covered_value = version.meta.original.is_some_and(|original| {
-            let latest = self.of(original.origin).stamp;
+            let latest = self.of(original.origin).timestamp;
             original.timestamp <= latest
                 && !latest.millis().is_far_after(version.timestamp.millis())
         });
         // Uncommitted writes of a staged transaction have the sequence number 0, and are never
         // covered.
         let is_covered = (1..=self.of(version.dot.origin).seq).contains(&version.dot.seq);
-        (is_covered || updates_covered_value) && is_removable(part, version)
+        (is_covered || updates_covered_value) && is_removable(subkey, version)
     }
 
     /// Returns true if this range covers every write that `other` covers.
     pub fn includes(&self, other: &TombstoneRange) -> bool {
         other.0.iter().all(|theirs| {
             let mine = self.of(theirs.origin);
-            theirs.seq <= mine.seq && theirs.stamp <= mine.stamp
+            theirs.seq <= mine.seq && theirs.timestamp <= mine.timestamp
         })
     }
 
@@ -96,7 +96,7 @@ impl TombstoneRange {
             match self.0.iter_mut().find(|mine| mine.origin == theirs.origin) {
                 Some(mine) => {
                     mine.seq = mine.seq.max(theirs.seq);
-                    mine.stamp = mine.stamp.max(theirs.stamp);
+                    mine.timestamp = mine.timestamp.max(theirs.timestamp);
                 }
                 None => self.0.push(*theirs),
             }
@@ -107,8 +107,8 @@ impl TombstoneRange {
 /// Returns true if a range tombstone can remove this version: it is an element, or a shard with
 /// increments. A reset must stay, because it cancels increments in later versions of its shard.
 #[inline]
-fn is_removable(part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-    part.role.of().is_some() && version.value.is_some_and(|value| !part.is_reset(value))
+fn is_removable(subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
+    subkey.role.of().is_some() && version.value.is_some_and(|value| !subkey.is_reset(value))
 }
 
 /// Tracks the [`TombstoneRange`] of a collection while its records change, so that `DEL` need not
@@ -153,16 +153,16 @@ fn adjust(count: &mut u32, by: i32) {
 }
 
 impl OriginTally {
-    /// Counts a version that was added to the record `part`.
+    /// Counts a version that was added to the record `subkey`.
     #[inline]
-    pub fn add(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
-        self.count(&part, version, 1);
+    pub fn add(&mut self, subkey: Subkey<'_>, version: &EntryRef<'_>) {
+        self.count(&subkey, version, 1);
     }
 
-    /// Stops counting a version that was removed from the record `part`.
+    /// Stops counting a version that was removed from the record `subkey`.
     #[inline]
-    pub fn remove(&mut self, part: PartKey<'_>, version: &EntryRef<'_>) {
-        self.count(&part, version, -1);
+    pub fn remove(&mut self, subkey: Subkey<'_>, version: &EntryRef<'_>) {
+        self.count(&subkey, version, -1);
         if !self.origins.iter().all(OriginCounts::is_used) {
             self.drop_unused();
         }
@@ -173,15 +173,15 @@ impl OriginTally {
         self.origins.retain(OriginCounts::is_used);
     }
 
-    fn count(&mut self, part: &PartKey<'_>, version: &EntryRef<'_>, by: i32) {
+    fn count(&mut self, subkey: &Subkey<'_>, version: &EntryRef<'_>, by: i32) {
         // Uncommitted writes have the sequence number 0, and no tombstone can name them.
         if version.dot.seq == 0 {
             return;
         }
-        if part.role.is_shard() {
-            self.count_shard(part.name, version, by);
+        if subkey.role.is_shard() {
+            self.count_shard(subkey.name, version, by);
         }
-        if !is_removable(*part, version) {
+        if !is_removable(*subkey, version) {
             return;
         }
         let of_dot = self.of(version.dot.origin);
@@ -191,7 +191,7 @@ impl OriginTally {
         let of_value =
             if original.origin == version.dot.origin { of_dot } else { self.of(original.origin) };
         adjust(&mut of_value.versions, by);
-        of_value.latest.stamp = of_value.latest.stamp.max(original.timestamp);
+        of_value.latest.timestamp = of_value.latest.timestamp.max(original.timestamp);
     }
 
     #[inline(never)]

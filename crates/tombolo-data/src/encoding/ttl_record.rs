@@ -11,7 +11,7 @@
 //!
 //! Of concurrent TTL records the greatest wins, which is normally that of the latest command.
 
-use super::{Bytes, PartKey, RecordRole, at_distance, distance, take_number, try_take_number};
+use super::{Bytes, RecordRole, Subkey, at_distance, distance, take_number, try_take_number};
 use tombolo_core::{Dot, Millis, OriginalWrite, Store};
 
 /// The most milliseconds by which [`TtlRecord::version`] may be ahead of its command's time.
@@ -66,7 +66,8 @@ impl TtlRecord {
     /// Returns the dot of the TTL record in effect, if `record` is a TTL record with siblings.
     pub fn winner(store: &dyn Store, record: &[u8]) -> Option<Dot> {
         let mut values = 0;
-        let is_ttl_record = PartKey::parse(record).is_some_and(|part| part.role == RecordRole::Ttl);
+        let is_ttl_record =
+            Subkey::parse(record).is_some_and(|subkey| subkey.role == RecordRole::Ttl);
         if is_ttl_record {
             store.entries(record, &mut |entry| values += usize::from(entry.value.is_some()));
         }

@@ -208,7 +208,7 @@ impl LeaseContacts {
             return;
         }
         self.last_round = now;
-        let forgotten = self.forgotten_members(table, now, round_ms);
+        let forgotten = self.forgotten_nodes(table, now, round_ms);
         self.last_reached.retain(|node, _| table.nodes().contains(node));
         let reached = table.nodes().iter().filter(|node| table.may_reach(**node));
         self.last_reached.extend(reached.map(|node| (*node, now)));
@@ -224,7 +224,7 @@ impl LeaseContacts {
     /// Returns the nodes that the cluster has forgotten, but that may still be running. The table
     /// persists this list, so that a restart of this node neither ends nor restarts the wait for
     /// such a node.
-    fn forgotten_members<S: Store>(
+    fn forgotten_nodes<S: Store>(
         &self,
         table: &Table<S>,
         now: Millis,

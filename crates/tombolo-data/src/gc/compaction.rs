@@ -15,7 +15,7 @@
 //! Invariant: readers see the same number before and after each step.
 
 use super::ClusterView;
-use crate::encoding::{CollectionType, CounterShard, CounterTotal, PartKey};
+use crate::encoding::{CollectionType, CounterShard, CounterTotal, Subkey};
 use crate::error::TxResult;
 use crate::records::Collection;
 use crate::transaction::change_list::ChangeKind;
@@ -50,7 +50,7 @@ struct CompactionPass {
 
 /// One stored shard of a counter, a hash field or a score.
 struct StoredShard<'c> {
-    part: PartKey<'c>,
+    subkey: Subkey<'c>,
     entry: EntryRef<'c>,
     shard: CounterShard,
 }
@@ -144,13 +144,13 @@ fn freeze_or_compact(
         .iter()
         .map(|it| (it.key(), it.entry(), it.entry().value.and_then(CounterShard::parse)));
     let shards: Vec<_> = parsed
-        .filter_map(|(part, entry, shard)| Some(StoredShard { part, entry, shard: shard? }))
+        .filter_map(|(subkey, entry, shard)| Some(StoredShard { subkey, entry, shard: shard? }))
         .collect();
     let is_frozen = |it: &StoredShard<'_>| it.entry.value.is_some_and(CounterShard::is_frozen);
     let may_run = |writer: Incarnation| writer == me || roster.may_run.contains(&writer);
     let is_final = |it: &&StoredShard<'_>| {
         // The shards that a process writes in proposals have its id with all bits inverted.
-        let writer = CounterShard::writer(it.part.name);
+        let writer = CounterShard::writer(it.subkey.name);
         let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
         // If the cluster was larger when the shard was written, a forgotten node may have the shard
         // too. Stability does not wait for that node, so the shard must stay as it is.
@@ -158,7 +158,7 @@ fn freeze_or_compact(
         // The pass has waited only for the writes in this node's version vector. That does not
         // cover a shard which arrived after a gap in its origin's sequence numbers, and an absent
         // node may have deleted such a shard.
-        let is_seen = cluster.covers(&cluster.seen, &it.part.to_bytes());
+        let is_seen = cluster.covers(&cluster.seen, &it.subkey.to_bytes());
         has_ended && is_accounted && is_seen && it.entry.is_visible(now)
     };
     let ended: Vec<&StoredShard<'_>> = shards.iter().filter(is_final).collect();
@@ -172,14 +172,14 @@ fn freeze_or_compact(
     // Otherwise another node could replace them by a merged value, which compaction's delete would
     // miss.
     let is_open =
-        |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.part.to_bytes());
+        |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.subkey.to_bytes());
     for it in ended.iter().filter(is_open) {
         rewrite(transaction, it, it.shard.frozen(roster.nodes))?;
     }
     if !has_several || ended.iter().any(|it| is_open(&it)) {
         return Ok(has_several);
     }
-    if !ended.iter().all(|it| cluster.is_stable(&it.part.to_bytes())) {
+    if !ended.iter().all(|it| cluster.is_stable(&it.subkey.to_bytes())) {
         return Ok(true);
     }
     compact(transaction, &shards, &ended).map(|()| false)
@@ -196,20 +196,20 @@ fn compact(
     // those keep the newest: it is the most likely to get a late increment, which then merges with
     // it, instead of counting twice.
     let rank = |it: &&&StoredShard<'_>| {
-        (Reverse(CounterShard::position(it.part.name)), it.entry.original())
+        (Reverse(CounterShard::position(it.subkey.name)), it.entry.original())
     };
     let target = ended.iter().max_by_key(rank).expect("there are several");
-    let others = || ended.iter().filter(|it| it.part != target.part);
+    let others = || ended.iter().filter(|it| it.subkey != target.subkey);
     let compacted = target.shard.compacted(total(others().map(|it| it.shard)));
-    let kept = all.iter().filter(|it| others().all(|other| other.part != it.part));
-    let after = total(kept.map(|it| if it.part == target.part { compacted } else { it.shard }));
+    let kept = all.iter().filter(|it| others().all(|other| other.subkey != it.subkey));
+    let after = total(kept.map(|it| if it.subkey == target.subkey { compacted } else { it.shard }));
     // The last digit of a float depends on the order in which the shards are added.
     let is_same = after == total(all.iter().map(|it| it.shard));
     if !is_same || others().any(|it| it.entry.expires != target.entry.expires) {
         return Ok(());
     }
     rewrite(transaction, target, compacted)?;
-    others().try_for_each(|it| transaction.delete_part(it.part))
+    others().try_for_each(|it| transaction.delete_subkey(it.subkey))
 }
 
 fn total(shards: impl Iterator<Item = CounterShard>) -> CounterTotal {
@@ -223,7 +223,7 @@ fn rewrite(
     found: &StoredShard<'_>,
     shard: CounterShard,
 ) -> TxResult {
-    let StoredShard { part, entry, .. } = found;
+    let StoredShard { subkey, entry, .. } = found;
     let kind = ChangeKind::UpdateTtl(entry.owner(), entry.original());
-    transaction.write(&part.to_bytes(), kind, &shard.to_bytes(), entry.expires)
+    transaction.write(&subkey.to_bytes(), kind, &shard.to_bytes(), entry.expires)
 }

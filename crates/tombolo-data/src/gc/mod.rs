@@ -39,7 +39,7 @@
 pub(crate) mod cluster_progress;
 pub(crate) mod compaction;
 
-use crate::encoding::{CounterShard, PartKey, TtlRecord};
+use crate::encoding::{CounterShard, Subkey, TtlRecord};
 use crate::error::TransactionError;
 use crate::records::{Collection, DueCollection, Records};
 use crate::timeouts::round_interval;
@@ -166,7 +166,7 @@ impl GarbageCollector {
         self.changed = if due.len() == KEYS_PER_ROUND { BUSY_ROUND_CHANGES } else { 0 };
         self.last_due = due.last().map(|last| (last.clone(), leads)).or(self.last_due.take());
         let mut keys: Vec<_> = due.into_iter().map(|(_, key)| key).collect();
-        keys.iter().for_each(|key| table.note_expiry(&PartKey::ttl(key).to_bytes(), late));
+        keys.iter().for_each(|key| table.note_expiry(&Subkey::ttl(key).to_bytes(), late));
         self.cursor = records.scan_collections(self.cursor, KEYS_PER_ROUND, &mut |found| {
             let mut has_string = false;
             records.read(found.key(), now, &mut |_| has_string = true);
@@ -300,20 +300,20 @@ fn drop_losers(
     // Delete nothing until every node has all records of the key. A write that is still in transit
     // could change which type wins.
     let is_settled = || {
-        let mut parts = found.entries().map(|part| part.key().to_bytes());
+        let mut parts = found.entries().map(|stored| stored.key().to_bytes());
         cluster.is_stable(found.key()) && parts.all(|record| cluster.is_stable(&record))
     };
     if !has_losers(found, has_string) || !is_settled() {
         return Ok(());
     }
     let shown = shown_type(found, has_string);
-    for loser in found.entries().filter(|part| part.role().of() != shown) {
-        let part = loser.key();
+    for loser in found.entries().filter(|stored| stored.role().of() != shown) {
+        let subkey = loser.key();
         let entry = loser.entry();
-        transaction.remove_part(part, entry)?;
+        transaction.remove_subkey(subkey, entry)?;
         // Counter shards would mean nothing to a reader of the conflict log.
-        if !part.role.is_shard() {
-            losers.push((part.to_bytes(), entry.to_entry()));
+        if !subkey.role.is_shard() {
+            losers.push((subkey.to_bytes(), entry.to_entry()));
         }
     }
     Ok(())
@@ -339,7 +339,7 @@ pub(crate) struct ClusterView<'k> {
     /// `None` if the recipients already have every write of other processes that this node has, so
     /// that nothing needs to wait for them.
     pub(crate) delivered: Option<Checkpoint>,
-    pub(crate) has_far_peers: bool,
+    pub(crate) has_remote_peers: bool,
     /// True if a running sync is bringing versions that this node lacks. These may be older than
     /// every stable write: a peer's version vector does not cover the versions that the peer got
     /// after a gap, so stability does not account for them.
@@ -376,7 +376,7 @@ impl<'k> ClusterView<'k> {
             absence,
             confirmed: progress.confirmed.clone(),
             delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
-            has_far_peers: table.has_remote_peers(),
+            has_remote_peers: table.has_remote_peers(),
             is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
             final_ttl_records,
             is_under_pressure: false,
@@ -394,7 +394,7 @@ impl<'k> ClusterView<'k> {
     /// Returns the earliest creation time in the TTL records of the collection `key`.
     fn creation_time(&self, key: &[u8]) -> Option<Millis> {
         let mut creation_times = Vec::new();
-        let record = PartKey::ttl(key).to_bytes();
+        let record = Subkey::ttl(key).to_bytes();
         self.store.entries(&record, &mut |entry| {
             creation_times.push(entry.original().timestamp.millis())
         });
@@ -678,11 +678,11 @@ impl KeyVisit<'_, '_, '_> {
         if deadline.is_some_and(|at| now < at.plus(cluster.limits.max_drift)) {
             return Ok(NextVisit::WhenFound);
         }
-        let record = PartKey::ttl(found.key());
+        let record = Subkey::ttl(found.key());
         let is_leaving = ttl_record.is_some() && found.of().is_none() || deadline.is_some();
         let may_fit = self.waiting.too_large.take_if(|key| **key == *found.key()).is_none();
-        let leaving = is_leaving.then_some(record).into_iter().map(PartKey::to_bytes);
-        let parts = found.garbage().map(|part| part.key().to_bytes()).chain(leaving);
+        let leaving = is_leaving.then_some(record).into_iter().map(Subkey::to_bytes);
+        let parts = found.garbage().map(|stored| stored.key().to_bytes()).chain(leaving);
         let bytes = if may_fit { self.waiting.waiting_bytes_of(parts, cluster) } else { None };
         let before = self.transaction.written();
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
@@ -728,7 +728,7 @@ impl KeyVisit<'_, '_, '_> {
             && (deadline.is_some() || is_consistent && !cluster.may_await_elements(&name));
         if may_go && (is_obsolete || !self.waits(is_needed, bytes.is_some())) {
             let floor = ttl_record.filter(|_| is_stable).and_then(|it| sole_floor(it, now));
-            self.transaction.free_part(record, deadline.or(floor))?;
+            self.transaction.free_subkey(record, deadline.or(floor))?;
         } else if let Some(bytes) = bytes.filter(|_| !has_no_garbage || is_leaving) {
             self.waiting.bytes += bytes;
             self.waiting.keys.insert(found.key().into(), KeyWait { bytes, bare, since });
@@ -752,22 +752,23 @@ impl KeyVisit<'_, '_, '_> {
         let is_known = has_expired && self.is_known();
         let mut has_no_garbage = true;
         for record in found.garbage_from(rank).take(cluster.limits.step) {
-            let part = record.key();
+            let subkey = record.key();
             has_no_garbage = false;
-            let name = part.to_bytes();
-            let shown = self.transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
+            let name = subkey.to_bytes();
+            let shown =
+                self.transaction.record(&name, |entry| Some(subkey.is_reset(entry?.value?)));
             let is_reset = shown == Some(true);
             let stays = match shown {
-                _ if !fits && self.is_racing(part) => true,
+                _ if !fits && self.is_racing(subkey) => true,
                 Some(true) => {
                     !self.has_waited_enough(&name, fits)
-                        && self.waits(is_written_elsewhere(part, cluster), fits)
+                        && self.waits(is_written_elsewhere(subkey, cluster), fits)
                 }
                 // This shard is hidden, and has a reset among its siblings. If its writer has
                 // incremented the shard elsewhere, the shard becomes visible again, and then needs
                 // that reset.
                 _ if cluster.reset(&name).is_some() && !self.has_waited_enough(&name, fits) => {
-                    self.waits(is_known || is_written_elsewhere(part, cluster), fits)
+                    self.waits(is_known || is_written_elsewhere(subkey, cluster), fits)
                 }
                 Some(false) => {
                     has_expired && !cluster.is_stable(&name) && self.waits(is_known, fits)
@@ -775,7 +776,8 @@ impl KeyVisit<'_, '_, '_> {
                 None => false,
             };
             if !stays {
-                self.transaction.free_part(part, (!is_reset).then(|| ttl_record.cutoff(now)))?;
+                self.transaction
+                    .free_subkey(subkey, (!is_reset).then(|| ttl_record.cutoff(now)))?;
             }
         }
         Ok(has_no_garbage)
@@ -791,7 +793,7 @@ impl KeyVisit<'_, '_, '_> {
         cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
     }
 
-    /// Returns true if `part` has a reset that must stay even beyond the waiting budget, because an
+    /// Returns true if `subkey` has a reset that must stay even beyond the waiting budget, because an
     /// increment may be on its way. Without the reset, that increment would bring the shard's
     /// entire total back. There are two cases:
     ///
@@ -802,13 +804,13 @@ impl KeyVisit<'_, '_, '_> {
     /// Both waits end within a bounded number of rounds. The resets of evictions take memory, and
     /// so cause further evictions. Such a reset therefore waits only in the second case, and only
     /// within a budget.
-    fn is_racing(&self, part: PartKey<'_>) -> bool {
+    fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
-        let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_far_peers;
-        if !part.role.is_shard() || is_only_writer && cluster.delivered.is_none() {
+        let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
+        if !subkey.role.is_shard() || is_only_writer && cluster.delivered.is_none() {
             return false;
         }
-        let record = part.to_bytes();
+        let record = subkey.to_bytes();
         let Some(reset) = cluster.reset(&record) else { return false };
         let is_evicted =
             reset.origin == self.transaction.start.writer && self.evictions.has(reset.seq);
@@ -818,7 +820,7 @@ impl KeyVisit<'_, '_, '_> {
             !is_only_writer
                 && !cluster.is_stable(&record)
                 && !cluster.covers(&cluster.confirmed, &record)
-                && !is_written_elsewhere(part, cluster)
+                && !is_written_elsewhere(subkey, cluster)
         };
         match is_evicted {
             true => !self.is_crowded && may_be_extended(),
@@ -868,7 +870,7 @@ fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
 }
 
 /// Returns true if the writer of `shard` may be extending it on another side of a partition.
-fn is_written_elsewhere(shard: PartKey<'_>, cluster: &ClusterView<'_>) -> bool {
+fn is_written_elsewhere(shard: Subkey<'_>, cluster: &ClusterView<'_>) -> bool {
     // The shards that a process writes in proposals have its id with all bits inverted.
     let writer = CounterShard::writer(shard.name);
     let ids = [writer, Incarnation(!writer.0)];

@@ -21,7 +21,7 @@
 //! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
 //! need a change that was dropped.
 
-use crate::encoding::{Bytes, CollectionType, CounterShard, PartKey, RecordRole};
+use crate::encoding::{Bytes, CollectionType, CounterShard, RecordRole, Subkey};
 use crate::records::{NewRows, Records};
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
@@ -69,7 +69,7 @@ pub(crate) enum ChangeKind {
     /// as having expired at that time, and a node with a later TTL may restore it.
     Delete,
     /// Removes only the copy that this owner has of an object in a bag.
-    Withdraw(Incarnation),
+    RemoveOwnerCopy(Incarnation),
     /// Writes a new value. The owner is `None` if the value belongs to the requester.
     Put(Option<Incarnation>),
     /// Gives a value a new expiry. Names the value's owner, and the original write that made the
@@ -92,7 +92,7 @@ impl ChangeKind {
     /// Returns the owner of the value, or `None` if the owner is the requester of the write.
     pub(crate) fn owner(self) -> Option<Incarnation> {
         match self {
-            ChangeKind::Delete | ChangeKind::Withdraw(_) | ChangeKind::Put(None) => None,
+            ChangeKind::Delete | ChangeKind::RemoveOwnerCopy(_) | ChangeKind::Put(None) => None,
             ChangeKind::Put(Some(owner)) | ChangeKind::UpdateTtl(owner, _) => {
                 (owner != STAGED).then_some(owner)
             }
@@ -113,7 +113,7 @@ impl ChangeKind {
             ChangeKind::Delete => {
                 expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
             }
-            ChangeKind::Withdraw(owner) => Change::DeleteOwned { owner },
+            ChangeKind::RemoveOwnerCopy(owner) => Change::DeleteOwned { owner },
             ChangeKind::Put(_) => {
                 Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
             }
@@ -202,7 +202,7 @@ pub(crate) struct ChangeList {
     /// Number of changes that [`ChangeList::of_record`] has returned.
     visited: Cell<usize>,
     /// The HLC timestamp that the first change would get.
-    first_stamp: Timestamp,
+    first_timestamp: Timestamp,
     /// True in a bag where each owner has its own copy of an object.
     keeps_copies: bool,
 }
@@ -210,13 +210,13 @@ pub(crate) struct ChangeList {
 impl ChangeList {
     /// Prepares an empty list for a transaction. `seed` must not be known to clients.
     #[inline]
-    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Timestamp, keeps_copies: bool) {
+    pub(crate) fn begin(&mut self, seed: u64, first_timestamp: Timestamp, keeps_copies: bool) {
         debug_assert!(self.is_empty(), "a transaction begins without changes");
         if self.records.capacity() == 0 {
             self.records = KeyMap::with_hasher(FixedState::with_seed(seed));
             self.collections = KeyMap::with_hasher(FixedState::with_seed(seed));
         }
-        self.first_stamp = first_stamp;
+        self.first_timestamp = first_timestamp;
         self.keeps_copies = keeps_copies;
     }
 
@@ -303,13 +303,13 @@ impl ChangeList {
         &self,
         key: &[u8],
         first: u64,
-    ) -> impl Iterator<Item = (PartKey<'_>, &StagedChange)> {
+    ) -> impl Iterator<Item = (Subkey<'_>, &StagedChange)> {
         debug_assert!(self.run.collection().is_none_or(|(of_run, _)| of_run != key), "{UNINDEXED}");
         let at = |index: Option<u32>| Some(&self.changes[index? as usize]);
         let last = self.collections.get(key).and_then(|last| at(*last));
         let chain = successors(last, move |change| at(change.previous_of_collection));
         chain.take_while(move |change| change.serial >= first).map(|change| {
-            (PartKey::parse(self.with_record(change).0).expect("it was parsed before"), change)
+            (Subkey::parse(self.with_record(change).0).expect("it was parsed before"), change)
         })
     }
 
@@ -329,13 +329,13 @@ impl ChangeList {
     /// removal.
     pub(crate) fn version<'c>(&self, change: &'c StagedChange) -> Option<EntryRef<'c>> {
         let original = match change.kind {
-            ChangeKind::Delete | ChangeKind::Withdraw(_) => return None,
+            ChangeKind::Delete | ChangeKind::RemoveOwnerCopy(_) => return None,
             ChangeKind::Put(_) => None,
             ChangeKind::UpdateTtl(_, original) => Some(original),
         };
         // Keep the timestamp within the millisecond of the transaction, because a TTL record hides
         // elements by their timestamps.
-        let Timestamp(first) = self.first_stamp;
+        let Timestamp(first) = self.first_timestamp;
         Some(EntryRef {
             dot: Dot { origin: STAGED, seq: 0 },
             timestamp: Timestamp(first.saturating_add(change.serial).min(first | 0xffff)),
@@ -450,10 +450,10 @@ impl ChangeList {
     }
 
     /// Returns the string that the last change of `record` has put, so that the caller can change
-    /// the bytes `part` in place. The string is filled with zeros up to the end of `part`.
+    /// the bytes `subkey` in place. The string is filled with zeros up to the end of `subkey`.
     ///
     /// Without this, each `SETBIT` of a script would copy the entire string.
-    pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {
+    pub(crate) fn patch(&mut self, record: &[u8], range: Range<usize>) -> Option<&mut [u8]> {
         let index = (*self.records.get(record)?)? as usize;
         let StagedChange { kind, value, .. } = &mut self.changes[index];
         if *kind != ChangeKind::Put(None) || index < self.final_changes {
@@ -461,11 +461,11 @@ impl ChangeList {
         }
         let length = value.len();
         if index < self.savepoint.changes {
-            let start = part.start.min(length);
-            let bytes = value[start..part.end.min(length)].to_vec();
+            let start = range.start.min(length);
+            let bytes = value[start..range.end.min(length)].to_vec();
             self.patches.push(Patch { change: index, length, start, bytes });
         }
-        value.resize(length.max(part.end), 0);
+        value.resize(length.max(range.end), 0);
         self.bytes += value.len() - length;
         Some(value)
     }
@@ -530,7 +530,7 @@ impl ChangeList {
 
     fn role_of(&self, change: &StagedChange) -> Option<RecordRole> {
         change.collection?;
-        PartKey::parse(self.with_record(change).0).map(|part| part.role)
+        Subkey::parse(self.with_record(change).0).map(|subkey| subkey.role)
     }
 
     fn is_reset(&self, change: &StagedChange) -> bool {
@@ -719,8 +719,8 @@ impl PutRun {
     /// Returns the key and the type of the collection, unless the run is empty.
     #[inline]
     pub(crate) fn collection(&self) -> Option<(&[u8], CollectionType)> {
-        let part = PartKey::parse(self.bytes.get(..self.prefix_length)?)?;
-        Some((part.key, part.role.of()?))
+        let subkey = Subkey::parse(self.bytes.get(..self.prefix_length)?)?;
+        Some((subkey.key, subkey.role.of()?))
     }
 
     /// Appends a put. Returns false, and does nothing, if the put does not qualify: for example,
@@ -731,11 +731,11 @@ impl PutRun {
             return false;
         }
         if self.is_empty() {
-            let is_element = |part: &PartKey<'_>| {
-                matches!(part.role, RecordRole::Element(_)) && !part.role.is_shard()
+            let is_element = |subkey: &Subkey<'_>| {
+                matches!(subkey.role, RecordRole::Element(_)) && !subkey.role.is_shard()
             };
-            let Some(part) = PartKey::parse(record).filter(is_element) else { return false };
-            self.prefix_length = record.len() - part.name.len();
+            let Some(subkey) = Subkey::parse(record).filter(is_element) else { return false };
+            self.prefix_length = record.len() - subkey.name.len();
         } else if !self.may_have(record) {
             return false;
         }
@@ -769,7 +769,7 @@ impl PutRun {
     }
 
     /// Packs a long run into the store's pages, with one row for each put. `origin` will make the
-    /// writes, and `mark` is their metadata.
+    /// writes, and `meta` is their metadata.
     ///
     /// The rows of a page have consecutive dots, so the puts of a hash, a set or a sorted set are
     /// sorted first. Two puts of the same record keep their order. Returns the number of rows.
@@ -777,7 +777,7 @@ impl PutRun {
         &mut self,
         records: &dyn Records,
         origin: Incarnation,
-        mark: WriteMeta,
+        meta: WriteMeta,
     ) -> usize {
         let is_long = self.len() >= MIN_PAGED_ELEMENTS;
         let Some((key, of)) = self.collection().filter(|_| is_long) else { return 0 };
@@ -792,9 +792,9 @@ impl PutRun {
         }
         let element = |put: &RunPut| (self.name_of(put), &self.bytes[put.value_start..put.end]);
         let elements = &mut self.puts[puts.clone()].iter().map(element);
-        let pages = records.build_pages(NewRows { key, of, origin, mark, elements });
+        let pages = records.build_pages(NewRows { key, of, origin, meta, elements });
         self.pages
-            .insert(RunPages { puts, built: PrebuiltPages { origin, meta: mark, pages } })
+            .insert(RunPages { puts, built: PrebuiltPages { origin, meta, pages } })
             .puts
             .len()
     }
@@ -856,7 +856,7 @@ pub(crate) enum EncodedKind {
     Delete,
     PutFor(u64),
     UpdateCopyTtl(u64),
-    Withdraw(u64),
+    RemoveOwnerCopy(u64),
 }
 
 impl<'a> EncodedChange<'a> {
@@ -878,7 +878,7 @@ impl<'a> EncodedChange<'a> {
             }
             (ChangeKind::UpdateTtl(..), _) => EncodedKind::UpdateTtl,
             (ChangeKind::Delete, _) => EncodedKind::Delete,
-            (ChangeKind::Withdraw(owner), _) => EncodedKind::Withdraw(owner.0),
+            (ChangeKind::RemoveOwnerCopy(owner), _) => EncodedKind::RemoveOwnerCopy(owner.0),
         };
         let expires = change.expires.map(|at| at.0);
         EncodedChange { record, value: &change.value, expires, effect }

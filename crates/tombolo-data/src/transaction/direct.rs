@@ -6,7 +6,7 @@
 //! commit, and the store's undo journal serves a rollback.
 //!
 //! For example, `INCR hits` *opens* the key with [`Direct::open`], which is its only lookup. It
-//! then writes its counter shard with [`Direct::write_part`], which passes the change through a
+//! then writes its counter shard with [`Direct::write_subkey`], which passes the change through a
 //! [`TableWriter`] to the core.
 //!
 //! A write that is not possible in place fails with [`NeedsStaging`], and the transaction
@@ -19,7 +19,7 @@
 use super::change_list::{CHANGE_OVERHEAD, ChangeKind};
 use super::staged::Staged;
 use super::table_writer::TableWriter;
-use crate::encoding::PartKey;
+use crate::encoding::Subkey;
 use crate::records::{Collection, KeyView, OpenKeys};
 use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoint, Store};
 
@@ -37,7 +37,7 @@ trait DirectTable {
     fn note_use_of_string(&mut self, key: &[u8]);
     fn store(&self) -> &dyn Store;
     fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult;
-    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult;
+    fn write_subkey(&mut self, subkey: Subkey<'_>, change: Change<'_>) -> DirectResult;
     fn savepoint(&self) -> Savepoint;
     fn roll_back(&mut self, savepoint: Savepoint);
     /// Undoes all writes, and ends the direct transaction.
@@ -72,8 +72,8 @@ impl<S: OpenKeys> DirectTable for OpenTable<'_, S> {
         self.writer.write_string(key, change)
     }
 
-    fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
-        self.writer.write_part(part, change)
+    fn write_subkey(&mut self, subkey: Subkey<'_>, change: Change<'_>) -> DirectResult {
+        self.writer.write_subkey(subkey, change)
     }
 
     fn savepoint(&self) -> Savepoint {
@@ -175,12 +175,12 @@ impl<'a> Direct<'a> {
         now: Millis,
         visit: &mut dyn FnMut(EntryRef<'_>),
     ) -> Result<(), NeedsStaging> {
-        let Some(part) = PartKey::parse(record) else {
+        let Some(subkey) = Subkey::parse(record) else {
             let view = self.open(record, now);
             view.string.into_iter().for_each(visit);
             return if view.has_siblings { Err(NeedsStaging) } else { Ok(()) };
         };
-        self.collection(part.key, now);
+        self.collection(subkey.key, now);
         let store = self.table.store();
         let has_range_tombstones = !store.range_tombstones().is_empty();
         let mut versions = 0;
@@ -217,15 +217,16 @@ impl<'a> Direct<'a> {
     ///
     /// [`NeedsStaging`]. The caller must stage the transaction.
     #[inline]
-    pub(crate) fn write_part(
+    pub(crate) fn write_subkey(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) -> DirectResult {
-        self.admit(part.encoded_length() + value.len())?;
-        self.table.write_part(part, kind.change(Some(part.role), value, expires, self.requester))
+        self.admit(subkey.encoded_length() + value.len())?;
+        self.table
+            .write_subkey(subkey, kind.change(Some(subkey.role), value, expires, self.requester))
     }
 
     /// Checks that the transaction may write a record of `size` bytes.

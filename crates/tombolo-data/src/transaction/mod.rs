@@ -2,7 +2,7 @@
 //!
 //! This file reads and writes *records*. The files in `types/` build the operations on values from
 //! that. For example, `INCR hits` reads the key with [`Transaction::read_key`], and writes a
-//! counter shard with [`Transaction::put_part`].
+//! counter shard with [`Transaction::put_subkey`].
 //!
 //! # Three modes
 //!
@@ -38,7 +38,7 @@ pub(crate) mod read_set;
 pub(crate) mod staged;
 pub(crate) mod table_writer;
 
-use crate::encoding::{CollectionType, PartKey, RESERVED_PREFIX, TtlRecord};
+use crate::encoding::{CollectionType, RESERVED_PREFIX, Subkey, TtlRecord};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, Meter, VISIT, WRITE};
 use crate::records::{BagSnapshot, Collection, CollectionRef, Records};
@@ -130,7 +130,7 @@ pub struct TransactionContext {
     /// The time of the transaction. No write of the table has a later HLC timestamp.
     pub(crate) now: Millis,
     /// The HLC timestamp that the table's next write would get.
-    pub(crate) stamp: Timestamp,
+    pub(crate) timestamp: Timestamp,
     /// The configuration version that the table's next write would get.
     pub(crate) config_version: u8,
     /// The process id in the names of new counter shards and list positions.
@@ -172,7 +172,7 @@ impl TransactionContext {
         TransactionContext {
             rules,
             now,
-            stamp: Timestamp(0),
+            timestamp: Timestamp(0),
             config_version: 0,
             writer,
             leader: writer,
@@ -295,7 +295,7 @@ impl<'a> Transaction<'a> {
     #[inline]
     fn begin_staging(&mut self, mut staged: Box<Staged>) {
         debug_assert!(self.direct.is_none(), "a transaction is never both direct and staged");
-        staged.begin(self.start.writer.0, self.start.stamp, self.start.rules.keeps_copies);
+        staged.begin(self.start.writer.0, self.start.timestamp, self.start.rules.keeps_copies);
         self.staged = Some(staged);
     }
 
@@ -353,9 +353,9 @@ impl<'a> Transaction<'a> {
     pub fn build_pages(&mut self, requester: Incarnation) -> usize {
         let TransactionContext { writer, config_version, .. } = self.start;
         let owner = (requester != writer).then_some(requester);
-        let mark = WriteMeta { config_version, owner, ..WriteMeta::default() };
+        let meta = WriteMeta { config_version, owner, ..WriteMeta::default() };
         let staged = self.staged.as_mut().filter(|staged| staged.is_protected.is_none());
-        staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, mark))
+        staged.map_or(0, |staged| staged.changes.run.build_pages(self.records, writer, meta))
     }
 
     /// Ends the transaction, and returns its reads and changes for the commit. Nothing is written
@@ -622,12 +622,12 @@ impl<'a> Transaction<'a> {
         self.staged.iter_mut().for_each(|staged| staged.changes.index_run());
         // As in Redis, a change of a stream's groups does not break a `WATCH` of the stream.
         let is_written = |key| {
-            let counts = |part: PartKey<'_>| {
-                condition.has_read_elements(key) || !Subject::of(&part.to_bytes()).is_of_group()
+            let counts = |subkey: Subkey<'_>| {
+                condition.has_read_elements(key) || !Subject::of(&subkey.to_bytes()).is_of_group()
             };
             self.changes().is_some_and(|changes| {
                 changes.last(key).is_some()
-                    || changes.of_collection(key, 0).any(|(part, _)| counts(part))
+                    || changes.of_collection(key, 0).any(|(subkey, _)| counts(subkey))
             })
         };
         let is_valid =
@@ -719,7 +719,7 @@ impl<'a> Transaction<'a> {
             && !self.start.rules.has_function
             && !self.meter.as_ref().is_some_and(Meter::is_proportional);
         if !is_as_stored {
-            return self.read_key_in_parts(key, visit);
+            return self.read_key_by_records(key, visit);
         }
         self.lookups += 1;
         let records = self.records;
@@ -737,7 +737,7 @@ impl<'a> Transaction<'a> {
     /// The slow path of [`Transaction::read_stored_key`], which reads the collection and the string
     /// separately. It handles own writes, conflicts, revoked leases and long transactions.
     #[inline(never)]
-    fn read_key_in_parts(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
+    fn read_key_by_records(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
         // Reading the string borrows the entire transaction, so take the clone out of the
         // transaction meanwhile.
         let is_open = self.is_open(key) && self.open_clone(key).is_some();
@@ -887,7 +887,7 @@ impl<'a> Transaction<'a> {
     // ---- Writing records ----
 
     /// Writes or deletes any record except those of leases. In a table with collections, the key
-    /// `record` may be an encoded [`PartKey`].
+    /// `record` may be an encoded [`Subkey`].
     pub(crate) fn write(
         &mut self,
         record: &[u8],
@@ -898,8 +898,8 @@ impl<'a> Transaction<'a> {
         if record.starts_with(&LeaseId::RECORDS) {
             return Err(TransactionError::Reserved);
         }
-        if let Some(part) = PartKey::parse(record).filter(|_| self.takes_collections()) {
-            return self.write_part(part, kind, value, expires);
+        if let Some(subkey) = Subkey::parse(record).filter(|_| self.takes_collections()) {
+            return self.write_subkey(subkey, kind, value, expires);
         }
         let expires = self.prepare_write(record.len() + value.len(), kind, expires)?;
         if let Some(direct) = &mut self.direct
@@ -912,21 +912,21 @@ impl<'a> Transaction<'a> {
 
     /// Does [`Transaction::write`] for a record of a collection.
     #[inline(never)]
-    fn write_part(
+    fn write_subkey(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         kind: ChangeKind,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        let expires = self.prepare_write(part.encoded_length() + value.len(), kind, expires)?;
+        let expires = self.prepare_write(subkey.encoded_length() + value.len(), kind, expires)?;
         if let Some(direct) = &mut self.direct
-            && direct.write_part(part, kind, value, expires).is_ok()
+            && direct.write_subkey(subkey, kind, value, expires).is_ok()
         {
             return Ok(());
         }
-        self.with_record(part, |this, record| {
-            this.write_staged(record, Some(part.key), kind, value, expires)
+        self.with_record(subkey, |this, record| {
+            this.write_staged(record, Some(subkey.key), kind, value, expires)
         })
     }
 
@@ -979,16 +979,16 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Calls `then` with the key of the record `part`, which is built in a buffer that is reused.
+    /// Calls `then` with the key of the record `subkey`, which is built in a buffer that is reused.
     #[inline(never)]
     pub(crate) fn with_record<R>(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         then: impl FnOnce(&mut Self, &[u8]) -> R,
     ) -> R {
         let buffer = self.staged.as_mut().map(|staged| mem::take(&mut staged.record_buffer));
         let mut record = buffer.unwrap_or_default();
-        part.encode(&mut record);
+        subkey.encode(&mut record);
         let result = then(self, &record);
         if let Some(staged) = &mut self.staged {
             staged.record_buffer = record;
@@ -998,9 +998,9 @@ impl<'a> Transaction<'a> {
 
     /// Writes a record of a collection. Fails if the table allows no collections.
     #[inline]
-    pub(crate) fn put_part(
+    pub(crate) fn put_subkey(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
@@ -1009,25 +1009,25 @@ impl<'a> Transaction<'a> {
             Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
             Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }
-        self.write_part(part, ChangeKind::Put(None), value, expires)
+        self.write_subkey(subkey, ChangeKind::Put(None), value, expires)
     }
 
     /// Deletes a record of a collection.
     #[inline]
-    pub(crate) fn delete_part(&mut self, part: PartKey<'_>) -> Result<(), TransactionError> {
-        self.free_part(part, None)
+    pub(crate) fn delete_subkey(&mut self, subkey: Subkey<'_>) -> Result<(), TransactionError> {
+        self.free_subkey(subkey, None)
     }
 
     /// Removes a record of a collection. If `expired` is given, the record is *reclaimed* as having
     /// expired at that time: a node with a later TTL may restore it (rule "Expired collections").
     /// Otherwise the record is deleted for good.
     #[inline]
-    pub(crate) fn free_part(
+    pub(crate) fn free_subkey(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         expired: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        self.write_part(part, ChangeKind::Delete, &[], expired)
+        self.write_subkey(subkey, ChangeKind::Delete, &[], expired)
     }
 
     /// Counts gaps in a stream that a consumer group has skipped, but that its marks cannot store.
@@ -1210,7 +1210,7 @@ impl<'a> Transaction<'a> {
     /// node has written since its return.
     ///
     /// `is_protected` gets the key of a record. Deletes silently skip protected records. Writing
-    /// another value or expiry to one fails with [`TransactionError::Spared`].
+    /// another value or expiry to one fails with [`TransactionError::Protected`].
     ///
     /// Further writes of that node may still be in transit. So the transaction's other changes are
     /// written so that they lose against any concurrent write that has replaced the same value.
@@ -1245,15 +1245,15 @@ impl<'a> Transaction<'a> {
         kind: ChangeKind,
         value: &[u8],
     ) -> Result<bool, TransactionError> {
-        let part = PartKey::parse(record).filter(|_| self.takes_collections());
-        if part.is_none() {
+        let subkey = Subkey::parse(record).filter(|_| self.takes_collections());
+        if subkey.is_none() {
             // Read the record, so that the commit fails if the returned node writes it meanwhile.
             self.read_to_replace(record);
         }
         if !self.is_protected(record) {
             return Ok(true);
         }
-        if !kind.has_value() || part.is_some_and(|part| part.is_reset(value)) {
+        if !kind.has_value() || subkey.is_some_and(|subkey| subkey.is_reset(value)) {
             self.staged.iter_mut().for_each(|staged| staged.skipped_deletes += 1);
             return Ok(false);
         }
@@ -1263,8 +1263,8 @@ impl<'a> Transaction<'a> {
             Subject::of(record).aspect,
             Aspect::Ttl | Aspect::Increments(..) | Aspect::Element(CollectionType::Stream, _)
         );
-        let extends = part.is_some() && is_shared && matches!(kind, ChangeKind::Put(_));
-        if extends { Ok(true) } else { Err(TransactionError::Spared) }
+        let extends = subkey.is_some() && is_shared && matches!(kind, ChangeKind::Put(_));
+        if extends { Ok(true) } else { Err(TransactionError::Protected) }
     }
 
     /// Fails if a write to the entire collection under `key` would affect a protected record. Such
@@ -1277,11 +1277,11 @@ impl<'a> Transaction<'a> {
         let Some(found) = self.collection(key).filter(|it| it.of().is_some()) else {
             return Ok(());
         };
-        let mut parts = found.entries().map(|part| part.key().to_bytes());
+        let mut parts = found.entries().map(|stored| stored.key().to_bytes());
         if parts.any(|record| self.is_protected(&record))
-            || self.is_protected(&PartKey::ttl(key).to_bytes())
+            || self.is_protected(&Subkey::ttl(key).to_bytes())
         {
-            Err(TransactionError::Spared)
+            Err(TransactionError::Protected)
         } else {
             Ok(())
         }
@@ -1403,7 +1403,7 @@ pub(crate) fn low_ranked_records<'w>(
         // stored, and no new floor in the TTL record hides that timestamp.
         Subject { key, aspect: Aspect::Element(of, name) } if of != CollectionType::Stream => {
             let found = records.collection(key, now).filter(|found| found.of() == Some(of));
-            let ttl_record = staged.changes.last(&PartKey::ttl(key).to_bytes());
+            let ttl_record = staged.changes.last(&Subkey::ttl(key).to_bytes());
             let ttl_record = ttl_record.and_then(|written| TtlRecord::parse(&written.value));
             let floor = |ttl_record: Option<TtlRecord>| ttl_record.unwrap_or_default().floor;
             found.is_some_and(|found| {

@@ -74,8 +74,8 @@ pub(crate) struct StagedSavepoint(ListSavepoint, [usize; 2]);
 impl Staged {
     /// Prepares the empty state for a transaction. See [`ChangeList::begin`].
     #[inline]
-    pub(crate) fn begin(&mut self, seed: u64, first_stamp: Timestamp, keeps_copies: bool) {
-        self.changes.begin(seed, first_stamp, keeps_copies);
+    pub(crate) fn begin(&mut self, seed: u64, first_timestamp: Timestamp, keeps_copies: bool) {
+        self.changes.begin(seed, first_timestamp, keeps_copies);
         if self.clones.capacity() == 0 {
             self.clones = KeyMap::with_hasher(FixedState::with_seed(seed));
         }
@@ -115,8 +115,8 @@ impl Staged {
         if let Some(last) = lacking.next() {
             // Usually only the last change is lacking, and then this allocates nothing.
             let earlier: Vec<_> = lacking.collect();
-            for (part, change) in earlier.into_iter().rev().chain([last]) {
-                cloned.clone.edit(part, changes.version(change));
+            for (subkey, change) in earlier.into_iter().rev().chain([last]) {
+                cloned.clone.edit(subkey, changes.version(change));
             }
             cloned.next_serial = changes.next_serial();
         }

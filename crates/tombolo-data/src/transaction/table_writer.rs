@@ -13,7 +13,7 @@
 //!   element.
 
 use crate::encoding::{
-    Bytes, CounterShard, OriginTally, PartKey, RecordRole, TombstoneRange, TtlRecord,
+    Bytes, CounterShard, OriginTally, RecordRole, Subkey, TombstoneRange, TtlRecord,
 };
 use crate::records::{Collection, OpenKeys};
 use tombolo_core::{
@@ -95,27 +95,27 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// Writes the string under `key`.
     #[inline]
     pub(crate) fn write_string(&mut self, key: &[u8], change: Change<'_>) -> DirectResult {
-        write(self.table, &mut self.send, self.write_time, &PartKey::locate(key), change)
+        write(self.table, &mut self.send, self.write_time, &Subkey::locate(key), change)
     }
 
     /// Writes a record of a collection.
     #[inline]
-    pub(crate) fn write_part(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
+    pub(crate) fn write_subkey(&mut self, subkey: Subkey<'_>, change: Change<'_>) -> DirectResult {
         let value = change.value();
-        if may_leave_garbage(part, value) {
-            self.note(part.key, ClosingWork::NoteGarbage);
-        } else if self.may_repeat_ttl && gains_element(part, change) {
-            self.note(part.key, ClosingWork::RepeatTtl);
+        if may_leave_garbage(subkey, value) {
+            self.note(subkey.key, ClosingWork::NoteGarbage);
+        } else if self.may_repeat_ttl && gains_element(subkey, change) {
+            self.note(subkey.key, ClosingWork::RepeatTtl);
         }
-        match (part.role, value) {
+        match (subkey.role, value) {
             // A range tombstone cannot be rolled back.
             (RecordRole::RangeTombstone, _) if self.send.is_none() => Err(NeedsStaging),
-            (RecordRole::RangeTombstone, Some(_)) => self.write_tombstone(part, change),
+            (RecordRole::RangeTombstone, Some(_)) => self.write_tombstone(subkey, change),
             (RecordRole::Ttl, Some(value)) => {
-                let change = self.with_creation_time(part.key, value);
-                self.write_as_it_is(part, change)
+                let change = self.with_creation_time(subkey.key, value);
+                self.write_as_it_is(subkey, change)
             }
-            _ => self.write_as_it_is(part, change),
+            _ => self.write_as_it_is(subkey, change),
         }
     }
 
@@ -135,8 +135,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     }
 
     #[inline]
-    fn write_as_it_is(&mut self, part: PartKey<'_>, change: Change<'_>) -> DirectResult {
-        let record = part.to_record(&mut self.buffers.record);
+    fn write_as_it_is(&mut self, subkey: Subkey<'_>, change: Change<'_>) -> DirectResult {
+        let record = subkey.to_record(&mut self.buffers.record);
         write(self.table, &mut self.send, self.write_time, &record, change)
     }
 
@@ -155,13 +155,14 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         let now = self.now;
         let oldest = self.collection(key).and_then(Collection::oldest);
         let created = Timestamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
-        PartKey::ttl(key).encode(&mut self.buffers.record);
+        Subkey::ttl(key).encode(&mut self.buffers.record);
         // Inherit the creation time only from the TTL record in effect. A sibling that has lost may
         // belong to an earlier collection under this key.
         let effective = TtlRecord::effective(self.table.store(), &self.buffers.record);
-        let stamp = effective.map_or(created, |(.., inherited)| created.min(inherited.timestamp));
+        let timestamp =
+            effective.map_or(created, |(.., inherited)| created.min(inherited.timestamp));
         let me = self.table.me();
-        let original = Some(OriginalWrite { timestamp: stamp, origin: me });
+        let original = Some(OriginalWrite { timestamp, origin: me });
         Change::UpdateTtl { value, expires: None, owner: me, original }
     }
 
@@ -171,7 +172,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// node has A.9 but not A.8, a tombstone up to A.9 would delete A.8 unseen. So the tombstone
     /// ends at the version vector, and the later elements are deleted one by one.
     #[cold]
-    fn write_tombstone(&mut self, tombstone: PartKey<'_>, change: Change<'_>) -> DirectResult {
+    fn write_tombstone(&mut self, tombstone: Subkey<'_>, change: Change<'_>) -> DirectResult {
         // If the table already has an identical tombstone from another node, that tombstone has
         // deleted the elements, and the range need not be narrowed.
         let is_known = self.table.store().range_tombstones().contains(&tombstone.to_bytes()[..]);
@@ -182,13 +183,13 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         let mut beyond = Vec::new();
         let snapshot = self.collection(tombstone.key).map(Collection::snapshot);
         for element in snapshot.iter().flat_map(|found| found.entries()) {
-            let part = element.key();
-            let record = part.to_bytes();
+            let subkey = element.key();
+            let record = subkey.to_bytes();
             let mut is_beyond = false;
             self.table.store().entries(
                 &record,
                 &mut |entry| match is_seen(self.table, entry.dot) {
-                    true => covered.add(part, &entry),
+                    true => covered.add(subkey, &entry),
                     false => is_beyond = true,
                 },
             );
@@ -196,7 +197,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
                 // This record is beyond the version vector, so it is removed individually. A frozen
                 // counter shard gets a reset: another node may be compacting other shards into it,
                 // and a plain delete might not cancel that.
-                let frozen = element.entry().value.filter(|value| part.is_frozen(value));
+                let frozen = element.entry().value.filter(|value| subkey.is_frozen(value));
                 beyond.push((
                     record,
                     frozen.and_then(CounterShard::parse).map(|shard| shard.reset().to_bytes()),
@@ -206,14 +207,14 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         drop(snapshot);
         for (record, reset) in &beyond {
             let put = |value| Change::Put { value, expires: None, owner: None };
-            let part = PartKey::parse(record).expect("it was encoded above");
-            self.write_as_it_is(part, reset.as_deref().map_or(Change::Delete, put))?;
+            let subkey = Subkey::parse(record).expect("it was encoded above");
+            self.write_as_it_is(subkey, reset.as_deref().map_or(Change::Delete, put))?;
         }
         let name = covered.range().to_bytes();
         if name.is_empty() {
             return Ok(());
         }
-        self.write_as_it_is(PartKey { name: &name, ..tombstone }, change)
+        self.write_as_it_is(Subkey { name: &name, ..tombstone }, change)
     }
 
     /// Writes the TTL record of `key` again, if its new element could otherwise be on some node
@@ -228,9 +229,9 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         let Some(effective) = effective.filter(|ttl| ttl.expires().is_some()) else {
             return Ok(());
         };
-        let part = PartKey::ttl(key);
+        let subkey = Subkey::ttl(key);
         let mut newest = None;
-        self.table.store().entries(&part.to_bytes(), &mut |entry: EntryRef<'_>| {
+        self.table.store().entries(&subkey.to_bytes(), &mut |entry: EntryRef<'_>| {
             let version = |value| (entry.recency(), entry.dot, TtlRecord::parse(value));
             newest = newest.take().max(entry.value.map(version));
         });
@@ -246,7 +247,7 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         }
         let value = effective.to_bytes();
         let change = self.with_creation_time(key, &value);
-        self.write_as_it_is(part, change)
+        self.write_as_it_is(subkey, change)
     }
 
     /// Does the work at the end of the transaction. `note_garbage` gets each key that may have
@@ -295,24 +296,25 @@ fn is_seen<S: Store>(table: &Table<S>, dot: Dot) -> bool {
 }
 
 /// Returns true if a range tombstone names a dot beyond the version vector of `table`.
-pub(crate) fn reaches_unseen_writes<S: Store>(table: &Table<S>, tombstone: PartKey<'_>) -> bool {
+pub(crate) fn reaches_unseen_writes<S: Store>(table: &Table<S>, tombstone: Subkey<'_>) -> bool {
     !TombstoneRange::parse(tombstone.name).dots().all(|dot| is_seen(table, dot))
 }
 
 /// Returns true if `change` adds an element or an increment to a collection.
 #[inline]
-fn gains_element(part: PartKey<'_>, change: Change<'_>) -> bool {
-    part.role.of().is_some() && matches!(change, Change::Put { value, .. } if !part.is_reset(value))
+fn gains_element(subkey: Subkey<'_>, change: Change<'_>) -> bool {
+    subkey.role.of().is_some()
+        && matches!(change, Change::Put { value, .. } if !subkey.is_reset(value))
 }
 
-/// Returns true if writing `value` to `part` may leave garbage: the write removes an element, or
+/// Returns true if writing `value` to `subkey` may leave garbage: the write removes an element, or
 /// starts a collection in place of an expired one. A `value` of `None` is a delete.
 #[inline]
-fn may_leave_garbage(part: PartKey<'_>, value: Option<&[u8]>) -> bool {
+fn may_leave_garbage(subkey: Subkey<'_>, value: Option<&[u8]>) -> bool {
     let Some(value) = value else { return true };
-    match part.role {
+    match subkey.role {
         RecordRole::RangeTombstone => true,
         RecordRole::Ttl => TtlRecord::parse(value).is_some_and(|it| it.floor > Millis(0)),
-        RecordRole::Element(_) | RecordRole::Increments(_) => part.is_reset(value),
+        RecordRole::Element(_) | RecordRole::Increments(_) => subkey.is_reset(value),
     }
 }

@@ -10,7 +10,7 @@
 //! applies its own writes to it before each further read. So `SCARD` always equals the length of
 //! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
 
-use super::Members;
+use super::Elements;
 use crate::encoding::CollectionType::Set;
 use crate::encoding::{BagFormat, RESERVED_PREFIX, TtlRecord, composite};
 use crate::error::{TransactionError, TxResult};
@@ -165,7 +165,7 @@ impl Transaction<'_> {
             let _ = self.charge(VISIT * (1 + copies.len() as u64), 0);
             copies.retain(|copy| self.outlasts(copy, change));
             let original = match change.kind {
-                ChangeKind::Delete | ChangeKind::Withdraw(_) => continue,
+                ChangeKind::Delete | ChangeKind::RemoveOwnerCopy(_) => continue,
                 ChangeKind::UpdateTtl(_, original) if !change.kind.updates_staged_put() => {
                     Some(original)
                 }
@@ -187,7 +187,7 @@ impl Transaction<'_> {
         for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {
             found.push(change);
             let keeps_others = self.start.rules.keeps_copies && change.kind != ChangeKind::Delete;
-            if !keeps_others && !matches!(change.kind, ChangeKind::Withdraw(_)) {
+            if !keeps_others && !matches!(change.kind, ChangeKind::RemoveOwnerCopy(_)) {
                 break;
             }
         }
@@ -199,7 +199,7 @@ impl Transaction<'_> {
         let writer = self.start.writer;
         match change.kind {
             ChangeKind::Delete => false,
-            ChangeKind::Withdraw(owner) => copy.owner != Some(owner),
+            ChangeKind::RemoveOwnerCopy(owner) => copy.owner != Some(owner),
             ChangeKind::Put(_) | ChangeKind::UpdateTtl(..) => {
                 self.start.rules.keeps_copies
                     && copy.value == change.value
@@ -218,18 +218,18 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn has_objects(&mut self, key: &[u8]) -> bool {
-        !self.bag_members(key).is_empty()
+        !self.bag_elements(key).is_empty()
     }
 
     /// Returns the objects of a key as a set that expires with the last of them.
-    pub(crate) fn bag_members(&mut self, key: &[u8]) -> Members {
+    pub(crate) fn bag_elements(&mut self, key: &[u8]) -> Elements {
         let now = self.start.now;
         let _ = self.charge(INDEX_SEARCH, key.len());
         self.update_snapshot();
         let objects = self.snapshot().and_then(|bag| bag.objects(key, now));
-        let mut members = Members::new(Set, objects, now, self.offset());
-        members.meter.clone_from(&self.meter);
-        members
+        let mut elements = Elements::new(Set, objects, now, self.offset());
+        elements.meter.clone_from(&self.meter);
+        elements
     }
 
     /// Adds the records of the visible objects of a key to `all`. The snapshot must be up to date.
@@ -261,8 +261,9 @@ impl Transaction<'_> {
     fn shown_value<R>(&mut self, record: &[u8], inspect: impl FnOnce(Option<&[u8]>) -> R) -> R {
         let written = self.changes().and_then(|changes| changes.last(record));
         // After a withdrawal or a revocation, the copies of other owners are still there.
-        let is_withdrawal = |change: &StagedChange| matches!(change.kind, ChangeKind::Withdraw(_));
-        if written.is_some_and(|it| is_withdrawal(it) || !self.revoked_leases().is_empty()) {
+        let removes_owner_copy =
+            |change: &StagedChange| matches!(change.kind, ChangeKind::RemoveOwnerCopy(_));
+        if written.is_some_and(|it| removes_owner_copy(it) || !self.revoked_leases().is_empty()) {
             return inspect(self.copies(record).last().map(|copy| copy.value.as_slice()));
         }
         self.record(record, |entry| inspect(entry.and_then(|entry| entry.value)))
@@ -326,8 +327,8 @@ impl Transaction<'_> {
     }
 
     /// Deletes one owner's copy of an object, and keeps those of others.
-    pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> TxResult {
-        self.write_copy(record, ChangeKind::Withdraw(owner), &[], None)
+    pub(crate) fn remove_owner_copy(&mut self, record: &[u8], owner: Incarnation) -> TxResult {
+        self.write_copy(record, ChangeKind::RemoveOwnerCopy(owner), &[], None)
     }
 
     /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy
@@ -344,7 +345,7 @@ impl Transaction<'_> {
         let is_own = |copy: &ObjectCopy| copy.owner == Some(owner) && copy.value == value;
         let has_copy = self.copies(&record).iter().any(is_own);
         if has_copy {
-            self.withdraw_copy(&record, owner)?;
+            self.remove_owner_copy(&record, owner)?;
         }
         Ok(has_copy)
     }
@@ -358,7 +359,7 @@ impl Transaction<'_> {
 
     /// Withdraws all copies that `owner` has under a key. Returns true if there were any. The work
     /// is in proportion to these copies, and to the earlier writes of the transaction.
-    pub(crate) fn withdraw_objects(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
+    pub(crate) fn remove_owner_copies(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
         self.update_snapshot();
         let mut prefix = Vec::new();
         composite::prefix(&mut prefix, key);
@@ -379,7 +380,7 @@ impl Transaction<'_> {
         for record in records {
             self.charge(LOOKUP, 0)?;
             if self.copies(&record).iter().any(|copy| copy.owner == Some(owner)) {
-                self.withdraw_copy(&record, owner)?;
+                self.remove_owner_copy(&record, owner)?;
                 had_any = true;
             }
         }

@@ -15,7 +15,7 @@
 
 use super::StringValue;
 use crate::encoding::{
-    Bytes, CollectionType, CounterShard, CounterTotal, PartKey, TtlRecord, as_integer,
+    Bytes, CollectionType, CounterShard, CounterTotal, Subkey, TtlRecord, as_integer,
 };
 use crate::error::{TransactionError, TxResult};
 use crate::records::{Collection, CollectionRef};
@@ -190,7 +190,7 @@ impl Transaction<'_> {
         if covered != deadline || !has_shards && ttl_record.is_some() {
             self.put_ttl_record(key, ttl_record, deadline)?;
         }
-        let shards = PartKey::element(CollectionType::Counter, key, &[]);
+        let shards = Subkey::element(CollectionType::Counter, key, &[]);
         self.put_increment(shards, 0, &increment, None)?;
         let expires = deadline.map(|at| self.offset().shown(at));
         Ok(IncrementResult { result, shown: Some(shown), expires })
@@ -202,19 +202,19 @@ impl Transaction<'_> {
     #[inline]
     pub(crate) fn put_increment(
         &mut self,
-        number: PartKey<'_>,
+        number: Subkey<'_>,
         position: u64,
         increment: &Increment,
         expires: Option<Millis>,
     ) -> TxResult {
         if let Some((name, shard)) = &increment.own {
-            return self.put_part(PartKey { name, ..number }, shard, expires);
+            return self.put_subkey(Subkey { name, ..number }, shard, expires);
         }
         let TransactionContext { writer, cluster_size, .. } = self.start;
         let version = self.unique_above(0);
         let name = CounterShard::name(number.name, position, writer, version);
         let shard = CounterShard::default().increased(increment.by, version, cluster_size);
-        self.put_part(PartKey { name: &name, ..number }, &shard.to_bytes(), expires)
+        self.put_subkey(Subkey { name: &name, ..number }, &shard.to_bytes(), expires)
     }
 }
 
@@ -411,7 +411,7 @@ mod tests {
 
     /// The results are those of Redis 8.8 on x86-64.
     #[test]
-    fn sums_have_the_digits_of_redis() {
+    fn float_totals_have_the_digits_of_redis() {
         for (one, other, sum) in [
             ("0.1", "0.2", "0.3"),
             ("1000.1", "0.1", "1000.19999999999999996"),

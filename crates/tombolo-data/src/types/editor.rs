@@ -7,12 +7,12 @@
 //! The editor works on an open key, and so sees each edit at once. That is the table's own key in a
 //! direct transaction, and a clone in a staged one.
 
-use super::Members;
+use super::Elements;
 use super::counter::Increment;
-use crate::encoding::{CollectionType, CounterTotal, PartKey, TtlRecord, as_integer};
+use crate::encoding::{CollectionType, CounterTotal, Subkey, TtlRecord, as_integer};
 use crate::error::{TransactionError, TxResult};
 use crate::meter::{LOOKUP, Meter, VISIT};
-use crate::records::{Collection, CollectionRecord, CollectionRef, MAX_ORDERED_ELEMENTS, Member};
+use crate::records::{Collection, CollectionRecord, CollectionRef, Element, MAX_ORDERED_ELEMENTS};
 use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
 use tombolo_core::Millis;
@@ -27,7 +27,7 @@ pub(crate) struct Editor<'t, 'a> {
     pub(crate) transaction: &'t mut Transaction<'a>,
     pub(crate) key: &'t [u8],
     of: CollectionType,
-    last_read: CollectionFacts,
+    last_read: CollectionSummary,
     /// The highest position of an element, once it was needed.
     last_position: Option<u64>,
     state: EditorState,
@@ -35,7 +35,7 @@ pub(crate) struct Editor<'t, 'a> {
 
 /// What a read has found out about a collection.
 #[derive(Default)]
-struct CollectionFacts {
+struct CollectionSummary {
     /// The number of elements, including hash fields that have expired.
     ranks: usize,
     /// The TTL record that an earlier collection has left, if the key has no elements now. The
@@ -45,20 +45,20 @@ struct CollectionFacts {
     may_have_shards: bool,
 }
 
-impl CollectionFacts {
+impl CollectionSummary {
     /// Checks that a key is missing or holds a collection of the type `of`.
     #[inline]
     fn of(
         of: CollectionType,
         has_string: bool,
         found: Option<&dyn Collection>,
-    ) -> TxResult<CollectionFacts> {
+    ) -> TxResult<CollectionSummary> {
         let shown = found.and_then(Collection::of);
         if has_string || shown.is_some_and(|shown| shown != of) {
             return Err(TransactionError::WrongType);
         }
-        let Some(found) = found else { return Ok(CollectionFacts::default()) };
-        Ok(CollectionFacts {
+        let Some(found) = found else { return Ok(CollectionSummary::default()) };
+        Ok(CollectionSummary {
             ranks: found.count(),
             earlier_ttl_record: shown.is_none().then(|| found.ttl_record()).flatten(),
             may_have_shards: found.may_have_shards(),
@@ -69,9 +69,9 @@ impl CollectionFacts {
 /// Charges `meter` for the visit of an element, and returns the element.
 #[inline(always)]
 pub(crate) fn charge_visit<'m>(
-    element: Option<Member<'m>>,
+    element: Option<Element<'m>>,
     meter: Option<&Meter>,
-) -> TxResult<Option<Member<'m>>> {
+) -> TxResult<Option<Element<'m>>> {
     let bytes = element.as_ref().map_or(0, |element| element.name().len() + element.value().len());
     let goes_on = meter.is_none_or(|meter| meter.take(VISIT, bytes));
     if goes_on { Ok(element) } else { Err(TransactionError::Halted) }
@@ -104,7 +104,7 @@ impl<'t, 'a> Editor<'t, 'a> {
             transaction,
             key,
             of,
-            last_read: CollectionFacts::default(),
+            last_read: CollectionSummary::default(),
             last_position: None,
             state: EditorState::Read,
         };
@@ -121,7 +121,7 @@ impl<'t, 'a> Editor<'t, 'a> {
             self.transaction.open_collection(key);
         }
         self.last_read = self.transaction.read_key(key, |string, found, _| {
-            CollectionFacts::of(of, string.is_some(), found.as_ref().map(CollectionRef::get))
+            CollectionSummary::of(of, string.is_some(), found.as_ref().map(CollectionRef::get))
         })?;
         self.state = EditorState::Read;
         Ok(())
@@ -151,13 +151,14 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Returns a snapshot of the elements, with all writes so far. Drop it before the next write if
     /// you can, because that write has to copy the pages that a snapshot shares.
-    pub(crate) fn members(&mut self) -> TxResult<Members> {
+    pub(crate) fn elements(&mut self) -> TxResult<Elements> {
         self.read_if(EditorState::Written)?;
         let found = self.found().0.map(Collection::snapshot);
         let transaction = &*self.transaction;
-        let mut members = Members::new(self.of, found, transaction.start.now, transaction.offset());
-        members.meter.clone_from(&transaction.meter);
-        Ok(members)
+        let mut elements =
+            Elements::new(self.of, found, transaction.start.now, transaction.offset());
+        elements.meter.clone_from(&transaction.meter);
+        Ok(elements)
     }
 
     /// Returns true if the last read has found elements.
@@ -165,15 +166,15 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.last_read.ranks > 0
     }
 
-    fn part<'n>(&self, name: &'n [u8]) -> PartKey<'n>
+    fn subkey<'n>(&self, name: &'n [u8]) -> Subkey<'n>
     where
         't: 'n,
     {
-        PartKey::element(self.of, self.key, name)
+        Subkey::element(self.of, self.key, name)
     }
 
     /// The element with this name, with all writes so far.
-    pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Member<'e>>> {
+    pub(crate) fn get<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Element<'e>>> {
         let offset = self.transaction.offset();
         let now = self.transaction.start.now;
         let element = self.find(name)?.filter(|element| element.is_visible(now));
@@ -192,9 +193,9 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     /// Does [`Editor::get`], but also returns an element that has expired.
-    // Inlined, because a `Member` is large, and most callers need only one of its fields.
+    // Inlined, because a `Element` is large, and most callers need only one of its fields.
     #[inline(always)]
-    fn find<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Member<'e>>> {
+    fn find<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Element<'e>>> {
         self.read_if(EditorState::Stale)?;
         self.transaction.charge(LOOKUP, self.key.len() + name.len())?;
         let (found, meter) = self.found();
@@ -203,7 +204,7 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Returns the element with this rank, and charges for the visit.
     #[inline(always)]
-    pub(crate) fn nth(&mut self, rank: usize) -> TxResult<Option<Member<'_>>> {
+    pub(crate) fn nth(&mut self, rank: usize) -> TxResult<Option<Element<'_>>> {
         let (found, meter) = self.found();
         charge_visit(found.and_then(|found| found.nth(rank)), meter)
     }
@@ -273,7 +274,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.remove_remnants(name)?;
         self.reset_shards(name)?;
         self.state = EditorState::Written;
-        self.transaction.put_part(self.part(name), value, expires)
+        self.transaction.put_subkey(self.subkey(name), value, expires)
     }
 
     /// Removes an element. Returns true if it was there.
@@ -289,7 +290,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     pub(crate) fn remove_known(&mut self, name: &[u8]) -> TxResult {
         self.reset_shards(name)?;
         self.state = self.state.max(EditorState::Written);
-        self.transaction.delete_part(self.part(name))
+        self.transaction.delete_subkey(self.subkey(name))
     }
 
     /// Increments the number in the element `name` by writing a counter shard, so that concurrent
@@ -301,7 +302,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         &mut self,
         name: &[u8],
         by: CounterTotal,
-        check: impl FnOnce(Option<&Member<'_>>) -> TxResult<R>,
+        check: impl FnOnce(Option<&Element<'_>>) -> TxResult<R>,
         show: impl FnOnce(CounterTotal, Option<&[u8]>) -> S,
     ) -> TxResult<(R, S)> {
         self.read_if(EditorState::Written)?;
@@ -317,7 +318,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         let mut increment = Increment::new(by);
         let found = found.filter(|_| known.is_some());
         let base = increment.add_to(found, name, (writer, cluster_size), &mut unique);
-        let set = element.filter(|_| increment.before.is_none()).map(Member::into_value);
+        let set = element.filter(|_| increment.before.is_none()).map(Element::into_value);
         let shown = show(increment.after, base.or(set).as_deref());
         self.transaction.start.unique = unique;
         let position = known.unwrap_or_else(|| self.next_position(name));
@@ -330,7 +331,7 @@ impl<'t, 'a> Editor<'t, 'a> {
             Some(_) => {}
             None => self.remove_remnants(name)?,
         }
-        let shards = PartKey::increments(of, self.key, name);
+        let shards = Subkey::increments(of, self.key, name);
         self.transaction.put_increment(shards, position, &increment, expires.flatten())?;
         Ok((checked, shown))
     }
@@ -338,14 +339,14 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// Returns true if the element was stored by the process that commits this transaction.
     pub(crate) fn is_written_here(&mut self, name: &[u8]) -> bool {
         let committer = self.transaction.start.committer();
-        let record = self.part(name).to_bytes();
+        let record = self.subkey(name).to_bytes();
         self.transaction.record(&record, |entry| entry.is_some_and(|it| it.dot.origin == committer))
     }
 
     /// Returns true if the element was stored before the table was last altered.
     pub(crate) fn predates_config(&mut self, name: &[u8]) -> bool {
         let current = self.transaction.start.config_version;
-        let record = self.part(name).to_bytes();
+        let record = self.subkey(name).to_bytes();
         self.transaction
             .record(&record, |entry| entry.is_some_and(|it| it.meta.config_version != current))
     }
@@ -364,8 +365,12 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.keep_lapsed(name, expires)?;
         shards
             .iter()
-            .try_for_each(|shard| self.transaction.update_part_ttl(shard.key(), expires))?;
-        if has_base { self.transaction.update_part_ttl(self.part(name), expires) } else { Ok(()) }
+            .try_for_each(|shard| self.transaction.update_subkey_ttl(shard.key(), expires))?;
+        if has_base {
+            self.transaction.update_subkey_ttl(self.subkey(name), expires)
+        } else {
+            Ok(())
+        }
     }
 
     /// Before the first element of a new collection, replaces the TTL record that an earlier
@@ -405,7 +410,9 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     fn remove_all(&mut self, parts: &[CollectionRecord<'_>]) -> TxResult {
-        parts.iter().try_for_each(|part| self.transaction.remove_part(part.key(), part.entry()))
+        parts
+            .iter()
+            .try_for_each(|record| self.transaction.remove_subkey(record.key(), record.entry()))
     }
 
     /// Returns copies of the shards of an element.
@@ -424,8 +431,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         let key = self.key;
         let TransactionContext { now, is_proposal, .. } = self.transaction.start;
         let lapsed = self.found().0.map(|found| detach_all(key, &found.lapsed(name, now)));
-        for part in lapsed.unwrap_or_default() {
-            let entry = part.entry();
+        for record in lapsed.unwrap_or_default() {
+            let entry = record.entry();
             let owner = entry.owner();
             // A proposal sends a TTL update without its value, and the leader cannot read the value
             // of an expired record. So a proposal puts the value instead.
@@ -434,7 +441,7 @@ impl<'t, 'a> Editor<'t, 'a> {
                 false => ChangeKind::UpdateTtl(owner, entry.original()),
             };
             let value = entry.value.unwrap_or_default();
-            self.transaction.write(&part.key().to_bytes(), kind, value, expires)?;
+            self.transaction.write(&record.key().to_bytes(), kind, value, expires)?;
         }
         Ok(())
     }
@@ -443,5 +450,5 @@ impl<'t, 'a> Editor<'t, 'a> {
 /// Returns copies of records of the collection `key`, which stay as they are while it is edited.
 #[inline]
 fn detach_all<'k>(key: &'k [u8], parts: &[CollectionRecord<'_>]) -> Vec<CollectionRecord<'k>> {
-    parts.iter().map(|part| part.detached(key)).collect()
+    parts.iter().map(|record| record.detached(key)).collect()
 }

@@ -2,13 +2,13 @@
 //!
 //! For example, if two nodes concurrently run `HSET h a 1` and `HSET h b 2`, the hash gets both
 //! fields. A field that is written concurrently with its delete survives, and concurrent `HINCRBY`s
-//! add up. To read a hash, use [`Transaction::members`].
+//! add up. To read a hash, use [`Transaction::elements`].
 
 use super::counter::{LongDouble, float_plus, integer_plus, shown_integer};
 use super::editor::Editor;
 use crate::encoding::{CollectionType, CounterTotal};
 use crate::error::TxResult;
-use crate::records::Member;
+use crate::records::Element;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
 
@@ -30,7 +30,7 @@ impl<'a> Transaction<'a> {
 
 impl HashMut<'_, '_> {
     /// Returns a field, unless its expiry has passed.
-    pub fn get<'h>(&'h mut self, field: &'h [u8]) -> TxResult<Option<Member<'h>>> {
+    pub fn get<'h>(&'h mut self, field: &'h [u8]) -> TxResult<Option<Element<'h>>> {
         self.0.get(field)
     }
 
@@ -67,8 +67,8 @@ impl HashMut<'_, '_> {
 
     /// Does for a field what [`Transaction::add`] does for a key.
     pub fn add(&mut self, field: &[u8], by: i64) -> TxResult<i64> {
-        let check = |before: Option<&Member<'_>>| {
-            Ok((integer_plus(before.map(Member::value), by)?, before.and_then(|it| it.expires)))
+        let check = |before: Option<&Element<'_>>| {
+            Ok((integer_plus(before.map(Element::value), by)?, before.and_then(|it| it.expires)))
         };
         let ((result, expires), shown) =
             self.0.add(field, CounterTotal::from(by), check, shown_integer)?;

@@ -16,15 +16,15 @@
 //! which would otherwise wait for its own commit.
 
 use super::editor::Editor;
-use super::{Members, Value};
+use super::{Elements, Value};
 use crate::encoding::stream::copied;
 use crate::encoding::{
-    Bytes, CollectionType, CounterShard, OriginTally, PartKey, RESERVED_PREFIX, RecordRole,
+    Bytes, CollectionType, CounterShard, OriginTally, RESERVED_PREFIX, RecordRole, Subkey,
     TtlRecord,
 };
 use crate::error::{TransactionError, TxResult};
 use crate::meter::{LOOKUP, VISIT};
-use crate::records::{Collection, CollectionRef, Member};
+use crate::records::{Collection, CollectionRef, Element};
 use crate::rules::TableRules;
 use crate::subject::Subject;
 use crate::transaction::change_list::ChangeKind;
@@ -157,7 +157,7 @@ impl<'a> Transaction<'a> {
     pub fn delete_owned(&mut self, key: &[u8]) -> TxResult<bool> {
         let Some(lease) = self.owner() else { return self.delete(key) };
         if self.has_sets() {
-            return self.withdraw_objects(key, lease);
+            return self.remove_owner_copies(key, lease);
         }
         self.charge(LOOKUP, key.len())?;
         let owner = match self.changes().and_then(|changes| changes.last(key)) {
@@ -199,7 +199,7 @@ impl<'a> Transaction<'a> {
         self.earn_for(key, Some(&*found));
         match found.tally().filter(|_| found.count() > self.start.max_single_deletes) {
             Some(tally) => self.write_range_tombstone(&*found, tally)?,
-            None => found.entries().try_for_each(|it| self.remove_part(it.key(), it.entry()))?,
+            None => found.entries().try_for_each(|it| self.remove_subkey(it.key(), it.entry()))?,
         }
         Ok(true)
     }
@@ -216,10 +216,10 @@ impl<'a> Transaction<'a> {
         let me = self.start.writer;
         if tally.may_need_resets(me) {
             self.charge(VISIT * found.count() as u64, 0)?;
-            let shards = found.entries().filter(|part| part.role().is_shard());
+            let shards = found.entries().filter(|stored| stored.role().is_shard());
             let mut shared = shards
                 .filter(|shard| CounterShard::needs_reset(me, shard.key().name, shard.entry()));
-            shared.try_for_each(|it| self.remove_part(it.key(), it.entry()))?;
+            shared.try_for_each(|it| self.remove_subkey(it.key(), it.entry()))?;
         }
         for record in self.staged_elements(found.key())? {
             self.write(&record, ChangeKind::Delete, &[], None)?;
@@ -228,8 +228,8 @@ impl<'a> Transaction<'a> {
         if name.is_empty() {
             return Ok(());
         }
-        self.put_part(
-            PartKey { role: RecordRole::RangeTombstone, key: found.key(), name: &name },
+        self.put_subkey(
+            Subkey { role: RecordRole::RangeTombstone, key: found.key(), name: &name },
             &[],
             None,
         )
@@ -240,9 +240,9 @@ impl<'a> Transaction<'a> {
     fn staged_elements(&self, key: &[u8]) -> TxResult<Vec<Vec<u8>>> {
         let changes = self.changes().ok_or(TransactionError::ReadOnly)?;
         let mut records = Vec::new();
-        for (part, change) in changes.of_collection(key, 0) {
-            let is_element = change.kind.has_value() && !part.is_reset(&change.value);
-            let record = (is_element && part.role.of().is_some()).then(|| part.to_bytes());
+        for (subkey, change) in changes.of_collection(key, 0) {
+            let is_element = change.kind.has_value() && !subkey.is_reset(&change.value);
+            let record = (is_element && subkey.role.of().is_some()).then(|| subkey.to_bytes());
             let is_last =
                 |record: &Vec<u8>| changes.last(record).is_some_and(|it| ptr::eq(it, change));
             records.extend(record.filter(is_last));
@@ -251,18 +251,18 @@ impl<'a> Transaction<'a> {
         Ok(records)
     }
 
-    /// Removes the record `part`, whose present version is `entry`. A counter shard that another
+    /// Removes the record `subkey`, whose present version is `entry`. A counter shard that another
     /// process may be writing gets a reset instead of a delete, so that exactly the concurrent
     /// increments survive.
-    pub(crate) fn remove_part(&mut self, part: PartKey<'_>, entry: EntryRef<'_>) -> TxResult {
+    pub(crate) fn remove_subkey(&mut self, subkey: Subkey<'_>, entry: EntryRef<'_>) -> TxResult {
         // A frozen shard needs a reset too. Another node may be compacting into it, and a plain
         // delete would not cancel that.
-        let is_shared = part.role.is_shard()
-            && (CounterShard::needs_reset(self.start.writer, part.name, entry)
+        let is_shared = subkey.role.is_shard()
+            && (CounterShard::needs_reset(self.start.writer, subkey.name, entry)
                 || entry.value.is_some_and(CounterShard::is_frozen));
         match entry.value.filter(|_| is_shared).and_then(CounterShard::parse) {
-            Some(shard) => self.put_part(part, &shard.reset().to_bytes(), None),
-            None => self.delete_part(part),
+            Some(shard) => self.put_subkey(subkey, &shard.reset().to_bytes(), None),
+            None => self.delete_subkey(subkey),
         }
     }
 
@@ -307,31 +307,31 @@ impl<'a> Transaction<'a> {
         if from == to {
             return Ok(self.exists(from));
         }
-        let (string, members) = self.entire_value(from, |value| match value {
+        let (string, elements) = self.entire_value(from, |value| match value {
             Value::String(text) => (Some((text.bytes().to_vec(), text.expires())), None),
-            other => (None, other.members()),
+            other => (None, other.elements()),
         });
         if let Some((bytes, expires)) = string {
             return self.put(to, &bytes, expires).map(|()| true);
         }
-        let Some(members) = members else { return Ok(false) };
+        let Some(elements) = elements else { return Ok(false) };
         self.delete_stored(to)?;
-        let mut copy = Editor::open(self, to, members.of())?;
-        if members.of() == CollectionType::List {
-            copy.push(crate::types::list::End::Right, members.iter().map(Member::into_value))?;
-        } else if members.of() == CollectionType::Stream {
+        let mut copy = Editor::open(self, to, elements.of())?;
+        if elements.of() == CollectionType::List {
+            copy.push(crate::types::list::End::Right, elements.iter().map(Element::into_value))?;
+        } else if elements.of() == CollectionType::Stream {
             let salt = copy.transaction.new_name();
-            for record in members.iter() {
+            for record in elements.iter() {
                 let (name, value) = copied(record.name(), record.value(), salt);
                 copy.put(&name, &value, None)?;
             }
         } else {
-            for member in members.iter() {
-                let stored = members.of().stored(member.position, member.value());
-                copy.put(member.name(), &stored, member.expires)?;
+            for element in elements.iter() {
+                let stored = elements.of().stored(element.position, element.value());
+                copy.put(element.name(), &stored, element.expires)?;
             }
         }
-        if let Some(deadline) = members.deadline() {
+        if let Some(deadline) = elements.deadline() {
             self.set_deadline(to, Some(deadline))?;
         }
         Ok(true)
@@ -351,12 +351,12 @@ impl<'a> Transaction<'a> {
     }
 
     /// Does [`Transaction::update_ttl`] for a record of a collection.
-    pub(crate) fn update_part_ttl(
+    pub(crate) fn update_subkey_ttl(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        self.with_record(part, |this, record| this.update_ttl(record, expires))
+        self.with_record(subkey, |this, record| this.update_ttl(record, expires))
     }
 
     /// Gives a record another expiry by a *TTL update*, if it shows a value. Unlike a put, a TTL
@@ -402,7 +402,7 @@ impl<'a> Transaction<'a> {
         deadline: Option<Millis>,
     ) -> Result<(), TransactionError> {
         let after = before.unwrap_or_default().updated(self.start.now, deadline);
-        self.put_part(PartKey::ttl(key), &after.to_bytes(), None)
+        self.put_subkey(Subkey::ttl(key), &after.to_bytes(), None)
     }
 
     // ---- All keys ----
@@ -651,7 +651,7 @@ impl<'a> Transaction<'a> {
         &mut self,
         cursor: u64,
         count: usize,
-        mut visit: impl FnMut(&[u8], Members),
+        mut visit: impl FnMut(&[u8], Elements),
     ) -> u64 {
         if !self.stage() {
             return 0;
@@ -661,7 +661,7 @@ impl<'a> Transaction<'a> {
             let current = self.records.collection(found.key(), now);
             let of = current.as_ref().and_then(|current| current.of());
             if let Some(of) = of.filter(|of| *of != CollectionType::Counter) {
-                visit(found.key(), Members::new(of, current, now, self.offset()));
+                visit(found.key(), Elements::new(of, current, now, self.offset()));
             }
         })
     }

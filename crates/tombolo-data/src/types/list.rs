@@ -3,13 +3,13 @@
 //!
 //! For example, `RPUSH l a b` and a concurrent `RPUSH l x y` merge to `a b x y` or `x y a b`, the
 //! same on every node. A pop deletes the element's record. To read a list, use
-//! [`Transaction::members`].
+//! [`Transaction::elements`].
 
-use super::Members;
+use super::Elements;
 use super::editor::Editor;
 use crate::encoding::{Bytes, CollectionType, ListPosition};
 use crate::error::TxResult;
-use crate::records::Member;
+use crate::records::Element;
 use crate::transaction::Transaction;
 
 /// An end of a list.
@@ -67,8 +67,8 @@ impl<'a> Transaction<'a> {
 impl ListMut<'_, '_> {
     /// Returns a snapshot of the elements. Drop it before the next change, which otherwise has to
     /// copy the pages that the snapshot shares.
-    pub fn elements(&mut self) -> TxResult<Members> {
-        self.0.members()
+    pub fn elements(&mut self) -> TxResult<Elements> {
+        self.0.elements()
     }
 
     /// Returns the number of elements.
@@ -96,7 +96,7 @@ impl ListMut<'_, '_> {
         }
         let list = self.elements()?;
         let count = count.min(list.len());
-        let take = |element: Member<'_>| {
+        let take = |element: Element<'_>| {
             visit(element.value());
             Bytes::copied(element.name())
         };
@@ -109,12 +109,12 @@ impl ListMut<'_, '_> {
         Ok(count)
     }
 
-    /// Removes the element with this [name](Member::name), which must be in the list.
+    /// Removes the element with this [name](Element::name), which must be in the list.
     pub fn remove(&mut self, name: &[u8]) -> TxResult {
         self.0.remove_known(name)
     }
 
-    /// Overwrites the element with this [name](Member::name), which must be in the list.
+    /// Overwrites the element with this [name](Element::name), which must be in the list.
     pub fn replace(&mut self, name: &[u8], value: &[u8]) -> TxResult {
         self.0.put(name, value, None)
     }
@@ -149,7 +149,7 @@ impl ListMut<'_, '_> {
 impl Editor<'_, '_> {
     /// Returns the length of a list, and its element at one end.
     #[inline]
-    fn outermost(&mut self, end: End) -> TxResult<(usize, Option<Member<'_>>)> {
+    fn outermost(&mut self, end: End) -> TxResult<(usize, Option<Element<'_>>)> {
         let len = self.count()?;
         let Some(last) = len.checked_sub(1) else { return Ok((0, None)) };
         Ok((len, self.nth(if end == End::Left { 0 } else { last })?))

@@ -2,7 +2,7 @@
 //!
 //! Each submodule adds the operations of one type to [`Transaction`]. The collections share
 //! [`editor`], and [`keys`] has the operations on keys of any type. This file turns the records
-//! under a key into one [`Value`], and reads the elements of a collection ([`Members`]).
+//! under a key into one [`Value`], and reads the elements of a collection ([`Elements`]).
 //!
 //! A key can have records of several types at once. For example, during a partition node A runs
 //! `SET k x`, and node B runs `HSET k f 1`. After the merge, both nodes have the string and the
@@ -29,7 +29,7 @@ pub(crate) mod string;
 use crate::encoding::{Bytes, CollectionType, CounterShard, CounterTotal, RunExtents, as_integer};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, Meter, VISIT};
-use crate::records::{Collection, CollectionRef, MAX_ORDERED_ELEMENTS, Member};
+use crate::records::{Collection, CollectionRef, Element, MAX_ORDERED_ELEMENTS};
 use crate::time::ClockOffset;
 use crate::transaction::Transaction;
 use std::borrow::{Borrow, Cow};
@@ -47,15 +47,15 @@ pub enum Value<'a> {
     /// Bytes. A counter is a string too: its decimal digits, with all increments added.
     String(StringValue<'a>),
     /// Fields with a value each.
-    Hash(Members),
+    Hash(Elements),
     /// Members without values.
-    Set(Members),
+    Set(Elements),
     /// Members with a score each.
-    SortedSet(Members),
+    SortedSet(Elements),
     /// Elements in the order that their writers chose.
-    List(Members),
+    List(Elements),
     /// The records of a stream, which [`Stream::from`](crate::Stream::from) reads.
-    Stream(Members),
+    Stream(Elements),
 }
 
 /// A string with its expiry.
@@ -96,14 +96,14 @@ impl Value<'_> {
     }
 
     /// The elements, if the value is a collection.
-    pub fn members(self) -> Option<Members> {
+    pub fn elements(self) -> Option<Elements> {
         match self {
             Value::Missing | Value::String(_) => None,
-            Value::Hash(members)
-            | Value::Set(members)
-            | Value::SortedSet(members)
-            | Value::List(members)
-            | Value::Stream(members) => Some(members),
+            Value::Hash(elements)
+            | Value::Set(elements)
+            | Value::SortedSet(elements)
+            | Value::List(elements)
+            | Value::Stream(elements) => Some(elements),
         }
     }
 
@@ -117,12 +117,12 @@ impl Value<'_> {
                 return Value::Missing;
             }
             Value::Missing | Value::String(_) => {}
-            Value::Hash(members)
-            | Value::Set(members)
-            | Value::SortedSet(members)
-            | Value::List(members)
-            | Value::Stream(members) => {
-                members.meter = Some(meter.clone());
+            Value::Hash(elements)
+            | Value::Set(elements)
+            | Value::SortedSet(elements)
+            | Value::List(elements)
+            | Value::Stream(elements) => {
+                elements.meter = Some(meter.clone());
             }
         }
         self
@@ -132,7 +132,7 @@ impl Value<'_> {
     pub fn expires(self) -> Option<SystemTime> {
         match self {
             Value::String(text) => text.expires(),
-            other => other.members()?.expires(),
+            other => other.elements()?.expires(),
         }
     }
 }
@@ -185,7 +185,7 @@ fn show_collection<R>(
         CollectionType::List => Value::List,
         CollectionType::Stream => Value::Stream,
     };
-    inspect(value(Members::new(of, Some(found.into_snapshot()), now, offset)))
+    inspect(value(Elements::new(of, Some(found.into_snapshot()), now, offset)))
 }
 
 /// Calls `inspect` with the value that was set last, plus all increments since.
@@ -238,8 +238,8 @@ impl Transaction<'_> {
             return inspect(Value::Missing);
         }
         if self.has_sets() {
-            let members = Some(self.bag_members(key)).filter(|members| !members.is_empty());
-            return inspect(members.map_or(Value::Missing, Value::Set));
+            let elements = Some(self.bag_elements(key)).filter(|elements| !elements.is_empty());
+            return inspect(elements.map_or(Value::Missing, Value::Set));
         }
         let now = self.start.now;
         let offset = self.offset();
@@ -313,7 +313,7 @@ impl Transaction<'_> {
     /// shards.
     pub fn type_of(&mut self, key: &[u8]) -> Option<Option<CollectionType>> {
         if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
-            let of = |value: Value<'_>| value.members().map(|members| members.of());
+            let of = |value: Value<'_>| value.elements().map(|elements| elements.of());
             return self.value(key, of).map(Some);
         }
         self.read_content(key, |string, found, _| {
@@ -322,7 +322,7 @@ impl Transaction<'_> {
         })
     }
 
-    /// Calls `inspect` with the elements under `key`. That is faster than [`Transaction::members`],
+    /// Calls `inspect` with the elements under `key`. That is faster than [`Transaction::elements`],
     /// because it takes no snapshot. `inspect` must not block, because the table cannot free memory
     /// meanwhile.
     ///
@@ -330,26 +330,26 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::WrongType`] if the key holds another type than `of`.
     #[inline]
-    pub fn read_members<R>(
+    pub fn read_elements<R>(
         &mut self,
         key: &[u8],
         of: CollectionType,
-        inspect: impl FnOnce(MembersRef<'_>) -> R,
+        inspect: impl FnOnce(ElementsRef<'_>) -> R,
     ) -> Result<R, TransactionError> {
         if self.has_sets() || self.is_reserved(key) || self.charge_lookup(key).is_err() {
-            return self.members(key, of).map(|members| inspect(members.borrowed()));
+            return self.elements(key, of).map(|elements| inspect(elements.borrowed()));
         }
         let now = self.start.now;
         let offset = self.offset();
         let result = self.read_content(key, |string, found, meter| {
             let found = found.as_ref().map(CollectionRef::get);
             let stored_type = type_in(string, found);
-            let members = match stored_type {
-                None => MembersRef::borrowing(of, None, now, offset, None),
+            let elements = match stored_type {
+                None => ElementsRef::borrowing(of, None, now, offset, None),
                 Some(stored_type) if stored_type != Some(of) => return (false, None),
-                Some(_) => MembersRef::borrowing(of, found, now, offset, meter),
+                Some(_) => ElementsRef::borrowing(of, found, now, offset, meter),
             };
-            (stored_type.is_none(), Some(inspect(members)))
+            (stored_type.is_none(), Some(inspect(elements)))
         });
         result.ok_or(TransactionError::WrongType)
     }
@@ -379,7 +379,11 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::WrongType`] if the key holds another type than `of`.
-    pub fn members(&mut self, key: &[u8], of: CollectionType) -> Result<Members, TransactionError> {
+    pub fn elements(
+        &mut self,
+        key: &[u8],
+        of: CollectionType,
+    ) -> Result<Elements, TransactionError> {
         let now = self.start.now;
         let offset = self.offset();
         self.value(key, |value| members_of(value, of, now, offset))
@@ -408,11 +412,11 @@ fn members_of(
     of: CollectionType,
     now: Millis,
     offset: ClockOffset,
-) -> Result<Members, TransactionError> {
+) -> Result<Elements, TransactionError> {
     if value.is_missing() {
-        return Ok(Members::new(of, None, now, offset));
+        return Ok(Elements::new(of, None, now, offset));
     }
-    value.members().filter(|members| members.of() == of).ok_or(TransactionError::WrongType)
+    value.elements().filter(|elements| elements.of() == of).ok_or(TransactionError::WrongType)
 }
 
 /// A snapshot of the elements of a hash, set, sorted set, list or stream. Later writes do not
@@ -423,9 +427,9 @@ fn members_of(
 /// has halted, lookups find nothing and iterators end early.
 ///
 /// The type parameters say how the collection and the meter are held. By default both are shared,
-/// which costs an allocation and several atomic operations. A [`MembersRef`] borrows them.
+/// which costs an allocation and several atomic operations. A [`ElementsRef`] borrows them.
 #[derive(Clone, Copy)]
-pub struct Members<C = Arc<dyn Collection>, M = Meter> {
+pub struct Elements<C = Arc<dyn Collection>, M = Meter> {
     of: CollectionType,
     /// The collection, if it has elements.
     pub(crate) found: Option<C>,
@@ -435,16 +439,16 @@ pub struct Members<C = Arc<dyn Collection>, M = Meter> {
     pub(crate) meter: Option<M>,
 }
 
-/// Elements that are only borrowed; from [`read_members`](crate::Transaction::read_members).
-pub type MembersRef<'a> = Members<&'a dyn Collection, &'a Meter>;
+/// Elements that are only borrowed; from [`read_elements`](crate::Transaction::read_elements).
+pub type ElementsRef<'a> = Elements<&'a dyn Collection, &'a Meter>;
 
-impl<C: Deref<Target: Collection>, M: Borrow<Meter>> fmt::Debug for Members<C, M> {
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> fmt::Debug for Elements<C, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Members").field("of", &self.of).field("len", &self.len()).finish()
+        f.debug_struct("Elements").field("of", &self.of).field("len", &self.len()).finish()
     }
 }
 
-impl Members {
+impl Elements {
     #[inline]
     pub(crate) fn new(
         of: CollectionType,
@@ -454,23 +458,23 @@ impl Members {
     ) -> Self {
         debug_assert!(found.as_ref().is_none_or(|found| found.of() == Some(of)));
         debug_assert_ne!(of, CollectionType::Counter, "readers see a counter as a string");
-        Members { of, found, now, offset, meter: None }
+        Elements { of, found, now, offset, meter: None }
     }
 
     /// The elements of a missing key.
-    pub fn none(of: CollectionType) -> Members {
-        Members::new(of, None, Millis(0), ClockOffset::NONE)
+    pub fn none(of: CollectionType) -> Elements {
+        Elements::new(of, None, Millis(0), ClockOffset::NONE)
     }
 
     /// Borrows the elements.
     #[inline]
-    pub fn borrowed(&self) -> MembersRef<'_> {
-        let Members { of, now, offset, .. } = *self;
-        Members { of, found: self.found.as_deref(), now, offset, meter: self.meter.as_ref() }
+    pub fn borrowed(&self) -> ElementsRef<'_> {
+        let Elements { of, now, offset, .. } = *self;
+        Elements { of, found: self.found.as_deref(), now, offset, meter: self.meter.as_ref() }
     }
 }
 
-impl<'a> MembersRef<'a> {
+impl<'a> ElementsRef<'a> {
     #[inline]
     fn borrowing(
         of: CollectionType,
@@ -480,11 +484,11 @@ impl<'a> MembersRef<'a> {
         meter: Option<&'a Meter>,
     ) -> Self {
         debug_assert!(found.is_none_or(|found| found.of() == Some(of)));
-        Members { of, found, now, offset, meter }
+        Elements { of, found, now, offset, meter }
     }
 }
 
-impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
+impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
     /// The type of the collection.
     #[inline]
     pub fn of(&self) -> CollectionType {
@@ -497,7 +501,7 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
     }
 
-    /// Returns the end of the range of ranks. Unlike [`Members::len`], this includes hash fields
+    /// Returns the end of the range of ranks. Unlike [`Elements::len`], this includes hash fields
     /// that have expired, but are not removed yet.
     #[inline]
     pub fn ranks(&self) -> usize {
@@ -521,9 +525,9 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
 
     /// The element with this name, unless its own expiry has passed.
     #[inline]
-    pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+    pub fn get(&self, name: &[u8]) -> Option<Element<'_>> {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
-        self.visit(found.filter(|member| self.shows(member))?)
+        self.visit(found.filter(|element| self.shows(element))?)
     }
 
     /// Charges work. Returns false if the meter has halted.
@@ -534,15 +538,15 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
 
     /// Charges for a stored element, and returns it for a caller. `None` if the meter has halted.
     #[inline(always)]
-    fn visit<'m>(&self, member: Member<'m>) -> Option<Member<'m>> {
-        let goes_on = self.charge(VISIT, member.name().len() + member.value().len());
-        goes_on.then(|| member.with_offset(self.offset))
+    fn visit<'m>(&self, element: Element<'m>) -> Option<Element<'m>> {
+        let goes_on = self.charge(VISIT, element.name().len() + element.value().len());
+        goes_on.then(|| element.with_offset(self.offset))
     }
 
     /// Returns true unless the element's own expiry has passed, which only fields of hashes have.
     #[inline]
-    pub fn shows(&self, member: &Member<'_>) -> bool {
-        member.is_visible(self.now)
+    pub fn shows(&self, element: &Element<'_>) -> bool {
+        element.is_visible(self.now)
     }
 
     /// Returns the rank of an element: by score in a sorted set, and by position in a list.
@@ -572,18 +576,18 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
         number: u64,
         from: &[u8],
         to: &[u8],
-    ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m, C, M>) {
+    ) -> (usize, impl Iterator<Item = Element<'m>> + use<'m, C, M>) {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
         let (count, all) = found.map(|found| found.indexed_by(number, from, to)).unzip();
-        (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
+        (count.unwrap_or(0), all.into_iter().flatten().map_while(|element| self.visit(element)))
     }
 
     /// The elements with these ranks, in the order in which Redis lists them. Ranks count expired
-    /// fields: see [`Members::shows`].
+    /// fields: see [`Elements::shows`].
     ///
     /// A small hash or set is in the order in which its elements were first written, except that a
     /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
-    pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
+    pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Element<'_>> {
         let is_sorted = self.of.has_positions() && self.ranks() <= MAX_ORDERED_ELEMENTS;
         let mut sorted =
             if is_sorted { self.sorted(ranks.clone()) } else { Vec::new() }.into_iter();
@@ -595,10 +599,10 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     }
 
     /// The elements with these ranks, in the order of their positions.
-    fn sorted(&self, ranks: Range<usize>) -> Vec<Member<'_>> {
+    fn sorted(&self, ranks: Range<usize>) -> Vec<Element<'_>> {
         let mut sorted = Vec::with_capacity(self.ranks());
         sorted.extend(self.indexed(0..MAX_ORDERED_ELEMENTS));
-        sorted.sort_unstable_by_key(|member| member.position);
+        sorted.sort_unstable_by_key(|element| element.position);
         // Break ties by number, and then by name. Integers share a position, and so may elements
         // that were added concurrently.
         for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
@@ -610,7 +614,7 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     }
 
     /// Passes the values of the elements of a list with these ranks to `visit`. That is faster than
-    /// [`Members::range`], which also unpacks their names.
+    /// [`Elements::range`], which also unpacks their names.
     pub fn values(&self, ranks: Range<usize>, mut visit: impl FnMut(&[u8])) {
         debug_assert_eq!(self.of, CollectionType::List, "other values may have increments");
         let Some(found) = &self.found else { return };
@@ -622,18 +626,18 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
 
     /// The element of a list, a sorted set or a stream that has this rank.
     #[inline]
-    pub fn nth(&self, rank: usize) -> Option<Member<'_>> {
+    pub fn nth(&self, rank: usize) -> Option<Element<'_>> {
         self.visit(self.found.as_ref()?.nth(rank)?)
     }
 
     /// The elements with these ranks in the store's index.
-    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_, C, M> {
+    fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Element<'_>> + use<'_, C, M> {
         let mut all = self.found.as_ref().map(|found| found.range(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
 
-    /// For a list or a sorted set, the elements of [`Members::range`] from the last to the first.
-    pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
+    /// For a list or a sorted set, the elements of [`Elements::range`] from the last to the first.
+    pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Element<'_>> {
         let mut all = self.found.as_ref().map(|found| found.range_back(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
@@ -641,32 +645,32 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Members<C, M> {
     /// Returns copies of the names of the elements with these ranks. It drops the snapshot, so that
     /// the caller can change these elements without making the store copy their pages.
     pub fn into_names(self, ranks: Range<usize>) -> Vec<Bytes<'static>> {
-        self.range(ranks).map(|member| Bytes::copied(member.name())).collect()
+        self.range(ranks).map(|element| Bytes::copied(element.name())).collect()
     }
 
     /// All elements in their order, without fields that have expired.
-    pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
-        self.range(0..self.ranks()).filter(|member| self.shows(member))
+    pub fn iter(&self) -> impl Iterator<Item = Element<'_>> {
+        self.range(0..self.ranks()).filter(|element| self.shows(element))
     }
 
     /// Returns the element that the number `random` selects, if there is any.
-    pub fn any(&self, random: u64) -> Option<Member<'_>> {
+    pub fn any(&self, random: u64) -> Option<Element<'_>> {
         let first =
             random.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
         let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
-        self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(member))
+        self.indexed(first..self.ranks()).chain(earlier).find(|element| self.shows(element))
     }
 
     /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` elements to `visit`,
     /// and returns the next cursor, which is 0 at the end and valid on every node. Elements that
     /// exist throughout a scan are passed once.
-    pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(Member<'_>)) -> u64 {
+    pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(Element<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };
-        found.scan(cursor, count, &mut |member| {
-            if self.shows(&member)
-                && let Some(member) = self.visit(member)
+        found.scan(cursor, count, &mut |element| {
+            if self.shows(&element)
+                && let Some(element) = self.visit(element)
             {
-                visit(member);
+                visit(element);
             }
         })
     }

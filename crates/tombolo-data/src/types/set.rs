@@ -49,7 +49,7 @@ impl<'a> Transaction<'a> {
         if self.has_sets() {
             return members.try_for_each(|member| self.has_object(key, member).map(&mut visit));
         }
-        self.read_members(key, CollectionType::Set, |set| {
+        self.read_elements(key, CollectionType::Set, |set| {
             members.for_each(|member| visit(set.get(member).is_some()));
         })
     }

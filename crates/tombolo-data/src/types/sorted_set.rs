@@ -8,7 +8,7 @@ use super::editor::Editor;
 use super::list::End;
 use crate::encoding::{Bytes, CollectionType, CounterTotal, Decimal};
 use crate::error::{TransactionError, TxResult};
-use crate::records::Member;
+use crate::records::Element;
 use crate::transaction::Transaction;
 
 /// A sorted set that a transaction changes; from [`Transaction::sorted_set_mut`].
@@ -39,18 +39,18 @@ impl<'a> Transaction<'a> {
         count: usize,
     ) -> TxResult<Vec<(Bytes<'static>, f64)>> {
         if self.has_sets() {
-            self.members(key, CollectionType::SortedSet)?;
+            self.elements(key, CollectionType::SortedSet)?;
         }
         let mut editor = Editor::open(self, key, CollectionType::SortedSet)?;
         let len = editor.count()?;
         let count = count.min(len);
-        let copy = |member: Member<'_>| (Bytes::copied(member.name()), member.score());
+        let copy = |member: Element<'_>| (Bytes::copied(member.name()), member.score());
         let popped: Vec<_> = match (count, end) {
             // One member needs no snapshot.
             (1, End::Left) => editor.nth(0)?.map(copy).into_iter().collect(),
             (1, End::Right) => editor.nth(len - 1)?.map(copy).into_iter().collect(),
-            (_, End::Left) => editor.members()?.range(0..count).map(copy).collect(),
-            (_, End::Right) => editor.members()?.range_back(len - count..len).map(copy).collect(),
+            (_, End::Left) => editor.elements()?.range(0..count).map(copy).collect(),
+            (_, End::Right) => editor.elements()?.range_back(len - count..len).map(copy).collect(),
         };
         popped.iter().try_for_each(|(name, _)| editor.remove_known(name))?;
         Ok(popped)
@@ -60,7 +60,7 @@ impl<'a> Transaction<'a> {
 impl SortedSetMut<'_, '_> {
     /// Returns the score of a member.
     pub fn score(&mut self, member: &[u8]) -> TxResult<Option<f64>> {
-        Ok(self.0.get(member)?.as_ref().map(Member::score))
+        Ok(self.0.get(member)?.as_ref().map(Element::score))
     }
 
     /// Sets the score of a member, and returns the one that it had. NaN is

@@ -14,13 +14,13 @@
 //! file only runs and commits the steps. The modules `gc` and `eviction` decide what to free.
 
 use super::{Keyspace, Writer};
-use crate::encoding::PartKey;
+use crate::encoding::Subkey;
 use crate::eviction::{RECORD_OVERHEAD, Victim};
 use crate::gc::cluster_progress::LeaseContacts;
 use crate::gc::{ClusterView, GcProgress};
 use crate::records::{DueCollection, OpenKeys, Records, SAMPLE_SLOTS};
 use crate::rules::{MemoryPressure, Order, TableRules};
-use crate::subject::{StreamPart, Subject};
+use crate::subject::{StreamRecord, Subject};
 use crate::timeouts::round_interval;
 use crate::transaction::{Announcement, ReadWriteSet};
 use std::mem;
@@ -144,7 +144,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let mut has_freed = false;
         // A step may find only protected keys, or keys that are gone. Three such steps in a row end
         // the search.
-        let mut fruitless = 0;
+        let mut empty_steps = 0;
         let mut searched = 0;
         for _ in 0..MAX_EVICTION_STEPS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
@@ -152,8 +152,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             // Looking for garbage costs time in proportion to the bytes sought, while a step evicts
             // only a few dozen keys. So seek the full amount only for a write that may be refused,
             // and only until the first eviction.
-            let is_thorough = bytes > 0 && evicted == 0;
-            let sought = if is_thorough { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
+            let seeks_full_amount = bytes > 0 && evicted == 0;
+            let sought =
+                if seeks_full_amount { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
             if missing > 0 && self.free_garbage(sought, is_protected) {
                 freed += stored.saturating_sub(self.records.bytes());
                 has_freed = true;
@@ -166,7 +167,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 && !self.memory().allows(bytes, has_freed_any)
                 && self.pressure < MemoryPressure::Over;
             if missing == 0
-                || fruitless >= 3 && !must_go_on
+                || empty_steps >= 3 && !must_go_on
                 || !self.keyspace.evictor.may_find(self.now)
             {
                 break;
@@ -185,7 +186,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             evicted += step.keys;
             searched += step.searched;
             displaced += step.displaced;
-            fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
+            empty_steps = if step.keys == 0 && step.displaced == 0 { empty_steps + 1 } else { 0 };
         }
         self.keyspace.evicted += evicted;
         evicted > 0 || displaced > 0 || has_freed
@@ -246,7 +247,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     pub fn notify_expiries(&mut self, after: &mut DueCollection) -> bool {
         let mut due = self.records.due(Some(after), self.now, EXPIRIES_PER_STEP);
         for (_, key) in &due {
-            self.table.note_expiry(&PartKey::ttl(key).to_bytes(), self.now);
+            self.table.note_expiry(&Subkey::ttl(key).to_bytes(), self.now);
         }
         let has_more = due.len() == EXPIRIES_PER_STEP;
         due.pop().into_iter().for_each(|last| *after = last);
@@ -340,8 +341,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     ///
     /// Every node does this by itself, whether or not it leads.
     fn collect_leases(&mut self) -> bool {
-        let round = round_interval(self.table.limits());
-        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, round);
+        let interval = round_interval(self.table.limits());
+        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, interval);
         if let Some(id) = self.table.take_lease_with_lost_record() {
             self.delete_grant(id);
             return true;
@@ -414,15 +415,17 @@ impl TableMemory {
     /// Returns true if writing `value` needs new memory. `replaced` is the size of the values that
     /// it replaces. TTL records, tombstones, resets and frozen shards never count.
     fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
-        let is_free = PartKey::parse(record).is_some_and(|part| {
-            part.role.of().is_none() || part.is_reset(value) || part.is_frozen(value)
+        let is_free = Subkey::parse(record).is_some_and(|subkey| {
+            subkey.role.of().is_none() || subkey.is_reset(value) || subkey.is_frozen(value)
         });
         // Consumers must be able to drain a stream that has filled the memory. So their bookkeeping
         // may exceed the limit, until the pressure is `Over`.
-        let part =
-            Subject::of(record).stream_part().filter(|_| self.pressure < MemoryPressure::Over);
-        let is_read =
-            matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
+        let subkey =
+            Subject::of(record).stream_record().filter(|_| self.pressure < MemoryPressure::Over);
+        let is_read = matches!(
+            subkey,
+            Some(StreamRecord::Run | StreamRecord::Consumer(_) | StreamRecord::Delivery)
+        );
         !is_free && !is_read && replaced.is_none_or(|replaced| replaced < value.len())
     }
 }
@@ -432,7 +435,7 @@ impl TableMemory {
 /// writer.
 fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
     let subject = Subject::of(record);
-    subject.stream_part() == Some(StreamPart::Run)
+    subject.stream_record() == Some(StreamRecord::Run)
         && !subject.sets_last_id(value)
         && all.collection(subject.key, now).is_some()
 }

@@ -37,7 +37,7 @@ pub(crate) mod requests;
 pub(crate) mod strict;
 
 use crate::encoding::{
-    CollectionType, CounterShard, PartKey, RESERVED_PREFIX, RecordRole, TtlRecord,
+    CollectionType, CounterShard, RESERVED_PREFIX, RecordRole, Subkey, TtlRecord,
 };
 use crate::error::TransactionError;
 use crate::eviction::{Evictor, NeighbourTables, Victim};
@@ -253,7 +253,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     pub fn start(&mut self) -> TransactionContext {
         // The transaction's time is that of the next HLC timestamp, which may be ahead of `now`.
         // TTL records hide elements by their timestamps, so both must use the same clock.
-        let stamp = self.next_stamp(self.now);
+        let timestamp = self.next_timestamp(self.now);
         let writer = self.origin();
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
@@ -261,8 +261,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let max_single_deletes = self.table.limits().step;
         TransactionContext {
             rules,
-            now: stamp.millis(),
-            stamp,
+            now: timestamp.millis(),
+            timestamp,
             config_version: self.table.write_config_version(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
@@ -284,7 +284,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// Returns the HLC timestamp that the next write at `now` gets, unless a wrong clock has run
     /// ahead.
     #[inline]
-    fn next_stamp(&self, now: Millis) -> Timestamp {
+    fn next_timestamp(&self, now: Millis) -> Timestamp {
         let last = self.table.last_timestamp();
         // An HLC timestamp far in the future would make every value with an expiry look expired.
         let next = if last.millis().is_far_after(now) { 0 } else { last.0 + 1 };
@@ -525,7 +525,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let now = began.max(self.now);
         let as_staged =
             changes.iter().map(|(record, StagedChange { kind, value, expires, .. })| {
-                let role = PartKey::parse(record).map(|part| part.role);
+                let role = Subkey::parse(record).map(|subkey| subkey.role);
                 (record, *kind, kind.change(role, value, *expires, requester))
             });
         let as_staged = as_staged.chain(changes.run.iter().map(|(record, value)| {
@@ -542,7 +542,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let pieces =
             announced.as_deref().map_or(0, |it| transaction::announcement_pieces(it).count());
         let writes = changes.len() + pieces + self.deletes_for_tombstones(changes, began);
-        let last = Timestamp(self.next_stamp(now).0.saturating_add(writes as u64 - 1)).millis();
+        let last = Timestamp(self.next_timestamp(now).0.saturating_add(writes as u64 - 1)).millis();
         let late = (last > began).then(|| LateKeys::find(changes, self.records, began, last));
         let amended = as_staged.filter_map(|(record, kind, change)| {
             let change = match change {
@@ -575,12 +575,12 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// tombstone names dots beyond this node's version vector. `began` is the time of the
     /// transaction.
     fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
-        let is_too_wide = |part: &PartKey<'_>| {
-            part.role == RecordRole::RangeTombstone
-                && table_writer::reaches_unseen_writes(self.table, *part)
+        let is_too_wide = |subkey: &Subkey<'_>| {
+            subkey.role == RecordRole::RangeTombstone
+                && table_writer::reaches_unseen_writes(self.table, *subkey)
         };
-        let tombstones = changes.records().filter_map(PartKey::parse).filter(is_too_wide);
-        let deleted = tombstones.filter_map(|part| self.records.collection(part.key, began));
+        let tombstones = changes.records().filter_map(Subkey::parse).filter(is_too_wide);
+        let deleted = tombstones.filter_map(|subkey| self.records.collection(subkey.key, began));
         deleted.map(|found| found.entries().count()).sum()
     }
 
@@ -642,8 +642,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
                 changes.by_ref().take(written - 1).for_each(drop);
                 continue;
             }
-            let written = match PartKey::parse(record).filter(|_| rules.has_collections) {
-                Some(part) => writer.write_part(part, change),
+            let written = match Subkey::parse(record).filter(|_| rules.has_collections) {
+                Some(subkey) => writer.write_subkey(subkey, change),
                 None => writer.write_string(record, change),
             };
             written.expect("only a direct write can fail");
@@ -907,7 +907,7 @@ impl<'c> LateKeys<'c> {
         last: Millis,
     ) -> Option<LateKeys<'c>> {
         let expires = |key: &&[u8]| {
-            let ttl = match changes.last(&PartKey::ttl(key).to_bytes()) {
+            let ttl = match changes.last(&Subkey::ttl(key).to_bytes()) {
                 Some(change) => TtlRecord::parse(&change.value),
                 None => records.collection(key, began).and_then(|found| found.ttl_record()),
             };
@@ -917,13 +917,13 @@ impl<'c> LateKeys<'c> {
         if keys.is_empty() {
             return None;
         }
-        let parts = changes.records().filter_map(PartKey::parse);
+        let parts = changes.records().filter_map(Subkey::parse);
         let deleted: BTreeSet<&[u8]> = parts
-            .filter(|part| part.role == RecordRole::RangeTombstone)
-            .map(|part| part.key)
+            .filter(|subkey| subkey.role == RecordRole::RangeTombstone)
+            .map(|subkey| subkey.key)
             .collect();
-        let is_stored = |record: &&[u8]| match PartKey::parse(record) {
-            Some(PartKey { role: RecordRole::Element(of), key, name })
+        let is_stored = |record: &&[u8]| match Subkey::parse(record) {
+            Some(Subkey { role: RecordRole::Element(of), key, name })
                 if keys.contains(key) && !deleted.contains(key) =>
             {
                 let found = records.collection(key, began);
@@ -952,8 +952,9 @@ impl<'c> LateKeys<'c> {
             }
             _ => return Some(change),
         };
-        let is_late = |part: &PartKey<'_>| self.keys.contains(part.key) && !part.is_reset(value);
-        match PartKey::parse(record).filter(is_late).map(|part| part.role) {
+        let is_late =
+            |subkey: &Subkey<'_>| self.keys.contains(subkey.key) && !subkey.is_reset(value);
+        match Subkey::parse(record).filter(is_late).map(|subkey| subkey.role) {
             None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
             // Skip the write. A counter shard then simply keeps its earlier increments. A stream's
             // marks must match its entries, so only a stream's deletes are written.

@@ -14,7 +14,7 @@
 
 use super::{Refusal, Transacted, Writer};
 use crate::call::{self, Call, Procedure};
-use crate::encoding::PartKey;
+use crate::encoding::Subkey;
 use crate::records::OpenKeys;
 use crate::transaction::{ReadWriteSet, Transaction};
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let needs_memory = |transaction: &Transaction<'_>| {
             let changes = &transaction.staged.as_ref().expect("`begin` stages").changes;
             let of_part = changes.since(changes.savepoint_serial()).map(|(record, staged)| {
-                let role = PartKey::parse(record).map(|part| part.role);
+                let role = Subkey::parse(record).map(|subkey| subkey.role);
                 (record, staged.kind.change(role, &staged.value, staged.expires, me))
             });
             let replaced = |record: &[u8]| self.table.replaced_bytes(record);

@@ -68,7 +68,7 @@ fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
         EncodedKind::UpdateTtl | EncodedKind::UpdateCopyTtl(_) => {
             Change::UpdateTtl { value, expires, owner: Incarnation::LOG, original: None }
         }
-        EncodedKind::Delete | EncodedKind::Withdraw(_) => {
+        EncodedKind::Delete | EncodedKind::RemoveOwnerCopy(_) => {
             expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
         }
     };
@@ -82,7 +82,7 @@ pub struct LogPosition {
     pub time: u64,
     /// The sequence number of the last write.
     pub logged: u64,
-    stamp: u64,
+    timestamp: u64,
     unique: u64,
 }
 
@@ -295,14 +295,14 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         LogPosition {
             time: self.keyspace.time.0,
             logged: self.table.last_log_seq(),
-            stamp: self.table.last_timestamp().0,
+            timestamp: self.table.last_timestamp().0,
             unique: self.keyspace.unique,
         }
     }
 
     /// Ends the installation of a snapshot, which was taken at `position`.
     pub fn resume_at(&mut self, position: LogPosition) {
-        self.table.end_install(position.logged, tombolo_core::Timestamp(position.stamp));
+        self.table.end_install(position.logged, tombolo_core::Timestamp(position.timestamp));
         self.keyspace.time = Millis(position.time);
         self.keyspace.unique = self.keyspace.unique.max(position.unique);
         self.keyspace.recent.forget(position.logged);

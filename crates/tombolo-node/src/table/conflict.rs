@@ -22,7 +22,7 @@ use crate::receipt::{Ack, Acked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
-use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
+use tombolo_data::{Aspect, Order, StreamEntry, StreamRecord, Subject, Transaction, stored};
 use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
 
 /// Bytes of values at which a list of unresolved keys is cut off, because the values are copied
@@ -337,7 +337,7 @@ impl RawTable {
     /// or its secondary key. For a record of a collection, it includes the name of the element.
     pub fn key_text(&self, key: &[u8]) -> String {
         let subject = Subject::of(key);
-        if let Some(StreamPart::Entry(id)) = subject.stream_part() {
+        if let Some(StreamRecord::Entry(id)) = subject.stream_record() {
             return format!("{} {id}", text(subject.key));
         }
         match subject.aspect {
@@ -383,7 +383,7 @@ pub(crate) fn conflict_log_status<S: tombolo_core::Store>(
 /// record is the bookkeeping of a stream, such as the position of a consumer group.
 fn has_lost_data(conflict: &CoreConflict) -> bool {
     let subject = Subject::of(&conflict.key);
-    if subject.stream_part().is_some_and(|part| !matches!(part, StreamPart::Entry(_))) {
+    if subject.stream_record().is_some_and(|part| !matches!(part, StreamRecord::Entry(_))) {
         return false;
     }
     let Some(kept) = conflict.kept.as_ref().and_then(|kept| kept.value.as_deref()) else {

@@ -82,8 +82,8 @@ pub(crate) fn count_available(
     max: usize,
 ) -> usize {
     let count = match txn.type_of(key).flatten() {
-        Some(of @ (List | SortedSet)) => txn.read_members(key, of, |it| it.len().min(max)),
-        Some(CollectionType::Stream) => txn.members(key, CollectionType::Stream).map(|records| {
+        Some(of @ (List | SortedSet)) => txn.read_elements(key, of, |it| it.len().min(max)),
+        Some(CollectionType::Stream) => txn.elements(key, CollectionType::Stream).map(|records| {
             let stream = Stream::from(records);
             let next = stream.group(queue).and_then(|group| group.next_id());
             next.map_or(0, |id| stream.range(id..=StreamId::MAX).take(max).count())

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::iter;
 
 use tombolo_core::glob::Matcher;
-use tombolo_data::{CollectionType, Member, Members, Meter, Transaction};
+use tombolo_data::{CollectionType, Element, Elements, Meter, Transaction};
 
 use super::arguments::parse_integer;
 use crate::protocol::{Args, Failure, Protocol, Reply, format_float, parse_i64};
@@ -110,10 +110,10 @@ pub(super) fn scan_collection(
     let ScanOptions { cursor, pattern, count, with_values, .. } =
         ScanOptions::parse(args, Some(of))?;
     let mut pattern = ScanPattern::new(txn, pattern);
-    let members = txn.members(args.at(1), of)?;
+    let members = txn.elements(args.at(1), of)?;
     let start = reply.len();
     let mut written = 0;
-    let show = |member: Member<'_>| {
+    let show = |member: Element<'_>| {
         if !pattern.matches(member.name()) {
             return;
         }
@@ -187,10 +187,10 @@ impl RandomOptions {
 /// Chooses random members, and writes the reply. `visit` writes each member.
 pub(super) fn reply_random(
     txn: &mut Transaction<'_>,
-    members: &Members,
+    members: &Elements,
     request: &RandomOptions,
     reply: &mut Reply,
-    mut visit: impl FnMut(Member<'_>, &mut Reply),
+    mut visit: impl FnMut(Element<'_>, &mut Reply),
 ) {
     let Some(count) = request.count else {
         match members.any(txn.random()) {
@@ -201,7 +201,7 @@ pub(super) fn reply_random(
     };
     let start = reply.len();
     let mut written = 0;
-    let mut show = |member: Member<'_>, reply: &mut Reply| {
+    let mut show = |member: Element<'_>, reply: &mut Reply| {
         visit(member, reply);
         written += 1;
     };
@@ -224,9 +224,9 @@ pub(super) fn reply_random(
 /// in the collection's order.
 pub(super) fn distinct_random<'m>(
     txn: &mut Transaction<'_>,
-    members: &'m Members,
+    members: &'m Elements,
     count: usize,
-) -> Vec<Member<'m>> {
+) -> Vec<Element<'m>> {
     let len = members.len();
     if count <= len / 8 || count == 1 {
         let mut names = BTreeSet::new();
@@ -268,14 +268,14 @@ pub(super) const MAX_LISTPACK_LEN: usize = 128;
 const MAX_HASH_LISTPACK_LEN: usize = 512;
 
 /// Returns true if Redis would keep a hash, a set or a sorted set as a listpack.
-pub(super) fn is_listpack(members: &Members) -> bool {
+pub(super) fn is_listpack(members: &Elements) -> bool {
     let max =
         if members.of() == CollectionType::Hash { MAX_HASH_LISTPACK_LEN } else { MAX_LISTPACK_LEN };
     members.ranks() <= max && members.iter().all(|it| it.name().len().max(it.value().len()) <= 64)
 }
 
 /// Returns true if Redis would keep a collection as an intset.
-pub(super) fn is_intset(members: &Members) -> bool {
+pub(super) fn is_intset(members: &Elements) -> bool {
     members.of() == CollectionType::Set
         && members.ranks() <= MAX_INTSET_LEN
         && members.iter().all(|it| parse_i64(it.name()).is_some())

@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use std::time::SystemTime;
 
 use tombolo_data::{
-    CollectionType, Consumer, End, HashMut, ListAppender, Member, Members, PendingEntry, SetMut,
+    CollectionType, Consumer, Element, Elements, End, HashMut, ListAppender, PendingEntry, SetMut,
     SortedSetMut, StreamMut, Transaction, Value,
 };
 
@@ -690,14 +690,14 @@ impl<'a> SortOptions<'a> {
     fn arrange(
         &self,
         others: &mut SortLookups<'_, '_>,
-        members: &Members,
+        members: &Elements,
     ) -> Result<Vec<Vec<u8>>, Failure> {
         let len = members.len();
         let (skip, count) = self.limit.unwrap_or((0, -1));
         let start = usize::try_from(skip).unwrap_or(0).min(len);
         let end = start + usize::try_from(count).unwrap_or(len).min(len - start);
         let is_list = members.of() == CollectionType::List;
-        let text = |it: Member<'_>| if is_list { it.value() } else { it.name() }.to_vec();
+        let text = |it: Element<'_>| if is_list { it.value() } else { it.name() }.to_vec();
         let sorts = self.by.is_none_or(|pattern| pattern.contains(&b'*'));
         if !sorts && members.of() != CollectionType::Set {
             return Ok(match self.descending {
@@ -727,9 +727,9 @@ impl<'a> SortOptions<'a> {
 }
 
 /// Returns the elements of a list, set or sorted set.
-fn sortable_elements(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
+fn sortable_elements(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Elements, Failure> {
     txn.value(key, |value| match value {
-        Value::Missing => Ok(Members::none(CollectionType::List)),
+        Value::Missing => Ok(Elements::none(CollectionType::List)),
         Value::List(all) | Value::Set(all) | Value::SortedSet(all) => Ok(all),
         Value::String(_) | Value::Hash(_) | Value::Stream(_) => Err(Failure::WrongType),
     })

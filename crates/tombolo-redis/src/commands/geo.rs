@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::f64::consts::FRAC_PI_2;
 
 use tombolo_data::CollectionType::SortedSet;
-use tombolo_data::{Member, Members, Transaction};
+use tombolo_data::{Element, Elements, Transaction};
 
 use super::sorted_set::{store_sorted_set, zadd};
 use crate::protocol::{Args, Command, Failure, Reply, parse_float, parse_i64, trim_fraction_zeros};
@@ -234,7 +234,7 @@ fn reply_position(position: Position, reply: &mut Reply) {
 }
 
 fn geopos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     reply.array(args.len() - 2);
     for name in args.from(2) {
         match members.get(name) {
@@ -246,7 +246,7 @@ fn geopos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 fn geohash(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     reply.array(args.len() - 2);
     for name in args.from(2) {
         match members.get(name) {
@@ -263,7 +263,7 @@ fn geodist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
         (Some(arg), 5) => parse_unit(arg)?,
         _ => return Err(Failure::Syntax),
     };
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     let position = |name| members.get(name).map(|member| Position::of_score(member.score()));
     match position(args.at(2)).zip(position(args.at(3))) {
         // Redis replies with four decimal places.
@@ -284,7 +284,7 @@ enum Shape {
 
 impl Shape {
     /// The members of a sorted set that may be inside, in the order of their scores.
-    fn candidates(self, centre: Position, members: &Members) -> impl Iterator<Item = Member<'_>> {
+    fn candidates(self, centre: Position, members: &Elements) -> impl Iterator<Item = Element<'_>> {
         let squares = match self {
             Shape::Circle { radius } => centre.squares_around(radius, radius),
             Shape::Rectangle { width, height } => centre.squares_around(width / 2.0, height / 2.0),
@@ -330,7 +330,7 @@ struct GeoSearch<'a> {
 
 /// A member inside the searched area, with its distance from the centre in metres.
 struct GeoMatch<'m> {
-    member: Member<'m>,
+    member: Element<'m>,
     distance: f64,
 }
 
@@ -365,7 +365,7 @@ impl<'a> GeoSearch<'a> {
     /// Parses the options. `is_georadius` is true for the commands that begin with GEORADIUS.
     fn options(
         mut self,
-        members: &Members,
+        members: &Elements,
         mut remaining: impl Iterator<Item = &'a [u8]>,
         is_georadius: bool,
     ) -> Result<GeoSearch<'a>, Failure> {
@@ -424,7 +424,7 @@ impl<'a> GeoSearch<'a> {
         Ok(self)
     }
 
-    fn search<'m>(&self, members: &'m Members) -> Result<Vec<GeoMatch<'m>>, Failure> {
+    fn search<'m>(&self, members: &'m Elements) -> Result<Vec<GeoMatch<'m>>, Failure> {
         let centre = self.centre.ok_or_else(|| {
             Failure::other("ERR exactly one of FROMMEMBER or FROMLONLAT can be specified")
         })?;
@@ -452,7 +452,7 @@ impl<'a> GeoSearch<'a> {
     fn execute(
         &self,
         txn: &mut Transaction<'_>,
-        members: &Members,
+        members: &Elements,
         reply: &mut Reply,
     ) -> CommandResult {
         let found = self.search(members)?;
@@ -499,14 +499,14 @@ impl<'a> GeoSearch<'a> {
 }
 
 /// The position of a member that a search begins at.
-fn centre_at(members: &Members, name: &[u8]) -> Result<Position, Failure> {
+fn centre_at(members: &Elements, name: &[u8]) -> Result<Position, Failure> {
     let member = members.get(name);
     let refusal = || Failure::other("ERR could not decode requested zset member");
     member.map(|member| Position::of_score(member.score())).ok_or_else(refusal)
 }
 
 fn geosearch(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     if members.is_empty() {
         reply.array(0);
         return Ok(());
@@ -515,7 +515,7 @@ fn geosearch(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Co
 }
 
 fn geosearchstore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let members = txn.members(args.at(2), SortedSet)?;
+    let members = txn.elements(args.at(2), SortedSet)?;
     if members.is_empty() {
         store_sorted_set(txn, args.at(1), "geosearchstore", std::iter::empty())?;
         reply.integer(0);
@@ -531,10 +531,10 @@ fn search_radius(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
     reply: &mut Reply,
-    centre: impl FnOnce(&Members) -> Result<Position, Failure>,
+    centre: impl FnOnce(&Elements) -> Result<Position, Failure>,
     radius: usize,
 ) -> CommandResult {
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     // An empty source gives an empty result, so a STORE destination is deleted.
     if members.is_empty() {
         match GeoSearch::new().options(&members, args.from(radius + 2), true)?.store {

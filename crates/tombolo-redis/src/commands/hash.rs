@@ -8,7 +8,7 @@
 use std::time::SystemTime;
 
 use tombolo_data::CollectionType::Hash;
-use tombolo_data::{LongDouble, Member, Transaction, TransactionError};
+use tombolo_data::{Element, LongDouble, Transaction, TransactionError};
 
 use super::arguments::{NOT_FINITE_ERROR, parse_integer};
 use super::collections::{RandomOptions, reply_random, scan_collection};
@@ -146,25 +146,25 @@ fn hsetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 fn hget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |fields| {
+    Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply_value(fields.get(args.at(2)).as_ref(), reply);
     })?)
 }
 
 fn hmget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |fields| {
+    Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.array(args.len() - 2);
         args.from(2).for_each(|field| reply_value(fields.get(field).as_ref(), reply));
     })?)
 }
 
 /// Writes the value of a field, or null if there is none.
-fn reply_value(entry: Option<&Member<'_>>, reply: &mut Reply) {
-    reply.bulk_or_null(entry.map(Member::value));
+fn reply_value(entry: Option<&Element<'_>>, reply: &mut Reply) {
+    reply.bulk_or_null(entry.map(Element::value));
 }
 
 fn hgetall(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |hash| {
+    Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.map(hash.len());
         for field in hash.iter() {
             reply.bulk(field.name());
@@ -174,14 +174,14 @@ fn hgetall(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
 }
 
 fn hkeys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |hash| {
+    Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.array(hash.len());
         hash.iter().for_each(|field| reply.bulk(field.name()));
     })?)
 }
 
 fn hvals(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |hash| {
+    Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.array(hash.len());
         hash.iter().for_each(|field| reply.bulk(field.value()));
     })?)
@@ -201,18 +201,18 @@ fn hdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 }
 
 fn hexists(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |fields| {
+    Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.integer(fields.get(args.at(2)).is_some().into());
     })?)
 }
 
 fn hlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    reply.count(txn.read_members(args.at(1), Hash, |members| members.len())?);
+    reply.count(txn.read_elements(args.at(1), Hash, |members| members.len())?);
     Ok(())
 }
 
 fn hstrlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Hash, |fields| {
+    Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.count(fields.get(args.at(2)).map_or(0, |entry| entry.value().len()));
     })?)
 }
@@ -245,7 +245,7 @@ fn hincrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
 
 fn hrandfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let request = RandomOptions::parse(args, Some("withvalues"))?;
-    let fields = txn.members(args.at(1), Hash)?;
+    let fields = txn.elements(args.at(1), Hash)?;
     // RESP3 has an array for each pair, and RESP2 one for all.
     let nested = reply.protocol == Protocol::Resp3;
     reply_random(txn, &fields, &request, reply, |entry, reply| {
@@ -382,7 +382,7 @@ fn hpersist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
     let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
-        match hash.get(field)?.as_ref().map(Member::expires) {
+        match hash.get(field)?.as_ref().map(Element::expires) {
             None => reply.integer(NO_FIELD),
             Some(None) => reply.integer(NO_EXPIRY),
             Some(Some(_)) => {
@@ -406,10 +406,10 @@ fn httl(
     kind: ExpiryUnit,
 ) -> CommandResult {
     let wanted = parse_fields(args, 2)?;
-    let members = txn.members(args.at(1), Hash)?;
+    let members = txn.elements(args.at(1), Hash)?;
     reply.array(wanted.len());
     for field in wanted {
-        reply.integer(match members.get(field).as_ref().map(Member::expires) {
+        reply.integer(match members.get(field).as_ref().map(Element::expires) {
             None => NO_FIELD,
             Some(None) => NO_EXPIRY,
             // Redis rounds the expiry of a field up.
@@ -440,7 +440,7 @@ impl NewExpiry {
     }
 }
 
-fn expiry_of(entry: Option<Member<'_>>) -> Option<SystemTime> {
+fn expiry_of(entry: Option<Element<'_>>) -> Option<SystemTime> {
     entry?.expires()
 }
 
@@ -554,7 +554,7 @@ fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
         HsetexOptions::parse(&options, args, txn.now())?;
     let key = args.at(1);
     if exist.or(key_exists).is_some() {
-        let members = txn.members(key, Hash)?;
+        let members = txn.elements(key, Hash)?;
         let mut fields = pairs.iter().step_by(2);
         if exist.is_some_and(|exist| fields.any(|field| members.get(field).is_some() != exist))
             || key_exists == Some(members.is_empty())

@@ -10,7 +10,7 @@
 //! element is returned twice.
 
 use tombolo_data::CollectionType::List;
-use tombolo_data::{Bytes, End, Member, Members, Transaction};
+use tombolo_data::{Bytes, Element, Elements, End, Transaction};
 
 use super::arguments::{
     Keyword, parse_count, parse_integer, parse_keys, parse_pop_count, ranks, with_ranks,
@@ -152,14 +152,14 @@ fn pop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -
 }
 
 fn llen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    reply.count(txn.read_members(args.at(1), List, |members| members.len())?);
+    reply.count(txn.read_elements(args.at(1), List, |members| members.len())?);
     Ok(())
 }
 
 fn lrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    Ok(txn.read_members(args.at(1), List, |list| {
+    Ok(txn.read_elements(args.at(1), List, |list| {
         let ranks = ranks(start, stop, list.len());
         reply.array(ranks.len());
         list.values(ranks, |value| reply.bulk(value));
@@ -167,7 +167,7 @@ fn lrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 /// The element with an index, which counts from the end if it is negative.
-fn element(list: &Members, index: i64) -> Option<Member<'_>> {
+fn element(list: &Elements, index: i64) -> Option<Element<'_>> {
     let ranks = ranks(index, index, list.len());
     // `ranks` would clamp an index before the list's beginning to the first element.
     let is_inside = index >= -(list.len() as i64);
@@ -175,12 +175,12 @@ fn element(list: &Members, index: i64) -> Option<Member<'_>> {
 }
 
 /// Returns the name of an element, so that the list's snapshot can be dropped before a write.
-fn copy_name(element: Member<'_>) -> Bytes<'static> {
+fn copy_name(element: Element<'_>) -> Bytes<'static> {
     Bytes::copied(element.name())
 }
 
 fn lindex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let list = txn.members(args.at(1), List)?;
+    let list = txn.elements(args.at(1), List)?;
     // Redis validates the index only if the list exists.
     if list.is_empty() {
         reply.null();
@@ -195,7 +195,7 @@ fn lindex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 
 fn lset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let key = args.at(1);
-    let list = txn.members(key, List)?;
+    let list = txn.elements(key, List)?;
     // Redis validates the index only if the list exists.
     if list.is_empty() {
         return Err(Failure::other("ERR no such key"));
@@ -217,7 +217,7 @@ fn linsert(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
         b"before" => false,
         _ => return Err(Failure::Syntax),
     };
-    let list = txn.members(key, List)?;
+    let list = txn.elements(key, List)?;
     let Some(rank) = list.iter().position(|item| item.value() == pivot) else {
         reply.integer(if list.is_empty() { 0 } else { -1 });
         return Ok(());
@@ -234,10 +234,10 @@ fn lrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     let key = args.at(1);
     let element = args.at(3);
     let count = parse_integer(args.at(2))?;
-    let list = txn.members(key, List)?;
+    let list = txn.elements(key, List)?;
     // As in Redis, a count of 0 removes all matches.
     let max = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
-    let is_equal = |item: &Member<'_>| item.value() == element;
+    let is_equal = |item: &Element<'_>| item.value() == element;
     let gone: Vec<_> = match count < 0 {
         false => list.iter().filter(is_equal).take(max).map(copy_name).collect(),
         true => list.range_back(0..list.len()).filter(is_equal).take(max).map(copy_name).collect(),
@@ -256,7 +256,7 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     let key = args.at(1);
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    let list = txn.members(key, List)?;
+    let list = txn.elements(key, List)?;
     let kept = ranks(start, stop, list.len());
     let len = list.len();
     // Remove only the elements outside of the range. The others are not written again.
@@ -281,7 +281,7 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
 fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
-    let len = txn.members(args.at(1), List)?.len();
+    let len = txn.elements(args.at(1), List)?.len();
     if len - ranks(start, stop, len).len() <= REMOVAL_CHUNK_LEN {
         return Ok(None);
     }
@@ -349,7 +349,7 @@ fn parse_rank(value: &[u8]) -> Result<i64, Failure> {
 
 fn lpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let search = LposOptions::parse(args)?;
-    let list = txn.members(args.at(1), List)?;
+    let list = txn.elements(args.at(1), List)?;
     let element = args.at(2);
     // The rank is not 0, which `parse_rank` refuses.
     let skipped = search.first.unsigned_abs() as usize - 1;
@@ -420,7 +420,7 @@ fn move_element(
 ) -> BlockingResult {
     let source = args.at(1);
     let destination = args.at(2);
-    let list = txn.members(source, List)?;
+    let list = txn.elements(source, List)?;
     if source == destination && list.len() == 1 {
         // Rotating a single element changes nothing. Popping it would delete the list and its
         // expiry.
@@ -435,7 +435,7 @@ fn move_element(
     drop(list);
     // Refuse a wrong destination before the pop, because undoing a write is costly in a long
     // script.
-    txn.members(destination, List)?;
+    txn.elements(destination, List)?;
     let mut taken = Bytes::new();
     txn.list_mut(source)?.pop(from, 1, |element| taken = Bytes::copied(element))?;
     txn.list_mut(destination)?.push(to, [&taken[..]].into_iter())?;

@@ -77,7 +77,7 @@ fn memory_usage(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     }
     let bytes = txn.value(key, |value| match value {
         Value::String(text) => Some(STRING_OVERHEAD + key.len() + text.bytes().len()),
-        other => other.members().map(|members| members.bytes()),
+        other => other.elements().map(|members| members.bytes()),
     });
     match bytes {
         Some(bytes) => reply.count(bytes),

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use tombolo_data::CollectionType::Set;
-use tombolo_data::{Bytes, Member, Members, Transaction};
+use tombolo_data::{Bytes, Element, Elements, Transaction};
 
 use super::arguments::{parse_count, parse_intercard};
 use super::collections::{
@@ -103,7 +103,7 @@ fn srem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 }
 
 fn smembers(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), Set, |members| {
+    Ok(txn.read_elements(args.at(1), Set, |members| {
         reply.set(members.len());
         members.iter().for_each(|member| reply.bulk(member.name()));
     })?)
@@ -119,7 +119,7 @@ fn smismember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> C
 }
 
 fn scard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    reply.count(txn.read_members(args.at(1), Set, |members| members.len())?);
+    reply.count(txn.read_elements(args.at(1), Set, |members| members.len())?);
     Ok(())
 }
 
@@ -127,13 +127,13 @@ fn smove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     let from = args.at(1);
     let to = args.at(2);
     let member = args.at(3);
-    let source = txn.members(from, Set)?;
+    let source = txn.elements(from, Set)?;
     if source.is_empty() {
         // As in Redis, the destination's type is not checked if the source is empty.
         reply.integer(0);
         return Ok(());
     }
-    txn.members(to, Set)?;
+    txn.elements(to, Set)?;
     let moves = source.get(member).is_some();
     drop(source);
     if moves && from != to {
@@ -153,7 +153,7 @@ fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     if args.len() > 3 {
         return Err(Failure::Syntax);
     }
-    let members = txn.members(key, Set)?;
+    let members = txn.elements(key, Set)?;
     let chosen = distinct_random(txn, &members, count.unwrap_or(1));
     let chosen: Vec<_> = chosen.into_iter().map(|member| Bytes::copied(member.name())).collect();
     drop(members);
@@ -175,7 +175,7 @@ fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 
 fn srandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let request = RandomOptions::parse(args, None)?;
-    let members = txn.members(args.at(1), Set)?;
+    let members = txn.elements(args.at(1), Set)?;
     reply_random(txn, &members, &request, reply, |member, reply| reply.bulk(member.name()));
     Ok(())
 }
@@ -195,13 +195,13 @@ impl Operation {
     pub(super) fn apply<'s>(
         self,
         txn: &Transaction<'_>,
-        sets: &'s [Members],
+        sets: &'s [Elements],
         max: usize,
     ) -> Vec<Bytes<'s>> {
         // Charge extra for each name, because inserting it into a tree takes longer than reading
         // it.
-        let names = |set: &'s Members| {
-            set.iter().map(Member::into_name).take_while(|_| txn.charge(16, 0).is_ok())
+        let names = |set: &'s Elements| {
+            set.iter().map(Element::into_name).take_while(|_| txn.charge(16, 0).is_ok())
         };
         let Some((first, others)) = sets.split_first() else { return Vec::new() };
         match self {
@@ -213,7 +213,7 @@ impl Operation {
             Operation::Intersection => {
                 // The smallest set has the fewest members to look up in the others.
                 let smallest = sets.iter().min_by_key(|set| set.len()).unwrap_or(first);
-                let names = smallest.iter().map(Member::into_name);
+                let names = smallest.iter().map(Element::into_name);
                 names
                     .filter(|name| sets.iter().all(|set| set.get(name).is_some()))
                     .take(max)
@@ -226,7 +226,7 @@ impl Operation {
                     others.iter().partition(|set| set.len() < first.len());
                 let gathered: BTreeSet<Bytes<'_>> = small.into_iter().flat_map(names).collect();
                 let names =
-                    first.iter().map(Member::into_name).filter(|name| !gathered.contains(name));
+                    first.iter().map(Element::into_name).filter(|name| !gathered.contains(name));
                 names
                     .filter(|name| large.iter().all(|set| set.get(name).is_none()))
                     .take(max)
@@ -240,8 +240,8 @@ impl Operation {
 fn sets<'a>(
     txn: &mut Transaction<'_>,
     keys: impl Iterator<Item = &'a [u8]>,
-) -> Result<Vec<Members>, Failure> {
-    keys.map(|key| Ok(txn.members(key, Set)?)).collect()
+) -> Result<Vec<Elements>, Failure> {
+    keys.map(|key| Ok(txn.elements(key, Set)?)).collect()
 }
 
 fn combine(

@@ -13,7 +13,9 @@ use std::iter;
 use std::ops::Range;
 
 use tombolo_data::CollectionType::SortedSet;
-use tombolo_data::{Bytes, End, Member, Members, MembersRef, Transaction, TransactionError, Value};
+use tombolo_data::{
+    Bytes, Element, Elements, ElementsRef, End, Transaction, TransactionError, Value,
+};
 
 use super::arguments::{
     Keyword, parse_count, parse_integer, parse_intercard, parse_keys, parse_pop_count, ranks,
@@ -339,11 +341,11 @@ pub(crate) fn store_sorted_set<'a>(
 }
 
 fn zcard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    reply.count(txn.read_members(args.at(1), SortedSet, |members| members.len())?);
+    reply.count(txn.read_elements(args.at(1), SortedSet, |members| members.len())?);
     Ok(())
 }
 
-fn score_or_null(members: &MembersRef<'_>, name: &[u8], reply: &mut Reply) {
+fn score_or_null(members: &ElementsRef<'_>, name: &[u8], reply: &mut Reply) {
     match members.get(name) {
         Some(member) => reply.double(member.score()),
         None => reply.null(),
@@ -351,11 +353,11 @@ fn score_or_null(members: &MembersRef<'_>, name: &[u8], reply: &mut Reply) {
 }
 
 fn zscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
+    Ok(txn.read_elements(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
 }
 
 fn zmscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    Ok(txn.read_members(args.at(1), SortedSet, |members| {
+    Ok(txn.read_elements(args.at(1), SortedSet, |members| {
         reply.array(args.len() - 2);
         args.from(2).for_each(|name| score_or_null(&members, name, reply));
     })?)
@@ -367,7 +369,7 @@ fn zrank(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End)
         (Some(arg), 4) if arg.eq_ignore_ascii_case(b"withscore") => true,
         _ => return Err(Failure::Syntax),
     };
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     let found = members.rank(args.at(2)).zip(members.get(args.at(2)));
     let Some((rank, member)) = found else {
         // As in Redis, the null is of the type that the reply would have.
@@ -390,7 +392,7 @@ fn zrank(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End)
 
 fn zrandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let request = RandomOptions::parse(args, Some("withscores"))?;
-    let members = txn.members(args.at(1), SortedSet)?;
+    let members = txn.elements(args.at(1), SortedSet)?;
     let with_scores = request.with_values;
     reply_random(txn, &members, &request, reply, |member, reply| {
         reply_pair(member.name(), member.score(), with_scores, reply);
@@ -550,7 +552,7 @@ impl ScoreBound {
 
     /// Returns the number of members below this bound. With `above`, members with exactly this
     /// score count too.
-    fn rank(&self, members: &MembersRef<'_>, above: bool) -> usize {
+    fn rank(&self, members: &ElementsRef<'_>, above: bool) -> usize {
         match above {
             false => members.count_before(self.score, &[]),
             // Counting up to the next float includes this score. Infinity has no next float.
@@ -589,7 +591,7 @@ impl<'a> LexBound<'a> {
     }
 
     /// Returns the number of members before this bound. All members should have the same score.
-    fn rank(&self, members: &MembersRef<'_>, is_lower: bool) -> usize {
+    fn rank(&self, members: &ElementsRef<'_>, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, |first| first.score());
         match self {
             LexBound::Lowest => 0,
@@ -607,7 +609,7 @@ impl<'a> LexBound<'a> {
 }
 
 /// The ranks between two scores.
-fn by_score(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+fn by_score(members: &ElementsRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
     let min = ScoreBound::parse(min)?;
     let max = ScoreBound::parse(max)?;
     let start = min.rank(members, !min.is_inclusive);
@@ -615,7 +617,7 @@ fn by_score(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<us
 }
 
 /// The ranks between two names.
-fn by_name(members: &MembersRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
+fn by_name(members: &ElementsRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<usize>, Failure> {
     let min = LexBound::parse(min)?;
     let max = LexBound::parse(max)?;
     let first = members.range(0..1).next();
@@ -697,8 +699,8 @@ impl RangeRequest {
         txn: &mut Transaction<'_>,
         args: Args<'_>,
         key: usize,
-    ) -> Result<(Members, Range<usize>), Failure> {
-        let members = txn.members(args.at(key), SortedSet);
+    ) -> Result<(Elements, Range<usize>), Failure> {
+        let members = txn.elements(args.at(key), SortedSet);
         let members = members.map_err(|error| self.refusal(args, key, error))?;
         let ranks = self.ranks(&members.borrowed(), args.at(key + 1), args.at(key + 2))?;
         Ok((members, ranks))
@@ -710,9 +712,9 @@ impl RangeRequest {
         &self,
         txn: &mut Transaction<'_>,
         args: Args<'_>,
-        visit: impl FnOnce(MembersRef<'_>, Range<usize>),
+        visit: impl FnOnce(ElementsRef<'_>, Range<usize>),
     ) -> CommandResult {
-        let read = txn.read_members(args.at(1), SortedSet, |members| {
+        let read = txn.read_elements(args.at(1), SortedSet, |members| {
             self.ranks(&members, args.at(2), args.at(3)).map(|ranks| visit(members, ranks))
         });
         read.map_err(|error| self.refusal(args, 1, error))?
@@ -721,7 +723,7 @@ impl RangeRequest {
     /// Returns the error for a sorted set that could not be read. As in Redis, an invalid bound
     /// takes precedence over a wrong type.
     fn refusal(&self, args: Args<'_>, key: usize, error: TransactionError) -> Failure {
-        let none = Members::none(SortedSet);
+        let none = Elements::none(SortedSet);
         let ranks = self.ranks(&none.borrowed(), args.at(key + 1), args.at(key + 2));
         ranks.err().unwrap_or_else(|| error.into())
     }
@@ -730,7 +732,7 @@ impl RangeRequest {
     /// score, also in a reversed range.
     fn ranks(
         &self,
-        members: &MembersRef<'_>,
+        members: &ElementsRef<'_>,
         from: &[u8],
         to: &[u8],
     ) -> Result<Range<usize>, Failure> {
@@ -760,7 +762,7 @@ impl RangeRequest {
 }
 
 /// Collects the members with these ranks in the order of the request.
-fn collect(members: &Members, ranks: Range<usize>, reverse: bool) -> Vec<Member<'_>> {
+fn collect(members: &Elements, ranks: Range<usize>, reverse: bool) -> Vec<Element<'_>> {
     if reverse { members.range_back(ranks).collect() } else { members.range(ranks).collect() }
 }
 
@@ -789,7 +791,7 @@ fn reply_range(
 ) -> CommandResult {
     request.read(txn, args, |members, ranks| {
         begin_pairs(ranks.len(), request.with_scores, reply);
-        let write = |member: Member<'_>| {
+        let write = |member: Element<'_>| {
             reply_pair(member.name(), member.score(), request.with_scores, reply)
         };
         match request.reverse {
@@ -902,7 +904,7 @@ impl Aggregate {
 
 /// The sets that a command combines, with their weights and its options.
 struct CombineRequest {
-    sets: Vec<Members>,
+    sets: Vec<Elements>,
     weights: Vec<f64>,
     aggregate: Aggregate,
     with_scores: bool,
@@ -913,9 +915,9 @@ fn no_keys(args: Args<'_>) -> Failure {
 }
 
 /// Returns the members of the set or sorted set under a key.
-fn set_or_sorted_set(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Members, Failure> {
+fn set_or_sorted_set(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Elements, Failure> {
     txn.value(key, |value| match value {
-        Value::Missing => Ok(Members::none(SortedSet)),
+        Value::Missing => Ok(Elements::none(SortedSet)),
         Value::Set(members) | Value::SortedSet(members) => Ok(members),
         _ => Err(Failure::WrongType),
     })
@@ -989,7 +991,7 @@ impl CombineRequest {
             if txn.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
                 break;
             }
-            let add = |member: &Member<'_>, sum: &mut Option<f64>| {
+            let add = |member: &Element<'_>, sum: &mut Option<f64>| {
                 let score = weighted(set, member, *weight);
                 *sum = Some(sum.map_or(score, |sum| self.aggregate.of(sum, score)));
             };
@@ -1013,7 +1015,7 @@ impl CombineRequest {
 }
 
 /// The score of a member times the weight of its set.
-fn weighted(set: &Members, member: &Member<'_>, weight: f64) -> f64 {
+fn weighted(set: &Elements, member: &Element<'_>, weight: f64) -> f64 {
     let score = if set.of() == SortedSet { member.score() } else { 1.0 };
     let product = score * weight;
     // Infinity times zero is NaN, which counts as 0, as in Redis.

@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
-use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_data::{Aspect, CollectionType, Element, Elements, Stream, StreamEntry, StreamId};
 use tombolo_node::{Ack, AtomicOp, Edit, Expiry, Kind, RawRecord, RawTable, Receipt};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
@@ -181,7 +181,7 @@ impl<'t> SearchPage<'t> {
     /// Continues the scan of the collections. Returns its next cursor.
     fn visit_collections(&mut self, cursor: u64) -> u64 {
         let (next, found) = self.table.read_transaction(|at| {
-            let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
+            let mut found: Vec<(Vec<u8>, Elements)> = Vec::new();
             (
                 at.scan_stored_collections(cursor, RECORDS_PER_STEP, |key, members| {
                     found.push((key.to_vec(), members))
@@ -341,10 +341,10 @@ pub(super) async fn collection_page(
 }
 
 /// Returns the page that begins at the rank `cursor`, or `None` if that is no number.
-fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
+fn by_rank(members: &Elements, cursor: Option<&str>) -> Option<CollectionPage> {
     let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
     let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
-    let row = |(element, rank): (Member<'_>, usize)| match members.of() {
+    let row = |(element, rank): (Element<'_>, usize)| match members.of() {
         CollectionType::List => vec![cell(rank.to_string()), cell(element.value())],
         CollectionType::Set => vec![cell(element.name())],
         CollectionType::SortedSet => vec![cell(element.name()), cell(element.score().to_string())],

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tombolo_data::{Aspect, Member, Members, Stream, StreamPart, Subject};
+use tombolo_data::{Aspect, Element, Elements, Stream, StreamRecord, Subject};
 use tombolo_node::backup::RestoredTable;
 use tombolo_node::status::{NodeConvergence, TableStatus};
 use tombolo_node::{Digest, RawTable, Status, WatchEvent};
@@ -158,7 +158,7 @@ impl RecordView {
         share: &mut MemoryShare,
         table: &RawTable,
         key: &[u8],
-        members: &Members,
+        members: &Elements,
         limit: usize,
     ) -> Result<RecordView, OverBudget> {
         let (json, is_complete) = to_json(members, limit);
@@ -199,14 +199,14 @@ impl ChangeView {
         // follows.
         let found = collection_at(table, subject.key).filter(|found| found.of() == of);
         let view = |name, member| Some(ChangeView::with_element(subject.key, name, member));
-        match subject.stream_part() {
+        match subject.stream_record() {
             None => {
                 let member = found.as_ref().and_then(|found| found.get(name));
-                share.reserve(member.as_ref().map(Member::value))?;
+                share.reserve(member.as_ref().map(Element::value))?;
                 let name = String::from_utf8_lossy(name).into_owned();
                 Ok(share.work(|| view(name, member.map(|member| value_of(of, member)))))
             }
-            Some(StreamPart::Entry(id)) => {
+            Some(StreamRecord::Entry(id)) => {
                 let stream = found.map(Stream::from);
                 let entry = stream.as_ref().and_then(|stream| stream.get(id));
                 share.reserve(entry.iter().flat_map(|entry| entry.fields()))?;

@@ -20,7 +20,7 @@ use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};
-use tombolo_data::{StreamPart, Subject, TableRules, Transaction, TransactionContext};
+use tombolo_data::{StreamRecord, Subject, TableRules, Transaction, TransactionContext};
 
 /// The streams of a node before it commits.
 pub(crate) struct StreamsBefore {
@@ -177,7 +177,7 @@ impl World {
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
         let site = self.was_zonal().then(|| me.slot % self.config.sites);
         let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {
-            op.value.is_none() && Subject::of(&op.key).stream_part() == Some(StreamPart::Run)
+            op.value.is_none() && Subject::of(&op.key).stream_record() == Some(StreamRecord::Run)
         });
         let folds = drops_run && model.events.iter().all(|(_, event)| *event != Event::Delete);
         let writing = StreamCommit {

@@ -117,8 +117,8 @@ impl Subject for Ours {
     fn open(order: KeyOrder) -> (Ours, OursWriter) {
         let (store, reader) = TableMemory::open(order, 0);
         let limits = TableLimits::default();
-        let declaration = TableConfig::last_writer_wins();
-        let mut table = Table::new(ME, store, limits, &declaration, ConfigHistory::default());
+        let config = TableConfig::last_writer_wins();
+        let mut table = Table::new(ME, store, limits, &config, ConfigHistory::default());
         table.attach(PEER);
         table.on_attach(PEER, 0);
         (Ours(reader), OursWriter { table, seq: 0, peer_seq: 0 })

@@ -41,7 +41,7 @@ use tombolo_core::{EntryRef, Incarnation, Millis, Store, VisibleOwners};
 use tombolo_data::encoding::{
     Bytes, CollectionType, OriginTally, RunExtents, TtlRecord, composite,
 };
-use tombolo_data::{BagFormat, BagSnapshot, Collection, CollectionRecord, Member, ShownObject};
+use tombolo_data::{BagFormat, BagSnapshot, Collection, CollectionRecord, Element, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of records that are indexed before the lock of the index is released again.
@@ -597,8 +597,8 @@ struct BagObjects {
     now: Millis,
 }
 
-fn element_named(name: Bytes<'_>) -> Member<'_> {
-    Member::with_position(name, 0, Bytes::default(), None)
+fn element_named(name: Bytes<'_>) -> Element<'_> {
+    Element::with_position(name, 0, Bytes::default(), None)
 }
 
 impl BagObjects {
@@ -609,7 +609,7 @@ impl BagObjects {
     }
 
     /// Returns the element for a row of the tree that is sorted by deadlines.
-    fn element_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Member<'a> {
+    fn element_by_deadline<'a>(&'a self, row: RowRef<'a>) -> Element<'a> {
         let (_, identity) = self.key.parse_row(row).expect("the rank is one of this key");
         if self.form.0.is_none() {
             return element_named(identity);
@@ -618,13 +618,13 @@ impl BagObjects {
     }
 
     /// Returns the element with this identity, if it is visible.
-    fn find(&self, identity: &[u8]) -> Option<Member<'_>> {
+    fn find(&self, identity: &[u8]) -> Option<Element<'_>> {
         let name = self.key.row_name(xxh3_64(identity), identity);
         self.trees.by_hash().get(self.key.sort_key(&name), |row| self.element_by_hash(row))?
     }
 
     /// Returns the element for a row of the tree that is sorted by hashes, if it is visible.
-    fn element_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Member<'a>> {
+    fn element_by_hash<'a>(&self, row: RowRef<'a>) -> Option<Element<'a>> {
         let (_, identity) = self.key.parse_row(row).filter(|_| self.now < deadline_of(row))?;
         if self.form.0.is_none() {
             return Some(element_named(identity));
@@ -673,26 +673,26 @@ impl Collection for BagObjects {
         self.ranks.len()
     }
 
-    fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+    fn get(&self, name: &[u8]) -> Option<Element<'_>> {
         let (record, _) = self.form.record_of(&self.name, name);
         self.find(&record[self.key.prefix().len()..]).filter(|element| element.name() == name)
     }
 
-    fn nth(&self, rank: usize) -> Option<Member<'_>> {
+    fn nth(&self, rank: usize) -> Option<Element<'_>> {
         self.range(rank..rank.saturating_add(1)).next()
     }
 
-    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_> {
         let rows = self.trees.by_deadline();
         Box::new(rows.range(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
     }
 
-    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_> {
         let rows = self.trees.by_deadline();
         Box::new(rows.range_back(self.in_tree(ranks), move |row| self.element_by_deadline(row)))
     }
 
-    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Element<'_>)) -> u64 {
         // A client may send any cursor, so it may be out of range.
         let Some(first) = cursor.checked_mul(1 << CURSOR_SHIFT) else { return 0 };
         let mut rest = self.trees.by_hash().from(self.key.sort_key(&self.key.row_name(first, &[])));
@@ -757,7 +757,7 @@ impl Collection for BagObjects {
         _: u64,
         _: &[u8],
         _: &[u8],
-    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
+    ) -> (usize, Box<dyn Iterator<Item = Element<'_>> + '_>) {
         (0, Box::new(iter::empty()))
     }
 

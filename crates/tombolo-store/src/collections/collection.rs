@@ -13,7 +13,7 @@
 //! `HSET k …` and the other `SADD k …`. Readers then see only the first type that has visible
 //! elements, in the order of `CollectionType`.
 
-use super::elements::Elements;
+use super::elements::ElementView;
 use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
 use super::rows::Rows;
 use super::small::{self, NeedsLarge, SmallCollection};
@@ -28,9 +28,9 @@ use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
 use tombolo_data as data;
 use tombolo_data::encoding::{
-    Bytes, CollectionType, OriginTally, PartKey, RecordRole, RunExtents, TtlRecord,
+    Bytes, CollectionType, OriginTally, RecordRole, RunExtents, Subkey, TtlRecord,
 };
-use tombolo_data::{CollectionRecord, Member, SampledKey, UsageLevel};
+use tombolo_data::{CollectionRecord, Element, LfuCounter, SampledKey};
 
 /// Bytes that a collection takes in addition to its record: a slot of the map, and the allocator's
 /// header.
@@ -132,7 +132,7 @@ impl Collection {
         }
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`, which has at most one
+    /// Removes the versions `gone` of the record `subkey`, and adds `new`, which has at most one
     /// version. Returns true if the edit cannot have changed the visible type or the hidden
     /// elements. Otherwise the caller must settle the collection again.
     ///
@@ -142,17 +142,17 @@ impl Collection {
     #[inline]
     pub(super) fn edit(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         gone: &mut Removal<'_>,
         new: &[EntryRef<'_>],
         range_deletes: &mut RangeDeletes,
     ) -> Result<bool, NeedsLarge> {
         if let Some(large) = self.large_mut() {
-            large.replace(part, gone, new, range_deletes);
-        } else if small::edit_record(&mut self.record, part, gone, new)? {
+            large.replace(subkey, gone, new, range_deletes);
+        } else if small::edit_record(&mut self.record, subkey, gone, new)? {
             return Ok(true);
         }
-        if part.role == RecordRole::Ttl {
+        if subkey.role == RecordRole::Ttl {
             self.reload_ttl_record();
         }
         Ok(false)
@@ -272,7 +272,7 @@ impl Collection {
     /// Returns the elements of the type `of`: those in the page of a packed collection, or else
     /// those in the segment with the index `at`.
     #[inline(always)]
-    fn elements_at(&self, (of, at): (CollectionType, usize)) -> Elements<'_> {
+    fn elements_at(&self, (of, at): (CollectionType, usize)) -> ElementView<'_> {
         let (rows, summary) = match &self.form {
             Representation::Packed { hidden } => {
                 (SmallCollection::of(&self.record).rows_of(of).without_first(*hidden), None)
@@ -282,7 +282,7 @@ impl Collection {
                 (Rows::in_tree(PageKind::Of(of), &segment.tree), Some(&segment.summary))
             }
         };
-        Elements { of, key: self.record.key(), rows, summary }
+        ElementView { of, key: self.record.key(), rows, summary }
     }
 
     /// Returns the number of elements that the TTL record hides in a packed collection.
@@ -311,7 +311,7 @@ impl Collection {
 
     /// Returns the fields of the key's hash, even if they have all expired individually.
     #[inline]
-    fn hash(&self) -> Option<Elements<'_>> {
+    fn hash(&self) -> Option<ElementView<'_>> {
         let found = match self.visible_type {
             Some((CollectionType::Hash, _)) => self.visible_type,
             Some((of, _)) if of > CollectionType::Hash && !self.is_hash_expired => None,
@@ -327,7 +327,7 @@ impl Collection {
 
     /// Returns the elements that readers see.
     #[inline(always)]
-    fn elements(&self) -> Option<Elements<'_>> {
+    fn elements(&self) -> Option<ElementView<'_>> {
         Some(self.elements_at(self.visible_type?))
     }
 
@@ -336,7 +336,7 @@ impl Collection {
     #[inline(always)]
     fn with_elements<'c, R>(
         &'c self,
-        inspect: impl FnOnce(Elements<'c>) -> Option<R>,
+        inspect: impl FnOnce(ElementView<'c>) -> Option<R>,
     ) -> Option<R> {
         let (of, at) = self.visible_type?;
         for_type(
@@ -347,7 +347,7 @@ impl Collection {
     }
 
     /// Returns the visible elements of every type, including the types that the first one shadows.
-    fn all_visible(&self) -> impl Iterator<Item = Elements<'_>> {
+    fn all_visible(&self) -> impl Iterator<Item = ElementView<'_>> {
         iter::successors(self.visible_type, |(of, _)| self.type_after(Some(*of)))
             .map(|found| self.elements_at(found))
     }
@@ -367,7 +367,7 @@ impl Collection {
     }
 
     /// Describes the collection as a candidate for eviction, and lowers its LFU counter by `age`.
-    pub(crate) fn sampled(&self, age: &dyn Fn(UsageLevel) -> UsageLevel) -> SampledKey<'_> {
+    pub(crate) fn sampled(&self, age: &dyn Fn(LfuCounter) -> LfuCounter) -> SampledKey<'_> {
         let in_page = || {
             SmallCollection::of(&self.record)
                 .elements()?
@@ -408,7 +408,7 @@ impl data::Collection for Collection {
     }
 
     fn count(&self) -> usize {
-        self.elements().map_or(0, Elements::len)
+        self.elements().map_or(0, ElementView::len)
     }
 
     fn expired(&self, now: Millis) -> usize {
@@ -424,7 +424,7 @@ impl data::Collection for Collection {
         .unwrap_or(0)
     }
 
-    fn get(&self, name: &[u8]) -> Option<Member<'_>> {
+    fn get(&self, name: &[u8]) -> Option<Element<'_>> {
         self.with_elements(
             #[inline(always)]
             |elements| elements.get(name),
@@ -448,16 +448,16 @@ impl data::Collection for Collection {
         number: u64,
         from: &[u8],
         to: &[u8],
-    ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
+    ) -> (usize, Box<dyn Iterator<Item = Element<'_>> + '_>) {
         let Some(elements) = self.elements() else { return (0, Box::new(iter::empty())) };
         elements.filed(number, from, to)
     }
 
     fn extents(&self) -> Cow<'_, RunExtents> {
-        self.elements().map(Elements::extents).unwrap_or_default()
+        self.elements().map(ElementView::extents).unwrap_or_default()
     }
 
-    fn nth(&self, rank: usize) -> Option<Member<'_>> {
+    fn nth(&self, rank: usize) -> Option<Element<'_>> {
         self.with_elements(
             #[inline(always)]
             |elements| elements.nth(rank),
@@ -474,17 +474,17 @@ impl data::Collection for Collection {
         );
     }
 
-    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+    fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_> {
         let Some(elements) = self.elements() else { return Box::new(iter::empty()) };
         elements.range(ranks)
     }
 
-    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
+    fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Element<'_>> + '_> {
         let Some(elements) = self.elements() else { return Box::new(iter::empty()) };
         elements.range_back(ranks)
     }
 
-    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+    fn scan(&self, cursor: u64, count: usize, visit: &mut dyn FnMut(Element<'_>)) -> u64 {
         self.elements().map_or(0, |elements| elements.scan(cursor, count, visit))
     }
 
@@ -506,13 +506,14 @@ impl data::Collection for Collection {
     }
 
     fn has_shards(&self) -> bool {
-        self.elements().is_some_and(Elements::has_shards)
+        self.elements().is_some_and(ElementView::has_shards)
     }
 
     fn may_have_shards(&self) -> bool {
         use CollectionType::{Hash, SortedSet};
         let may_have = matches!(self.visible_type, Some((Hash | SortedSet, _)));
-        self.is_hash_expired || may_have && self.elements().is_some_and(Elements::may_have_shards)
+        self.is_hash_expired
+            || may_have && self.elements().is_some_and(ElementView::may_have_shards)
     }
 
     fn shards<'c>(
@@ -565,7 +566,7 @@ impl data::Collection for Collection {
     }
 
     fn fingerprint(&self) -> u64 {
-        self.all_visible().map(Elements::fingerprint).fold(0, u64::wrapping_add)
+        self.all_visible().map(ElementView::fingerprint).fold(0, u64::wrapping_add)
     }
 
     fn bytes(&self) -> usize {

@@ -1,6 +1,6 @@
 //! Elements as commands read them: by name, by rank, by score, and with their increments added up.
 //!
-//! [`Elements`] answers the reads of commands for one type under one key. Some reads concern all
+//! [`ElementView`] answers the reads of commands for one type under one key. Some reads concern all
 //! elements, such as the order of a sorted set by score. A large collection keeps a
 //! [`SegmentSummary`] for these. A small collection has none, and answers them by a pass over its
 //! one page.
@@ -21,11 +21,11 @@ use tombolo_core::{Dot, EntryRef, Millis, OriginalWrite, fingerprint_of};
 use tombolo_data::encoding::{
     Bytes, CollectionType, CounterShard, CounterTotal, RunExtents, stream_index_key,
 };
-use tombolo_data::{CollectionRecord, Member};
+use tombolo_data::{CollectionRecord, Element};
 
 /// The elements of one type under one key.
 #[derive(Clone, Copy)]
-pub(super) struct Elements<'a> {
+pub(super) struct ElementView<'a> {
     pub(super) of: CollectionType,
     pub(super) key: &'a [u8],
     pub(super) rows: Rows<'a>,
@@ -33,7 +33,7 @@ pub(super) struct Elements<'a> {
     pub(super) summary: Option<&'a SegmentSummary>,
 }
 
-impl<'a> Elements<'a> {
+impl<'a> ElementView<'a> {
     /// Returns the number of elements. Fields that have expired individually count until they are
     /// removed.
     #[inline]
@@ -45,7 +45,7 @@ impl<'a> Elements<'a> {
         self.summary.map(|summary| Rows::in_tree(PageKind::Index, &summary.index))
     }
 
-    fn all(self) -> impl Iterator<Item = Member<'a>> {
+    fn all(self) -> impl Iterator<Item = Element<'a>> {
         self.rows.map_ranks(0..usize::MAX, move |page, rank| element_in(self.of, page, rank))
     }
 
@@ -92,7 +92,7 @@ impl<'a> Elements<'a> {
 
     /// The element with this name.
     #[inline(always)]
-    pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
+    pub(super) fn get(self, name: &[u8]) -> Option<Element<'a>> {
         self.rows.get(
             self.rows.kind.sort_key(name),
             #[inline(always)]
@@ -100,10 +100,10 @@ impl<'a> Elements<'a> {
         )
     }
 
-    /// Like [`Elements::get`], but not inlined, for a caller that does not have the type as a
+    /// Like [`ElementView::get`], but not inlined, for a caller that does not have the type as a
     /// constant.
     #[inline(never)]
-    fn get_any_type(self, name: &[u8]) -> Option<Member<'a>> {
+    fn get_any_type(self, name: &[u8]) -> Option<Element<'a>> {
         self.get(name)
     }
 
@@ -136,7 +136,7 @@ impl<'a> Elements<'a> {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
             let is_filed =
-                |it: &Member<'_>| stream_index_key(it.name(), it.value()) == Some(number);
+                |it: &Element<'_>| stream_index_key(it.name(), it.value()) == Some(number);
             let found: Vec<_> = between.filter(is_filed).collect();
             return (found.len(), Box::new(found.into_iter()));
         };
@@ -157,7 +157,7 @@ impl<'a> Elements<'a> {
 
     /// The element with this rank.
     #[inline(always)]
-    pub(super) fn nth(self, mut rank: usize) -> Option<Member<'a>> {
+    pub(super) fn nth(self, mut rank: usize) -> Option<Element<'a>> {
         match (self.of, self.index()) {
             _ if rank >= self.len() => None,
             (CollectionType::SortedSet, Some(index)) => {
@@ -199,7 +199,7 @@ impl<'a> Elements<'a> {
     }
 
     /// Sorts a small sorted set by score, and returns the members with these ranks.
-    fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
+    fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Element<'a>> {
         let page = self.rows.page_at(&mut 0);
         let order = |rank| order_of_score(element_in(self.of, &page, rank).score());
         let mut all = Vec::with_capacity(page.len());
@@ -218,7 +218,7 @@ impl<'a> Elements<'a> {
     ///
     /// An element that exists during the entire scan is passed exactly once. A small collection, a
     /// list or a stream is passed completely in one call.
-    pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Member<'_>)) -> u64 {
+    pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Element<'_>)) -> u64 {
         // A client may send any cursor, so it may be out of range. A small collection must respect
         // the cursor too: the scan may have begun when the collection was large, or on another
         // node.
@@ -295,7 +295,7 @@ impl<'a> Elements<'a> {
                     .rows
                     .page_at(&mut 0)
                     .row_as(PageKind::Of(CollectionType::Counter), 0)
-                    .part(self.key),
+                    .record(self.key),
             );
         } else {
             self.sorted_shards().iter().for_each(visit);
@@ -308,7 +308,7 @@ impl<'a> Elements<'a> {
     fn sorted_shards(self) -> Vec<CollectionRecord<'a>> {
         let mut shards = Vec::with_capacity(self.len());
         self.rows.each(0..usize::MAX, |row| {
-            shards.push(row.part(self.key));
+            shards.push(row.record(self.key));
             true
         });
         shards.sort_by_key(|shard| shard.entry().original());
@@ -336,8 +336,8 @@ impl<'a> Elements<'a> {
                 total = total + CounterShard::total_in(shard.entry().value);
                 newest = Some(shard.version());
             });
-            let CounterTotal { exact, float: part } = total;
-            let mut value = Bytes::joined(&exact.integer.to_be_bytes(), &part.to_be_bytes());
+            let CounterTotal { exact, float: subkey } = total;
+            let mut value = Bytes::joined(&exact.integer.to_be_bytes(), &subkey.to_be_bytes());
             value.extend(&exact.fraction.to_be_bytes());
             let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
             return combined.map_or(0, |combined| fingerprint_share(self.of, &[], &combined));
@@ -351,7 +351,7 @@ impl<'a> Elements<'a> {
     }
 }
 
-type ElementIter<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
+type ElementIter<'a> = Box<dyn Iterator<Item = Element<'a>> + 'a>;
 
 /// The records of one element that has counter shards: the shards, oldest first, and then the value
 /// that was set, if any.
@@ -364,7 +364,7 @@ pub(super) struct ElementRecords<'s, 'a>(&'s [CollectionRecord<'a>]);
 impl<'s, 'a> ElementRecords<'s, 'a> {
     /// The record that was written last.
     fn newest(self) -> &'s CollectionRecord<'a> {
-        self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
+        self.0.iter().max_by_key(|record| record.entry().recency()).expect("a member has a record")
     }
 
     /// Returns the records that make up the element's value.
@@ -373,8 +373,8 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
     /// belong to an earlier field of the same name. No delete removes such records, so they stay
     /// stored until they are freed as expired.
     fn live(self) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
-        self.0.iter().filter(move |part| {
-            let entry = part.entry();
+        self.0.iter().filter(move |record| {
+            let entry = record.entry();
             let outlives = |newest: EntryRef<'_>| {
                 entry.expires == newest.expires || entry.is_visible(newest.timestamp.millis())
             };
@@ -386,24 +386,24 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
     /// written concurrently with the command that set the expiry, and would bring the element back.
     pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         let has_expired = !self.newest().entry().is_visible(now);
-        self.0.iter().filter(move |part| has_expired && part.entry().is_visible(now))
+        self.0.iter().filter(move |record| has_expired && record.entry().is_visible(now))
     }
 
     /// Returns the records that have expired at `now`, but still count because a concurrent write
     /// keeps the element alive.
     pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
-        self.live().filter(move |part| !part.entry().is_visible(now))
+        self.live().filter(move |record| !record.entry().is_visible(now))
     }
 
     /// Returns the counter shards that count towards the value.
     pub(super) fn shards(self) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
-        self.live().filter(|part| part.role().is_shard())
+        self.live().filter(|record| record.role().is_shard())
     }
 
     /// Returns the position and the value from the element's last plain write, such as `HSET`. The
     /// counter shards are added to that value.
     pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
-        Some(of.split(self.live().find(|part| !part.role().is_shard())?.entry().value?))
+        Some(of.split(self.live().find(|record| !record.role().is_shard())?.entry().value?))
     }
 
     /// Returns true if a field has counter shards, and yet shows the plain `value` that was set.
@@ -435,18 +435,18 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
 /// Builds a member of a sorted set from the entry with this rank in the score `index`, without a
 /// lookup by name.
 #[inline(always)]
-fn scored<'a>(index: &Page<'a>, rank: usize) -> Member<'a> {
+fn scored<'a>(index: &Page<'a>, rank: usize) -> Element<'a> {
     let entry = index.row_as(PageKind::Index, rank);
     let score = match entry.plain_value() {
         Some(odd @ [_, ..]) => odd.into(),
         _ => Bytes::with_numbers(&[], [u64::from_be_bytes(score_of_order(entry.order()))]),
     };
-    Member::with_position(entry.name(), 0, score, entry.expires())
+    Element::with_position(entry.name(), 0, score, entry.expires())
 }
 
 /// Returns the element with this rank in a `page` of the type `of`.
 #[inline(never)]
-fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a> {
+fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Element<'a> {
     for_type(
         of,
         #[inline(always)]
@@ -455,31 +455,31 @@ fn element_in<'a>(of: CollectionType, page: &Page<'a>, rank: usize) -> Member<'a
 }
 
 /// The sort key of an element in score order.
-fn by_score<'m>(element: &'m Member<'_>) -> (u64, &'m [u8]) {
+fn by_score<'m>(element: &'m Element<'_>) -> (u64, &'m [u8]) {
     (order_of_score(element.score()), element.name())
 }
 
 /// Builds the element whose first row is `row`.
 #[inline(always)]
-pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
+pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Element<'a> {
     if has_increments(row) {
         return element_with_shards(of, &{ row });
     }
     let Some(stored) = row.plain_value() else {
-        return Member::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
+        return Element::new(of, row.name(), row.value().unwrap_or_default(), row.expires());
     };
     let (position, value) = of.split(stored);
-    Member::with_position(row.name(), position, value.into(), row.expires())
+    Element::with_position(row.name(), position, value.into(), row.expires())
 }
 
 #[inline(never)]
-fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
+fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Element<'a> {
     if let Some((position, value)) = lone_shard(of, row) {
-        return Member::with_position(row.name(), position, value, row.expires());
+        return Element::with_position(row.name(), position, value, row.expires());
     }
     with_increments(*row, &[], |records| {
         let (position, value) = records.shown(of);
-        Member::with_position(row.name(), position, value, records.newest().entry().expires)
+        Element::with_position(row.name(), position, value, records.newest().entry().expires)
     })
 }
 
@@ -545,10 +545,10 @@ fn with_increments<'a, R>(
     inspect: impl FnOnce(ElementRecords<'_, 'a>) -> R,
 ) -> R {
     if row.is_alone() {
-        return inspect(ElementRecords(slice::from_ref(&row.part(key))));
+        return inspect(ElementRecords(slice::from_ref(&row.record(key))));
     }
-    let mut parts: Vec<_> = row.rows().map(|row| row.part(key)).collect();
-    parts.sort_by_key(|part| (!part.role().is_shard(), part.entry().original()));
+    let mut parts: Vec<_> = row.rows().map(|row| row.record(key)).collect();
+    parts.sort_by_key(|record| (!record.role().is_shard(), record.entry().original()));
     inspect(ElementRecords(&parts))
 }
 
@@ -557,8 +557,8 @@ fn with_increments<'a, R>(
 pub(super) fn fingerprint_share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
     // Hash the original write instead of the dot, because freezing or compacting a counter shard
     // gives it a new dot without changing its value.
-    let OriginalWrite { timestamp: stamp, origin } = entry.original();
-    let dot = Dot { origin, seq: stamp.0 };
+    let OriginalWrite { timestamp, origin } = entry.original();
+    let dot = Dot { origin, seq: timestamp.0 };
     fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
 }
 

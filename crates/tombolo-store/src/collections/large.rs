@@ -45,7 +45,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::{iter, slice};
 use tombolo_core::{Entry, EntryRef, Millis};
 use tombolo_data::encoding::{
-    Bytes, CollectionType, CounterShard, OriginTally, PartKey, RecordRole, RunExtents,
+    Bytes, CollectionType, CounterShard, OriginTally, RecordRole, RunExtents, Subkey,
     TallySavepoint, TombstoneRange, TtlRecord,
 };
 
@@ -85,7 +85,7 @@ impl LargeCollection {
         let segment = Segment::of_page(kind, SegmentState::Visible, anchor, bytes);
         let count = |row: RowRef<'_>| {
             large.note_written(row.written());
-            with_version(row, |part, version| large.tally.add(part, version));
+            with_version(row, |subkey, version| large.tally.add(subkey, version));
         };
         segment.rows().page_at(&mut 0).all().for_each(count);
         large.segments = vec![segment];
@@ -140,7 +140,7 @@ impl LargeCollection {
         let mut tally = OriginTally::default();
         let mut count = |element: RowRef<'_>| {
             for row in element.rows().filter(|row| !row.is_derived()) {
-                with_version(row, |part, version| tally.add(part, version));
+                with_version(row, |subkey, version| tally.add(subkey, version));
             }
         };
         self.segments.iter().for_each(|segment| segment.rows().all(&mut count).for_each(drop));
@@ -169,12 +169,12 @@ impl LargeCollection {
         self.segments.iter_mut().flat_map(|segment| [&mut segment.tree, &mut segment.summary.index])
     }
 
-    /// Returns true if a range tombstone has removed `version` of the record `part`.
+    /// Returns true if a range tombstone has removed `version` of the record `subkey`.
     #[inline]
-    pub(super) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+    pub(super) fn is_cleared(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
         self.tombstone_range
             .as_ref()
-            .is_some_and(|tombstone_range| tombstone_range.covers(part, version))
+            .is_some_and(|tombstone_range| tombstone_range.covers(subkey, version))
     }
 
     /// Passes the versions of the record at `address` to `visit`.
@@ -189,39 +189,39 @@ impl LargeCollection {
         }
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds the `new` ones. If the record is
+    /// Removes the versions `gone` of the record `subkey`, and adds the `new` ones. If the record is
     /// a range tombstone, or is covered by one, `range_deletes` gets the work that remains.
     pub(super) fn replace(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         gone: &mut Removal<'_>,
         new: &[EntryRef<'_>],
         range_deletes: &mut RangeDeletes,
     ) {
-        let address = &RecordAddress::of(part);
+        let address = &RecordAddress::of(subkey);
         let mut tally = std::mem::take(&mut self.tally);
-        new.iter().for_each(|version| tally.add(part, version));
+        new.iter().for_each(|version| tally.add(subkey, version));
         // Siblings are rare, so first write the record as if all old versions were removed. Those
         // that must stay are added back below.
         let mut kept: Vec<Entry> = Vec::new();
-        self.set(part, address, new, &mut |version| {
+        self.set(subkey, address, new, &mut |version| {
             if gone.removes(*version) {
-                tally.remove(part, version)
+                tally.remove(subkey, version)
             } else {
                 keep(&mut kept, version)
             }
         });
         self.tally = tally;
         if !kept.is_empty() {
-            self.add_siblings(part, &kept, new);
+            self.add_siblings(subkey, &kept, new);
         }
         debug_assert!(self.segments.is_sorted_by_key(|segment| (segment.kind, segment.state)));
-        if part.role == RecordRole::RangeTombstone {
-            self.follow_range_tombstone(part, !kept.is_empty() || !new.is_empty(), range_deletes);
+        if subkey.role == RecordRole::RangeTombstone {
+            self.follow_range_tombstone(subkey, !kept.is_empty() || !new.is_empty(), range_deletes);
         } else if self.tombstone_range.is_some()
-            && new.iter().any(|version| self.is_cleared(part, version))
+            && new.iter().any(|version| self.is_cleared(subkey, version))
         {
-            range_deletes.push(part);
+            range_deletes.push(subkey);
         }
     }
 
@@ -233,13 +233,13 @@ impl LargeCollection {
     pub(super) fn adopt<'r>(
         &mut self,
         pages: &PageBytes<'_>,
-        records: impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)> + Clone,
+        records: impl Iterator<Item = (Subkey<'r>, EntryRef<'r>)> + Clone,
     ) -> bool {
         let kind = PageKind::Of(pages.of);
         let page = pages.elements();
         let is_free = |segment: &Segment| segment.kind != kind || segment.rows().has_gap_for(&page);
         if !self.segments.iter().all(is_free)
-            || !records.clone().all(|(part, version)| self.is_plainly_visible(part, &version))
+            || !records.clone().all(|(subkey, version)| self.is_plainly_visible(subkey, &version))
         {
             return false;
         }
@@ -248,18 +248,18 @@ impl LargeCollection {
             return false;
         };
         self.copied += copied;
-        for (part, version) in records {
+        for (subkey, version) in records {
             self.note_written(version.original().timestamp.millis());
-            self.tally.add(part, &version);
+            self.tally.add(subkey, &version);
         }
         true
     }
 
-    /// Rewrites the record `part` with both the `kept` and the `new` versions.
+    /// Rewrites the record `subkey` with both the `kept` and the `new` versions.
     #[cold]
-    fn add_siblings(&mut self, part: PartKey<'_>, kept: &[Entry], new: &[EntryRef<'_>]) {
+    fn add_siblings(&mut self, subkey: Subkey<'_>, kept: &[Entry], new: &[EntryRef<'_>]) {
         let all: Vec<_> = kept.iter().map(Entry::as_ref).chain(new.iter().copied()).collect();
-        self.set(part, &RecordAddress::of(part), &all, &mut |_| ());
+        self.set(subkey, &RecordAddress::of(subkey), &all, &mut |_| ());
     }
 
     /// Drops all elements. This is only for the private clone of a staged transaction that has
@@ -273,18 +273,18 @@ impl LargeCollection {
     #[inline]
     fn set(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         address: &RecordAddress<'_>,
         versions: &[EntryRef<'_>],
         visit: &mut dyn FnMut(&EntryRef<'_>),
     ) {
         let at = match (self.sole_segment(address.kind), versions) {
             (Some(at), []) => at,
-            (Some(at), [only]) if self.is_plainly_visible(part, only) => {
+            (Some(at), [only]) if self.is_plainly_visible(subkey, only) => {
                 self.note_written(only.original().timestamp.millis());
                 at
             }
-            _ => return self.distribute(part, address, versions, visit),
+            _ => return self.distribute(subkey, address, versions, visit),
         };
         self.copied += self.segments[at].put(address, versions, false, visit);
         if self.segments[at].tree.is_empty() {
@@ -303,10 +303,10 @@ impl LargeCollection {
     /// Returns true if `version`, as the only version of its record, belongs in the visible
     /// segment, and was not written after a deadline that the collection has yet to apply.
     #[inline(always)]
-    fn is_plainly_visible(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
+    fn is_plainly_visible(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
         let written = version.original().timestamp.millis();
-        is_element(part.role, version.value)
-            && !self.is_cleared(part, version)
+        is_element(subkey.role, version.value)
+            && !self.is_cleared(subkey, version)
             && self.state_at(written) == SegmentState::Visible
             && self.cutoff_at(written) <= self.cutoff
     }
@@ -316,14 +316,14 @@ impl LargeCollection {
     #[inline(never)]
     fn distribute(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         address: &RecordAddress<'_>,
         versions: &[EntryRef<'_>],
         visit: &mut dyn FnMut(&EntryRef<'_>),
     ) {
         let mut merged = Default::default();
-        let shown = self.visible_version_of(part, versions, &mut merged);
-        let state = shown.map(|shown| self.state_for(part.role, &shown));
+        let shown = self.visible_version_of(subkey, versions, &mut merged);
+        let state = shown.map(|shown| self.state_for(subkey.role, &shown));
         let is_derived = versions.len() > 1;
         let internal = if shown.is_none() || is_derived { versions } else { &[] };
         let mut targets = [
@@ -346,7 +346,7 @@ impl LargeCollection {
         for (state, versions, is_derived) in targets.into_iter().flatten() {
             self.segment(address.kind, state).put(address, versions, is_derived, visit);
         }
-        if part.role == RecordRole::Ttl {
+        if subkey.role == RecordRole::Ttl {
             self.ttl_record =
                 versions.iter().filter_map(|version| TtlRecord::parse(version.value?)).max();
             // Apply the new floor now. If nobody on this node reads the key, the elements of an
@@ -380,19 +380,20 @@ impl LargeCollection {
     #[inline]
     fn visible_version_of<'e>(
         &self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         versions: &[EntryRef<'e>],
         merged: &'e mut Bytes<'static>,
     ) -> Option<EntryRef<'e>> {
-        part.role.of()?;
-        let values = versions.iter().filter(|it| it.value.is_some() && !self.is_cleared(part, it));
+        subkey.role.of()?;
+        let values =
+            versions.iter().filter(|it| it.value.is_some() && !self.is_cleared(subkey, it));
         let newest = values.clone().max_by_key(|version| version.recency())?;
-        if !part.role.is_shard() || versions.len() == 1 || values.clone().count() == 1 {
+        if !subkey.role.is_shard() || versions.len() == 1 || values.clone().count() == 1 {
             return Some(*newest);
         }
         // If a reset has not cancelled all increments, the remaining ones keep their own timestamp
         // and expiry.
-        let counting = values.clone().filter(|shard| is_element(part.role, shard.value));
+        let counting = values.clone().filter(|shard| is_element(subkey.role, shard.value));
         let newest = counting.max_by_key(|version| version.recency()).unwrap_or(newest);
         *merged = values
             .filter_map(|version| CounterShard::parse(version.value?))
@@ -439,7 +440,7 @@ impl LargeCollection {
     /// if the write has removed the tombstone.
     fn follow_range_tombstone(
         &mut self,
-        tombstone: PartKey<'_>,
+        tombstone: Subkey<'_>,
         exists: bool,
         range_deletes: &mut RangeDeletes,
     ) {
@@ -498,13 +499,13 @@ impl LargeCollection {
     /// Makes the record of `row` visible again, if the range tombstones do not cover all its
     /// versions.
     fn restore_survivor(&mut self, row: RowRef<'_>) {
-        with_version(row, |part, version| {
-            if row.is_derived() || !self.is_cleared(part, version) {
-                let address = RecordAddress::of(part);
+        with_version(row, |subkey, version| {
+            if row.is_derived() || !self.is_cleared(subkey, version) {
+                let address = RecordAddress::of(subkey);
                 let mut versions = Vec::new();
                 self.versions(&address, &mut |version| versions.push(version.to_entry()));
                 let versions: Vec<_> = versions.iter().map(Entry::as_ref).collect();
-                self.set(part, &address, &versions, &mut |_| ());
+                self.set(subkey, &address, &versions, &mut |_| ());
             }
         });
     }
@@ -584,8 +585,8 @@ impl LargeCollection {
             if state == source.state {
                 return;
             }
-            with_version(row, |part, version| {
-                let address = RecordAddress::of(part);
+            with_version(row, |subkey, version| {
+                let address = RecordAddress::of(subkey);
                 self.segment(source.kind, source.state).put(&address, &[], false, &mut |_| ());
                 let version = slice::from_ref(version);
                 self.segment(source.kind, state).put(
@@ -895,13 +896,13 @@ impl RangeDeletes {
             index.next();
             Page::of(kind, &leaf)
                 .all()
-                .map(|row| row.part(&key).key().to_bytes().into())
+                .map(|row| row.record(&key).key().to_bytes().into())
                 .collect::<Vec<_>>()
         };
         self.left.push_back(Box::new(tree.into_leaves().flat_map(records)));
     }
 
-    pub(super) fn push(&mut self, record: PartKey<'_>) {
+    pub(super) fn push(&mut self, record: Subkey<'_>) {
         self.left.push_back(Box::new(iter::once(record.to_bytes().into())));
     }
 
@@ -935,7 +936,7 @@ pub(super) fn keep(kept: &mut Vec<Entry>, version: &EntryRef<'_>) {
 /// Unpacks `row`, and passes its record's key and its version to `visit`. The collection's key is
 /// left empty.
 #[inline]
-fn with_version(row: RowRef<'_>, visit: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
-    let part = row.part(&[]);
-    visit(part.key(), &part.entry());
+fn with_version(row: RowRef<'_>, visit: impl FnOnce(Subkey<'_>, &EntryRef<'_>)) {
+    let record = row.record(&[]);
+    visit(record.key(), &record.entry());
 }

@@ -7,7 +7,7 @@
 //! # The records of a collection
 //!
 //! `tombolo_data::encoding` defines them. The code calls one of them a *part*, and its key a
-//! `PartKey`.
+//! `Subkey`.
 //!
 //! - An *element* is a field, a member, a list item or a stream entry.
 //! - A *counter shard* contains the increments of one writer. For example, if two sides of a
@@ -68,7 +68,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::Millis;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 use tombolo_data::{Collection as _, DueCollection};
 use tree::Tree;
 
@@ -184,14 +184,14 @@ impl Collections {
         self.map.pin().entry_and_collection(key).1
     }
 
-    /// Returns a copy of all versions of the record `part`, whose encoded key is `key`. Versions
+    /// Returns a copy of all versions of the record `subkey`, whose encoded key is `key`. Versions
     /// that a range tombstone has deleted are left out.
-    pub(crate) fn record(&self, key: &[u8], part: PartKey<'_>) -> Option<Record> {
-        let found = self.item(part.key)?;
+    pub(crate) fn record(&self, key: &[u8], subkey: Subkey<'_>) -> Option<Record> {
+        let found = self.item(subkey.key)?;
         let large = LargeSlot::of(&found).map(LargeSlot::get);
         let mut record = None;
-        versions(&found, part, &mut |version| {
-            if large.as_ref().is_some_and(|large| large.is_cleared(part, &version)) {
+        versions(&found, subkey, &mut |version| {
+            if large.as_ref().is_some_and(|large| large.is_cleared(subkey, &version)) {
                 return;
             }
             record =

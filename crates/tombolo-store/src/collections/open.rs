@@ -22,14 +22,14 @@ use super::collection::Collection;
 use super::large::{LargeCollection, RangeDeletes, UndoBounds};
 use super::small::{self, SmallCollection};
 use super::stored::{CollectionStats, LargeEditResult, LargeSlot, stats_of_large};
-use super::transfer::{IncomingPage, parts_of};
+use super::transfer::{IncomingPage, subkeys_of};
 use crate::page::RecordAddress;
 use crate::record::{Record, Removal};
 use std::any::Any;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageRecords};
 use tombolo_data as data;
-use tombolo_data::encoding::{PartKey, RecordRole};
+use tombolo_data::encoding::{RecordRole, Subkey};
 use tombolo_data::{Collection as _, KeyClone};
 
 /// The collection under one key, from its opening until the commit. The key may have no collection
@@ -153,14 +153,14 @@ impl OpenCollection {
         self.collection.as_mut()?.large_mut()
     }
 
-    /// Returns true if a range tombstone has removed this version of the record `part`.
-    pub(crate) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-        self.parts().and_then(|(_, large)| large).is_some_and(|it| it.is_cleared(part, version))
+    /// Returns true if a range tombstone has removed this version of the record `subkey`.
+    pub(crate) fn is_cleared(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
+        self.parts().and_then(|(_, large)| large).is_some_and(|it| it.is_cleared(subkey, version))
     }
 
-    /// Passes the versions of the record `part` to `visit`.
-    pub(crate) fn versions(&self, part: PartKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
-        let address = RecordAddress::of(part);
+    /// Passes the versions of the record `subkey` to `visit`.
+    pub(crate) fn versions(&self, subkey: Subkey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+        let address = RecordAddress::of(subkey);
         match self.parts() {
             Some((_, Some(large))) => large.versions(&address, visit),
             Some((record, None)) => {
@@ -198,27 +198,27 @@ impl OpenCollection {
         self.is_settled = false;
     }
 
-    /// Removes the versions `gone` of the record `part`, and adds `new`. Creates the collection, or
+    /// Removes the versions `gone` of the record `subkey`, and adds `new`. Creates the collection, or
     /// converts it to a large one, if necessary.
     #[inline]
     pub(crate) fn edit(
         &mut self,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         gone: &mut Removal<'_>,
         new: Option<EntryRef<'_>>,
         range_deletes: &mut RangeDeletes,
     ) {
         self.is_edited = true;
         let edited = match (&mut self.collection, &new) {
-            (Some(collection), _) => collection.edit(part, gone, new.as_slice(), range_deletes),
-            (None, Some(new)) => small::create(part, new)
+            (Some(collection), _) => collection.edit(subkey, gone, new.as_slice(), range_deletes),
+            (None, Some(new)) => small::create(subkey, new)
                 .map(|record| self.collection = Some(Collection::unsettled(record, None)))
                 .map(|()| false),
             (None, None) => Ok(false),
         };
         self.is_settled &= matches!(edited, Ok(true));
         if edited.is_err() {
-            self.enlarge(part.key).replace(part, gone, new.as_slice(), range_deletes);
+            self.enlarge(subkey.key).replace(subkey, gone, new.as_slice(), range_deletes);
             self.collection.iter_mut().for_each(Collection::reload_ttl_record);
         }
     }
@@ -244,7 +244,7 @@ impl OpenCollection {
             Some(large) => large,
             None => self.enlarge(page.key),
         };
-        let is_adopted = large.adopt(&page.pages, parts_of(records));
+        let is_adopted = large.adopt(&page.pages, subkeys_of(records));
         self.parts().into_iter().for_each(|(record, _)| small::note_write(record));
         is_adopted
     }
@@ -437,11 +437,13 @@ impl KeyClone for ClonedCollection {
         self.open.view(now).map(|collection| collection as _)
     }
 
-    fn edit(&mut self, part: PartKey<'_>, version: Option<EntryRef<'_>>) {
-        match (part.role, version) {
-            (RecordRole::RangeTombstone, Some(_)) => self.open.drop_elements(part.key),
+    fn edit(&mut self, subkey: Subkey<'_>, version: Option<EntryRef<'_>>) {
+        match (subkey.role, version) {
+            (RecordRole::RangeTombstone, Some(_)) => self.open.drop_elements(subkey.key),
             (RecordRole::RangeTombstone, None) => {}
-            _ => self.open.edit(part, &mut { Removal::ALL }, version, &mut RangeDeletes::default()),
+            _ => {
+                self.open.edit(subkey, &mut { Removal::ALL }, version, &mut RangeDeletes::default())
+            }
         }
     }
 }

@@ -152,8 +152,8 @@ impl<'a> Rows<'a> {
         ranks: Range<usize>,
     ) -> impl Iterator<Item = CollectionRecord<'a>> {
         let read = move |element: RowRef<'a>| {
-            let further: Vec<_> = element.rows().skip(1).map(|row| row.part(key)).collect();
-            iter::once(element.part(key)).chain(further)
+            let further: Vec<_> = element.rows().skip(1).map(|row| row.record(key)).collect();
+            iter::once(element.record(key)).chain(further)
         };
         self.range(ranks, read).flatten()
     }

@@ -37,8 +37,8 @@ use crate::record::{Record, Removal};
 use std::iter;
 use std::ops::Range;
 use tombolo_core::{Entry, EntryRef, Millis};
-use tombolo_data::UsageLevel;
-use tombolo_data::encoding::{CollectionType, PartKey, RecordRole, TtlRecord};
+use tombolo_data::LfuCounter;
+use tombolo_data::encoding::{CollectionType, RecordRole, Subkey, TtlRecord};
 
 /// Size limit of the elements' page, in bytes.
 const MAX_PAGE_BYTES: usize = 2_048;
@@ -246,11 +246,11 @@ impl<'a> SmallCollection<'a> {
             .map(|it| LargeCollection::of_page(it, self.anchor, self.elements))
             .unwrap_or_default();
         let mut add = |row: RowRef<'_>| {
-            let part = row.part(&[]);
+            let record = row.record(&[]);
             large.replace(
-                part.key(),
+                record.key(),
                 &mut Removal::These(&[]),
-                &[part.entry()],
+                &[record.entry()],
                 &mut RangeDeletes::default(),
             );
         };
@@ -303,8 +303,8 @@ impl<'a> SmallCollection<'a> {
             }
             _ => return Err(NeedsLarge),
         };
-        for part in ttl_records.iter().flat_map(|segment| segment.rows().parts(key)) {
-            edit(&mut record, part.key(), &mut Removal::These(&[]), Some(part.entry()))?;
+        for stored in ttl_records.iter().flat_map(|segment| segment.rows().parts(key)) {
+            edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry()))?;
         }
         Ok(record)
     }
@@ -324,8 +324,8 @@ impl<'a> SmallCollection<'a> {
         // Skip derived rows: the siblings that they stand for are in another segment, and are added
         // from there.
         for row in elements.flat_map(|element| element.rows()).filter(|row| !row.is_derived()) {
-            let part = row.part(key);
-            edit(&mut record, part.key(), &mut Removal::These(&[]), Some(part.entry())).ok()?;
+            let stored = row.record(key);
+            edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry())).ok()?;
         }
         record
     }
@@ -412,7 +412,7 @@ fn irregular_versions(role: RecordRole, versions: &[EntryRef<'_>]) -> usize {
     }
 }
 
-/// Removes the versions `gone` of the record `part`, and adds `new`, in the small collection in
+/// Removes the versions `gone` of the record `subkey`, and adds `new`, in the small collection in
 /// `record`. `record` is `None` while the collection has no records.
 ///
 /// The edit happens in place if `record` has no other owner, and its block is large enough.
@@ -424,13 +424,13 @@ fn irregular_versions(role: RecordRole, versions: &[EntryRef<'_>]) -> usize {
 /// the same `gone`.
 pub(crate) fn edit(
     record: &mut Option<Record>,
-    part: PartKey<'_>,
+    subkey: Subkey<'_>,
     gone: &mut Removal<'_>,
     new: Option<EntryRef<'_>>,
 ) -> Result<(), NeedsLarge> {
     match (&mut *record, new) {
-        (Some(record), _) => _ = edit_record(record, part, gone, new.as_slice())?,
-        (None, Some(new)) => *record = Some(create(part, &new)?),
+        (Some(record), _) => _ = edit_record(record, subkey, gone, new.as_slice())?,
+        (None, Some(new)) => *record = Some(create(subkey, &new)?),
         (None, None) => {}
     }
     record.take_if(|record| SmallCollection::of(record).is_empty());
@@ -443,25 +443,27 @@ pub(crate) fn edit(
 #[inline(never)]
 pub(super) fn edit_record(
     record: &mut Record,
-    part: PartKey<'_>,
+    subkey: Subkey<'_>,
     gone: &mut Removal<'_>,
     new: &[EntryRef<'_>],
 ) -> Result<bool, NeedsLarge> {
     let small = SmallCollection::of(record);
     let is_plain = |new: &EntryRef<'_>| {
-        new.expires.is_none() && is_element(part.role, new.value) && may_be_small(part, Some(new))
+        new.expires.is_none()
+            && is_element(subkey.role, new.value)
+            && may_be_small(subkey, Some(new))
     };
     let of = small.plain_elements();
-    if of.is_none() || of != part.role.of() || !new.first().is_none_or(is_plain) {
-        return edit_any(record, part, gone, new, None).map(|()| false);
+    if of.is_none() || of != subkey.role.of() || !new.first().is_none_or(is_plain) {
+        return edit_any(record, subkey, gone, new, None).map(|()| false);
     }
     // The fast path, for a plain collection. The head does not change, unless an old version
     // survives as a sibling.
     let placement = placement_of(HEAD..HEAD + small.elements.len(), of, true);
     let mut old_versions = OldVersions::default();
-    old_versions.edit(record, &placement, part, gone, new)?;
+    old_versions.edit(record, &placement, subkey, gone, new)?;
     if !old_versions.kept.is_empty() {
-        return edit_any(record, part, gone, new, Some(old_versions)).map(|()| false);
+        return edit_any(record, subkey, gone, new, Some(old_versions)).map(|()| false);
     }
     note_write(record);
     Ok(record.value().len() > HEAD)
@@ -472,26 +474,26 @@ pub(super) fn edit_record(
 #[inline(never)]
 fn edit_any(
     record: &mut Record,
-    part: PartKey<'_>,
+    subkey: Subkey<'_>,
     gone: &mut Removal<'_>,
     new: &[EntryRef<'_>],
     old_versions: Option<OldVersions>,
 ) -> Result<(), NeedsLarge> {
     let small = SmallCollection::of(record);
-    let of = part.role.of().or(small.element_type());
+    let of = subkey.role.of().or(small.element_type());
     if small.is_empty() {
         let Some(new) = new.first() else { return Ok(()) };
-        let created = create(part, new)?;
+        let created = create(subkey, new)?;
         created.inherit_usage(record);
         *record = created;
         return Ok(());
     }
-    if small.element_type().is_some_and(|it| Some(it) != of) || !may_be_small(part, new.first()) {
+    if small.element_type().is_some_and(|it| Some(it) != of) || !may_be_small(subkey, new.first()) {
         return if new.is_empty() { Ok(()) } else { Err(NeedsLarge) };
     }
     let elements = small.elements.len();
     let ttl_records = small.ttl_records.len();
-    let (change, placement) = match part.role.of() {
+    let (change, placement) = match subkey.role.of() {
         None => (
             EditedRecord::TtlRecord(small.ttl_record().unwrap_or_default()),
             placement_of(HEAD..HEAD + ttl_records, None, elements == 0),
@@ -508,19 +510,22 @@ fn edit_any(
     let mut irregular = small.irregular();
     let mut old_versions = old_versions.unwrap_or_default();
     if old_versions.kept.is_empty() {
-        old_versions.edit(record, &placement, part, gone, new)?;
+        old_versions.edit(record, &placement, subkey, gone, new)?;
     }
     // After an error, the caller repeats the change with `gone`. But `gone` may be a filter
     // function, which must not see a version twice. So replace `gone` by the list of versions that
     // it has kept.
     *gone = Removal::AllBut(old_versions.kept.iter().map(|version| version.dot).collect());
     irregular += match old_versions.kept.is_empty() {
-        true => irregular_versions(part.role, new),
-        false => write_siblings(record, &placement, part, &old_versions.kept, new)?,
+        true => irregular_versions(subkey.role, new),
+        false => write_siblings(record, &placement, subkey, &old_versions.kept, new)?,
     };
-    irregular -= if part.role == RecordRole::Ttl { 0 } else { old_versions.irregular_versions() };
-    let ttl_records =
-        if part.role.of().is_some() { ttl_records } else { record.value().len() - HEAD - elements };
+    irregular -= if subkey.role == RecordRole::Ttl { 0 } else { old_versions.irregular_versions() };
+    let ttl_records = if subkey.role.of().is_some() {
+        ttl_records
+    } else {
+        record.value().len() - HEAD - elements
+    };
     let head = [
         of.map_or(0, |of| of as u8) | (irregular.min(MAX_IRREGULAR) as u8) << 3,
         ttl_records as u8,
@@ -557,7 +562,7 @@ struct OldVersions {
 }
 
 impl OldVersions {
-    /// Replaces all versions of the record `part` by `new`, if `gone` removes all old versions.
+    /// Replaces all versions of the record `subkey` by `new`, if `gone` removes all old versions.
     /// Otherwise changes nothing, and collects the surviving versions in `kept` for a second edit.
     /// If this fails, `gone` has not been consulted.
     #[inline(always)]
@@ -565,15 +570,15 @@ impl OldVersions {
         &mut self,
         record: &mut Record,
         placement: &PagePlacement,
-        part: PartKey<'_>,
+        subkey: Subkey<'_>,
         gone: &mut Removal<'_>,
         new: &[EntryRef<'_>],
     ) -> Result<(), NeedsLarge> {
-        let address = &RecordAddress::of(part);
+        let address = &RecordAddress::of(subkey);
         let visit = &mut |old: OldElement<'_>| {
             match old {
-                OldElement::Version(version) => self.note(part.role, gone, version),
-                OldElement::Rows(element) => self.note_rows(part.role, gone, element, address),
+                OldElement::Version(version) => self.note(subkey.role, gone, version),
+                OldElement::Rows(element) => self.note_rows(subkey.role, gone, element, address),
             }
             self.kept.is_empty()
         };
@@ -611,45 +616,45 @@ impl OldVersions {
 /// Returns false if no small collection can contain this record: it is a range tombstone, or is too
 /// long.
 #[inline(always)]
-fn may_be_small(part: PartKey<'_>, new: Option<&EntryRef<'_>>) -> bool {
+fn may_be_small(subkey: Subkey<'_>, new: Option<&EntryRef<'_>>) -> bool {
     let is_long =
-        |new: &EntryRef<'_>| part.name.len() + new.value.map_or(0, <[u8]>::len) > MAX_PAGE_BYTES;
-    part.role != RecordRole::RangeTombstone && !new.is_some_and(is_long)
+        |new: &EntryRef<'_>| subkey.name.len() + new.value.map_or(0, <[u8]>::len) > MAX_PAGE_BYTES;
+    subkey.role != RecordRole::RangeTombstone && !new.is_some_and(is_long)
 }
 
-/// Rewrites the record `part` with both the `kept` and the `new` versions. Returns the number of
+/// Rewrites the record `subkey` with both the `kept` and the `new` versions. Returns the number of
 /// irregular versions that it has then.
 #[cold]
 fn write_siblings(
     record: &mut Record,
     placement: &PagePlacement,
-    part: PartKey<'_>,
+    subkey: Subkey<'_>,
     kept: &[Entry],
     new: &[EntryRef<'_>],
 ) -> Result<usize, NeedsLarge> {
     let all: Vec<_> = kept.iter().map(Entry::as_ref).chain(new.iter().copied()).collect();
-    let address = &RecordAddress::of(part);
+    let address = &RecordAddress::of(subkey);
     page::edit(record, placement, &RecordChange::new(address, &all), None).or(Err(NeedsLarge))?;
-    Ok(irregular_versions(part.role, &all))
+    Ok(irregular_versions(subkey.role, &all))
 }
 
-/// Creates a small collection whose only content is the version `new` of the record `part`.
+/// Creates a small collection whose only content is the version `new` of the record `subkey`.
 #[inline(never)]
-pub(super) fn create(part: PartKey<'_>, new: &EntryRef<'_>) -> Result<Record, NeedsLarge> {
-    if !may_be_small(part, Some(new)) {
+pub(super) fn create(subkey: Subkey<'_>, new: &EntryRef<'_>) -> Result<Record, NeedsLarge> {
+    if !may_be_small(subkey, Some(new)) {
         return Err(NeedsLarge);
     }
     let anchor = Anchor::of(new);
     let versions = std::slice::from_ref(new);
-    RecordChange::new(&RecordAddress::of(part), versions).with_page(&anchor, |page| {
+    RecordChange::new(&RecordAddress::of(subkey), versions).with_page(&anchor, |page| {
         let length: usize = page.iter().map(|piece| piece.len()).sum();
-        let head = match part.role.of() {
+        let head = match subkey.role.of() {
             of if length > limit(of) => return Err(NeedsLarge),
             None => [0, length as u8],
-            Some(of) if irregular_versions(part.role, versions) > 0 => [of as u8 | 1 << 3, 0],
+            Some(of) if irregular_versions(subkey.role, versions) > 0 => [of as u8 | 1 << 3, 0],
             Some(of) => [of as u8 | HAS_VISIBLE, 0],
         };
-        Ok(Record::packed(part.key, anchor, &head, page))
+        Ok(Record::packed(subkey.key, anchor, &head, page))
     })
 }
 
@@ -691,7 +696,7 @@ fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Resu
 /// written often but never read.
 #[inline(always)]
 pub(super) fn note_write(record: &Record) {
-    record.change_usage(|usage| usage.max(UsageLevel::ONCE));
+    record.change_usage(|usage| usage.max(LfuCounter::ONCE));
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, PageChoice, Replacement};
 use tombolo_data::CollectionRecord;
-use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
+use tombolo_data::encoding::{CollectionType, Subkey, TtlRecord};
 
 /// Estimated bytes that a large collection takes beyond a small one with the same rows.
 const LARGE_EXTRA_BYTES: i64 = 1_100;
@@ -156,9 +156,9 @@ impl LargeSlot {
         *self.0.write() = SlotContent { large: Some(large), counted };
     }
 
-    /// Returns true if a range tombstone has removed `version` of the record `part`.
-    pub(crate) fn is_cleared(&self, part: PartKey<'_>, version: &EntryRef<'_>) -> bool {
-        self.get().is_cleared(part, version)
+    /// Returns true if a range tombstone has removed `version` of the record `subkey`.
+    pub(crate) fn is_cleared(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
+        self.get().is_cleared(subkey, version)
     }
 
     /// Does one step of [`Tree::compact`](super::tree::Tree::compact) for the collection's trees.
@@ -222,10 +222,10 @@ impl LargeEditResult {
     }
 }
 
-/// Passes the versions of the record `part` in the collection `found` to `visit`.
+/// Passes the versions of the record `subkey` in the collection `found` to `visit`.
 #[inline]
-pub(crate) fn versions(found: &Record, part: PartKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
-    let address = RecordAddress::of(part);
+pub(crate) fn versions(found: &Record, subkey: Subkey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
+    let address = RecordAddress::of(subkey);
     match LargeSlot::of(found) {
         // Read from a snapshot and not under the slot's lock, because `visit` may read the
         // collection too.
@@ -263,8 +263,8 @@ pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64
 
 /// Applies `change` to the private `copy`. Returns an estimate of the bytes that its rows gain.
 fn apply_to_copy(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
-    let part = PartKey::parse(change.key).expect("it belongs to the collection");
-    let address = &RecordAddress::of(part);
+    let subkey = Subkey::parse(change.key).expect("it belongs to the collection");
+    let address = &RecordAddress::of(subkey);
     let size = |version: &EntryRef<'_>| RecordChange::new(address, &[*version]).min_length() as i64;
     let mut rows = change.new.iter().map(size).sum();
     let mut removes = |version: EntryRef<'_>| {
@@ -272,7 +272,7 @@ fn apply_to_copy(copy: &mut OpenCollection, change: &Replacement<'_>) -> i64 {
     };
     let mut gone = Removal::Chosen(&mut removes);
     for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None)) {
-        copy.edit(part, &mut gone, new, &mut RangeDeletes::default());
+        copy.edit(subkey, &mut gone, new, &mut RangeDeletes::default());
         gone = Removal::These(&[]);
     }
     drop(gone);
@@ -312,7 +312,7 @@ impl StoredCollection {
     pub(crate) fn walk(
         &self,
         parts: RecordFilter,
-        after: Option<PartKey<'_>>,
+        after: Option<Subkey<'_>>,
         visit: impl FnMut(&[u8], &[CollectionRecord<'_>]) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
         self.walk_leaves(parts, after, None, visit)
@@ -333,7 +333,7 @@ impl StoredCollection {
     pub(crate) fn walk_leaves(
         &self,
         parts: RecordFilter,
-        after: Option<PartKey<'_>>,
+        after: Option<Subkey<'_>>,
         mut offer: Option<PageOffer<'_, '_>>,
         mut visit: impl FnMut(&[u8], &[CollectionRecord<'_>]) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
@@ -414,7 +414,7 @@ fn walk<'a>(
                 }
                 PageChoice::SkipAndPause => {
                     let page = leaf.pages.elements();
-                    return Some(page.row(page.len() - 1).part(key).key().to_bytes().into());
+                    return Some(page.row(page.len() - 1).record(key).key().to_bytes().into());
                 }
             }
         }
@@ -430,7 +430,7 @@ fn walk<'a>(
                 continue;
             };
             versions
-                .extend(element.rows().filter(|row| !row.is_derived()).map(|row| row.part(key)));
+                .extend(element.rows().filter(|row| !row.is_derived()).map(|row| row.record(key)));
             cursor.advance();
         }
         versions.sort_by(|one, other| {

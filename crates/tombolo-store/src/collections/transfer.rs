@@ -32,7 +32,7 @@ use tombolo_core::{
     ChunkPage, Dot, EntryRef, Incarnation, MalformedPage, PageRecords, StoredPage, Timestamp,
 };
 use tombolo_data::NewRows;
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 
 // The longest key and the largest page that may be sent as a page, in bytes. Unpacking a page
 // repeats the key for each record, so these limits bound the receiver's memory. A page beyond the
@@ -76,7 +76,7 @@ impl StoredPage for OutgoingPage<'_> {
     }
 
     fn ttl_record(&self) -> Box<[u8]> {
-        PartKey::ttl(self.key).to_bytes().into()
+        Subkey::ttl(self.key).to_bytes().into()
     }
 
     fn all_dots(&self, holds: &mut dyn FnMut(Dot) -> bool) -> bool {
@@ -100,7 +100,7 @@ impl StoredPage for OutgoingPage<'_> {
 }
 
 fn encode_anchor(anchor: Anchor) -> [[u8; 8]; 3] {
-    [anchor.origin.0, anchor.seq, anchor.stamp.0].map(u64::to_le_bytes)
+    [anchor.origin.0, anchor.seq, anchor.timestamp.0].map(u64::to_le_bytes)
 }
 
 /// Sets the anchor of a page from [`build_pages`] to the version `first`. That gives all its rows
@@ -121,9 +121,9 @@ pub(crate) struct IncomingPage<'a> {
 /// Splits the bytes of `page` into their parts, without validating the parts.
 fn split(page: &ChunkPage) -> Option<PageBytes<'_>> {
     let (numbers, rest) = page.bytes.split_at_checked(24)?;
-    let [origin, seq, stamp] =
+    let [origin, seq, timestamp] =
         <[_; 3]>::try_from(numbers.as_chunks().0).ok()?.map(u64::from_le_bytes);
-    let anchor = Anchor { origin: Incarnation(origin), seq, stamp: Timestamp(stamp) };
+    let anchor = Anchor { origin: Incarnation(origin), seq, timestamp: Timestamp(timestamp) };
     let ([of, length], rest) = rest.split_first_chunk()?;
     let (ttl_records, elements) = rest.split_at_checked(usize::from(*length))?;
     Some(PageBytes { anchor, of: *TYPES.get(usize::from(*of))?, ttl_records, elements })
@@ -156,15 +156,15 @@ impl<'a> IncomingPage<'a> {
         let mut prefix = Vec::new();
         let mut prefix_role = None;
         for row in self.pages.ttl_records().all().chain(self.pages.elements().all()) {
-            let part = row.part(self.key);
-            if prefix_role.replace(part.role()) != Some(part.role()) {
-                PartKey { name: &[], ..part.key() }.encode(&mut prefix);
+            let record = row.record(self.key);
+            if prefix_role.replace(record.role()) != Some(record.role()) {
+                Subkey { name: &[], ..record.key() }.encode(&mut prefix);
             }
-            let entry = part.entry();
+            let entry = record.entry();
             if entry.dot.seq > Dot::MAX_SEQ {
                 return Err(MalformedPage);
             }
-            records.push([&prefix, part.key().name], &entry);
+            records.push([&prefix, record.key().name], &entry);
         }
         Ok(())
     }
@@ -179,25 +179,25 @@ impl<'a> IncomingPage<'a> {
 
     fn is_valid_for(&self, records: &PageRecords) -> bool {
         let ttl_records = self.pages.ttl_records();
-        let mut parts = parts_of(records);
+        let mut parts = subkeys_of(records);
         ttl_records.rows() <= 1
             && ttl_records.is_editable(&mut parts)
             && self.pages.elements().is_editable(&mut parts)
-            && parts_of(records).all(|(part, entry)| is_element(part.role, entry.value))
+            && subkeys_of(records).all(|(subkey, entry)| is_element(subkey.role, entry.value))
     }
 }
 
 /// Returns the unpacked `records` of a page, with their keys split into parts.
 #[inline]
-pub(super) fn parts_of(
+pub(super) fn subkeys_of(
     records: &PageRecords,
-) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + Clone {
-    records.iter().map(|(key, entry)| (PartKey::parse(key).expect("a page has parts"), entry))
+) -> impl Iterator<Item = (Subkey<'_>, EntryRef<'_>)> + Clone {
+    records.iter().map(|(key, entry)| (Subkey::parse(key).expect("a page has parts"), entry))
 }
 
 /// Packs `rows`, which must be in page order, into full leaves with placeholder versions.
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
-    let NewRows { key, of, origin, mark, elements } = rows;
+    let NewRows { key, of, origin, meta, elements } = rows;
     let finish = |builder: PageBuilder| {
         let (anchor, elements) = builder.into_bytes();
         let pages = PageBytes { anchor, of, ttl_records: &[], elements: &elements };
@@ -208,16 +208,11 @@ pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
     let mut pages = Vec::new();
     let mut open: Option<PageBuilder> = None;
     for ((name, value), number) in elements.zip(0..) {
-        let address = RecordAddress::of(PartKey::element(of, key, name));
+        let address = RecordAddress::of(Subkey::element(of, key, name));
         debug_assert_eq!(address.sort_key.order, of.page_order(name), "the members are in order");
         let dot = Dot { origin, seq: number };
-        let version = EntryRef {
-            dot,
-            timestamp: Timestamp(number),
-            meta: mark,
-            expires: None,
-            value: Some(value),
-        };
+        let version =
+            EntryRef { dot, timestamp: Timestamp(number), meta, expires: None, value: Some(value) };
         let change = RecordChange::new(&address, slice::from_ref(&version));
         if !open.as_mut().is_some_and(|page| page.try_push(&change, limit)) {
             pages.extend(open.replace(PageBuilder::beginning_with(&change, limit)).map(finish));

@@ -618,7 +618,7 @@ impl LeafInsertion<'_> {
     /// `node` was split, returns its new right sibling.
     fn below(&mut self, node: &mut Node, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
         let children = match node {
-            Node::Leaf(old) => return Some(Box::new(self.beside(old, sort_key))),
+            Node::Leaf(old) => return Some(Box::new(self.split_for_new_leaf(old, sort_key))),
             Node::Inner(children) => children.make_mut(),
         };
         let at = child_of(children, sort_key);
@@ -631,7 +631,7 @@ impl LeafInsertion<'_> {
 
     /// Turns the leaf `old` into two leaves: `old` and the new leaf, or the two halves of `old` if
     /// the new leaf belongs between them. Stores the first in `old`, and returns the second.
-    fn beside(&mut self, old: &mut Record, sort_key: &SortKey<'_>) -> Child {
+    fn split_for_new_leaf(&mut self, old: &mut Record, sort_key: &SortKey<'_>) -> Child {
         let page = Page::of(self.kind, old);
         let rank = page.rank(*sort_key);
         // The sort keys after the new leaf belong to the new leaf, because the next page of a sync

@@ -79,44 +79,44 @@ proptest! {
 
     #[test]
     fn searches_match_a_sorted_set(
-        held in keys(40),
+        stored in keys(40),
         sought in vec(key(), 1..10),
         cut in any::<Index>(),
     ) {
-        let model: Model = held.iter().cloned().collect();
+        let model: Model = stored.iter().cloned().collect();
         let keys = packed(&model);
         let first = cut.index(model.len() + 1);
         // A part of the keys must be searchable like all of them.
         for (run, from) in [(keys.all(), 0), (keys.all().split(first).1, first)] {
-            for key in held.iter().chain(&sought) {
+            for key in stored.iter().chain(&sought) {
                 let part = || model.iter().skip(from);
-                let below = part().filter(|held| *held < key).count();
+                let below = part().filter(|stored| *stored < key).count();
                 prop_assert_eq!(run.below(key), below);
-                prop_assert_eq!(run.up_to(key), part().filter(|held| *held <= key).count());
-                prop_assert_eq!(run.has(below, key), part().any(|held| held == key));
+                prop_assert_eq!(run.up_to(key), part().filter(|stored| *stored <= key).count());
+                prop_assert_eq!(run.has(below, key), part().any(|stored| stored == key));
             }
         }
     }
 
     #[test]
-    fn parts_are_packed_separately_and_together(held in keys(40), cuts in any::<[Index; 2]>()) {
-        let model: Model = held.into_iter().collect();
+    fn parts_are_packed_separately_and_together(stored in keys(40), cuts in any::<[Index; 2]>()) {
+        let model: Model = stored.into_iter().collect();
         let keys = packed(&model);
         let first = cuts[0].index(model.len() + 1);
         let (left, rest) = keys.all().split(first);
         let (middle, right) = rest.split(cuts[1].index(model.len() + 1 - first));
         let parts = [left, middle, right].map(|run| KeyBlock::pack(&[run]));
-        let apart: Vec<_> = parts.iter().flat_map(|part| complete_keys(part.all())).collect();
-        prop_assert_eq!(&apart, &listed(&model));
+        let separate: Vec<_> = parts.iter().flat_map(|part| complete_keys(part.all())).collect();
+        prop_assert_eq!(&separate, &listed(&model));
         let together = KeyBlock::pack(&parts.each_ref().map(KeyBlock::all));
-        prop_assert_eq!(complete_keys(together.all()), apart);
+        prop_assert_eq!(complete_keys(together.all()), separate);
         // The size must not depend on the order of the operations.
         prop_assert_eq!(&together.block, &keys.block);
     }
 
     #[test]
-    fn a_separator_lies_between_and_is_shortest(held in keys(20), cut in any::<Index>()) {
-        let model: Model = held.into_iter().collect();
+    fn a_separator_lies_between_and_is_shortest(stored in keys(20), cut in any::<Index>()) {
+        let model: Model = stored.into_iter().collect();
         prop_assume!(model.len() >= 2);
         let keys = packed(&model);
         let (left, right) = keys.all().split(1 + cut.index(model.len() - 1));

@@ -23,7 +23,7 @@ use super::{Anchor, ELEMENT_COUNT, HAS_PROCESSES, HEADER, Page, PageBases, PageK
 use std::slice;
 use tombolo_core::EntryRef;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{CounterShard, PartKey, TtlRecord, try_take_number};
+use tombolo_data::encoding::{CounterShard, Subkey, TtlRecord, try_take_number};
 
 impl<'a> Page<'a> {
     /// Validates the structure of the page `bytes`. Returns its number of rows, or `None` if it is
@@ -56,7 +56,7 @@ impl<'a> Page<'a> {
     /// record of each row, in order.
     pub(crate) fn is_editable<'r>(
         &self,
-        records: &mut impl Iterator<Item = (PartKey<'r>, EntryRef<'r>)>,
+        records: &mut impl Iterator<Item = (Subkey<'r>, EntryRef<'r>)>,
     ) -> bool {
         let mut previous = None;
         let mut tails = Vec::new();
@@ -66,8 +66,8 @@ impl<'a> Page<'a> {
             let mut sort_key = None;
             tails.clear();
             let has_valid_rows = rows_in(cell).all(|row| {
-                let Some((part, version)) = records.next() else { return false };
-                let address = RecordAddress::of(part);
+                let Some((subkey, version)) = records.next() else { return false };
+                let address = RecordAddress::of(subkey);
                 tails.extend(is_shared.then_some((address.is_increments, address.tail)));
                 sort_key.replace(address.sort_key).is_none_or(|earlier| earlier == address.sort_key)
                     && self.packs_to(&address, &version, row)

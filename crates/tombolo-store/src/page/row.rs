@@ -45,7 +45,7 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OriginalWrite, Timestamp,
 use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
 use tombolo_data::encoding::{
-    Bytes, CounterShard, PartKey, RecordRole, SHARD_ID_BYTES, STREAM_ENTRY, TtlRecord, as_integer,
+    Bytes, CounterShard, RecordRole, SHARD_ID_BYTES, STREAM_ENTRY, Subkey, TtlRecord, as_integer,
     at_distance, distance, take_number,
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -474,18 +474,9 @@ impl<'a> RowRef<'a> {
             return self.marked_version();
         }
         let mut rest = self.rest;
-        let (seq, stamp) = take_version(self.bases, &mut rest);
+        let (seq, timestamp) = take_version(self.bases, &mut rest);
         let dot = Dot { origin: self.bases.anchor.origin, seq };
-        (
-            EntryRef {
-                dot,
-                timestamp: stamp,
-                meta: WriteMeta::default(),
-                expires: None,
-                value: None,
-            },
-            rest,
-        )
+        (EntryRef { dot, timestamp, meta: WriteMeta::default(), expires: None, value: None }, rest)
     }
 
     #[inline(always)]
@@ -509,7 +500,7 @@ impl<'a> RowRef<'a> {
     /// Unpacks the row into the key and the version of its record. `key` is the key of the
     /// collection.
     #[inline(always)]
-    pub(crate) fn part(&self, key: &'a [u8]) -> CollectionRecord<'a> {
+    pub(crate) fn record(&self, key: &'a [u8]) -> CollectionRecord<'a> {
         let role = match self.bases.kind {
             PageKind::Of(of) if self.is(INCREMENTS) => RecordRole::Increments(of),
             PageKind::Of(of) => RecordRole::Element(of),
@@ -568,10 +559,13 @@ fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Timestamp) {
     let first = take_number(rest);
     if first & 1 == 1 {
         let writes = first >> 1;
-        return (anchor.seq.wrapping_add(writes), Timestamp(anchor.stamp.0.wrapping_add(writes)));
+        return (
+            anchor.seq.wrapping_add(writes),
+            Timestamp(anchor.timestamp.0.wrapping_add(writes)),
+        );
     }
-    let stamp = Timestamp(at_distance(first >> 1, anchor.millis().0) << 16 | take_number(rest));
-    (at_distance(take_number(rest), anchor.seq), stamp)
+    let timestamp = Timestamp(at_distance(first >> 1, anchor.millis().0) << 16 | take_number(rest));
+    (at_distance(take_number(rest), anchor.seq), timestamp)
 }
 
 /// The slow path of [`RowRef::version`], for a row with marks.
@@ -593,16 +587,13 @@ fn marked_version<'a>(
         timestamp: Timestamp(time(&mut rest) << 16 | take_number(&mut rest)),
         origin: process(ORIGINAL_ORIGIN, &mut rest).unwrap_or(anchor.origin),
     });
-    let epoch = if has(CONFIG_VERSION) { take_number(&mut rest) as u8 } else { 0 };
-    let (seq, stamp) = match bases.kind {
-        PageKind::Index => (0, anchor.stamp),
+    let config_version = if has(CONFIG_VERSION) { take_number(&mut rest) as u8 } else { 0 };
+    let (seq, timestamp) = match bases.kind {
+        PageKind::Index => (0, anchor.timestamp),
         _ => take_version(bases, &mut rest),
     };
-    let mark = WriteMeta { config_version: epoch, is_resolution: has(RESOLUTION), owner, original };
-    (
-        EntryRef { dot: Dot { origin, seq }, timestamp: stamp, meta: mark, expires, value: None },
-        rest,
-    )
+    let meta = WriteMeta { config_version, is_resolution: has(RESOLUTION), owner, original };
+    (EntryRef { dot: Dot { origin, seq }, timestamp, meta, expires, value: None }, rest)
 }
 
 /// Identifies one record of a collection, in the form in which pages are searched.
@@ -624,12 +615,12 @@ pub(crate) struct RecordAddress<'a> {
 
 impl<'a> RecordAddress<'a> {
     #[inline(always)]
-    pub(crate) fn of(part: PartKey<'a>) -> RecordAddress<'a> {
-        let kind = PageKind::from(part.role);
-        let is_increments = matches!(part.role, RecordRole::Increments(_));
-        let (name, tail) = match part.name.split_last_chunk::<SHARD_ID_BYTES>() {
+    pub(crate) fn of(subkey: Subkey<'a>) -> RecordAddress<'a> {
+        let kind = PageKind::from(subkey.role);
+        let is_increments = matches!(subkey.role, RecordRole::Increments(_));
+        let (name, tail) = match subkey.name.split_last_chunk::<SHARD_ID_BYTES>() {
             Some((name, tail)) if is_increments => (name, numbers_of(tail)),
-            _ => (part.name, None),
+            _ => (subkey.name, None),
         };
         RecordAddress { kind, sort_key: kind.sort_key(name), is_increments, tail }
     }
@@ -696,9 +687,9 @@ impl<'a> RecordChange<'a> {
     pub(crate) fn index_entry(expires: Option<Millis>, value: &[u8]) -> EntryRef<'_> {
         // If this entry becomes the anchor of a page, later expiries are stored as short distances
         // from this one.
-        let stamp = Timestamp(expires.map_or(0, |at| at.0 << 16));
+        let timestamp = Timestamp(expires.map_or(0, |at| at.0 << 16));
         let dot = Dot { origin: Anchor::NONE.origin, seq: 0 };
-        EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires, value: Some(value) }
+        EntryRef { dot, timestamp, meta: WriteMeta::default(), expires, value: Some(value) }
     }
 
     /// The flags that the header of a page with these versions must have.
@@ -717,8 +708,8 @@ impl<'a> RecordChange<'a> {
     pub(super) fn processes(self, origin: Incarnation) -> impl Iterator<Item = Incarnation> {
         let RecordAddress { kind, sort_key, tail, .. } = *self.address;
         let writer = numbers_in(kind, sort_key.name, origin).or(tail).map(|it| Incarnation(it[1]));
-        let of_version = |EntryRef { dot, meta: mark, .. }: &EntryRef<'_>| {
-            [Some(dot.origin), mark.owner, mark.original.map(|original| original.origin)]
+        let of_version = |EntryRef { dot, meta, .. }: &EntryRef<'_>| {
+            [Some(dot.origin), meta.owner, meta.original.map(|original| original.origin)]
         };
         self.versions.iter().flat_map(of_version).chain([writer]).flatten()
     }
@@ -753,14 +744,14 @@ fn unusual_flags(
     writer: u64,
 ) -> u32 {
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    let WriteMeta { config_version: epoch, is_resolution: outcome, owner, original } = version.meta;
+    let WriteMeta { config_version, is_resolution, owner, original } = version.meta;
     flag(writer != origin.0, WRITER)
         | flag(version.dot.origin != origin, ORIGIN)
         | flag(owner.is_some(), OWNER)
         | flag(version.expires.is_some(), EXPIRY)
         | original.map_or(0, |original| ORIGINAL | flag(original.origin != origin, ORIGINAL_ORIGIN))
-        | flag(epoch != 0, CONFIG_VERSION)
-        | flag(outcome, RESOLUTION)
+        | flag(config_version != 0, CONFIG_VERSION)
+        | flag(is_resolution, RESOLUTION)
         | flag(change.is_derived, DERIVED)
         | flag(change.address.is_increments && change.address.tail.is_none(), INCREMENTS)
 }
@@ -927,7 +918,7 @@ impl<'a> PackedRow<'a> {
     fn push_marks(
         &mut self,
         bases: PageBases<'_>,
-        EntryRef { dot, meta: mark, expires, .. }: &EntryRef<'_>,
+        EntryRef { dot, meta, expires, .. }: &EntryRef<'_>,
         writer: u64,
         flags: u32,
     ) -> bool {
@@ -942,17 +933,17 @@ impl<'a> PackedRow<'a> {
         let from_anchor = |time: Millis| distance(time.0, bases.anchor.millis().0);
         push_process(self, WRITER, writer);
         push_process(self, ORIGIN, dot.origin.0);
-        push_process(self, OWNER, mark.owner.map_or(0, |owner| owner.0));
+        push_process(self, OWNER, meta.owner.map_or(0, |owner| owner.0));
         if let Some(at) = expires {
             self.push(from_anchor(*at));
         }
-        if let Some(original) = mark.original {
+        if let Some(original) = meta.original {
             self.push(from_anchor(original.timestamp.millis()));
             self.push(original.timestamp.0 & 0xffff);
             push_process(self, ORIGINAL_ORIGIN, original.origin.0);
         }
-        if mark.config_version != 0 {
-            self.push(mark.config_version.into());
+        if meta.config_version != 0 {
+            self.push(meta.config_version.into());
         }
         is_complete
     }
@@ -1007,14 +998,14 @@ pub(super) fn put_version<const N: usize>(
     bytes: &mut [u8; N],
     mut at: usize,
     anchor: Anchor,
-    EntryRef { dot, timestamp: stamp, .. }: &EntryRef<'_>,
+    EntryRef { dot, timestamp, .. }: &EntryRef<'_>,
 ) -> usize {
     let writes = dot.seq.wrapping_sub(anchor.seq);
-    if writes <= 0xffff && writes == stamp.0.wrapping_sub(anchor.stamp.0) {
+    if writes <= 0xffff && writes == timestamp.0.wrapping_sub(anchor.timestamp.0) {
         return put_number(bytes, at, writes << 1 | 1);
     }
-    at = put_number(bytes, at, distance(stamp.millis().0, anchor.millis().0) << 1);
-    at = put_number(bytes, at, stamp.0 & 0xffff);
+    at = put_number(bytes, at, distance(timestamp.millis().0, anchor.millis().0) << 1);
+    at = put_number(bytes, at, timestamp.0 & 0xffff);
     put_number(bytes, at, distance(dot.seq, anchor.seq))
 }
 

@@ -2,7 +2,7 @@ use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tombolo_core::{Dot, Entry, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
-use tombolo_data::encoding::{CounterShard, CounterTotal, PartKey, RecordRole, TtlRecord};
+use tombolo_data::encoding::{CounterShard, CounterTotal, RecordRole, Subkey, TtlRecord};
 
 /// Numbers that are close together, far apart, and at the ends of the range.
 fn number() -> impl Strategy<Value = u64> {
@@ -25,20 +25,21 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
-    let shard =
-        (any::<i128>(), 0..128_u32, number(), number()).prop_map(|(whole, bits, part, version)| {
+    let shard = (any::<i128>(), 0..128_u32, number(), number()).prop_map(
+        |(integer, bits, subkey, version)| {
             let total =
-                CounterTotal { exact: i128::into(whole >> bits), float: f64::from_bits(part) };
+                CounterTotal { exact: i128::into(integer >> bits), float: f64::from_bits(subkey) };
             let shard = CounterShard::default().increased(total, version.max(1), bits as u16);
             [shard, shard.reset(), shard.frozen(2)][bits as usize % 3].to_bytes().to_vec()
-        });
-    let lifetime = [number(), number(), number()].prop_map(|times| {
+        },
+    );
+    let ttl_record = [number(), number(), number()].prop_map(|times| {
         let [version, deadline, floor] = times.map(Millis);
         TtlRecord { version, deadline, floor }.to_bytes().to_vec()
     });
     let score = number().prop_map(|bits| bits.to_le_bytes().to_vec());
     let bytes = prop_oneof![vec(any::<u8>(), 0..2), vec(any::<u8>(), 0..300)];
-    proptest::option::of(prop_oneof![bytes, Just(vec![0]), score, shard, lifetime])
+    proptest::option::of(prop_oneof![bytes, Just(vec![0]), score, shard, ttl_record])
 }
 
 fn entry() -> impl Strategy<Value = Entry> {
@@ -58,16 +59,16 @@ fn entry() -> impl Strategy<Value = Entry> {
     })
 }
 
-/// Gives the record `part` in `page` these versions, unless the page would exceed `limit`.
-fn change(page: &mut Record, part: PartKey<'_>, versions: &[Entry], limit: usize) -> bool {
-    let address = RecordAddress::of(part);
+/// Gives the record `subkey` in `page` these versions, unless the page would exceed `limit`.
+fn change(page: &mut Record, subkey: Subkey<'_>, versions: &[Entry], limit: usize) -> bool {
+    let address = RecordAddress::of(subkey);
     let versions: Vec<_> = versions.iter().map(Entry::as_ref).collect();
     let change = RecordChange::new(&address, &versions);
     if page.value().is_empty() && !versions.is_empty() {
         *page = change.to_leaf();
         return true;
     }
-    let place = PagePlacement {
+    let placement = PagePlacement {
         bytes: 0..page.value().len(),
         limit,
         is_leaf: true,
@@ -75,13 +76,13 @@ fn change(page: &mut Record, part: PartKey<'_>, versions: &[Entry], limit: usize
         step: Record::LEAF_STEP,
         step_at_ends: Record::MAX_STEP,
     };
-    edit(page, &place, &change, None).is_ok()
+    edit(page, &placement, &change, None).is_ok()
 }
 
 /// Returns the key and the version of each row.
 fn stored_versions(page: &Page<'_>) -> Vec<(Vec<u8>, Entry)> {
-    let parts = page.all().map(|row| row.part(b""));
-    parts.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
+    let parts = page.all().map(|row| row.record(b""));
+    parts.map(|record| (record.key().to_bytes(), record.entry().to_entry())).collect()
 }
 
 fn empty() -> Record {
@@ -109,9 +110,9 @@ proptest! {
                 Some(role) => (*role, CounterShard::name(name, 1, Incarnation(2), 3).to_vec()),
                 None => (RecordRole::ALL[role], name.clone()),
             };
-            let part = PartKey { role, key: b"", name: &name };
+            let subkey = Subkey { role, key: b"", name: &name };
             let before = page.value().to_vec();
-            if !change(&mut page, part, &versions, 4_000) {
+            if !change(&mut page, subkey, &versions, 4_000) {
                 prop_assert_eq!(page.value(), before);
                 continue;
             }
@@ -121,24 +122,24 @@ proptest! {
                 version.dot.seq = version.dot.seq.wrapping_add(1);
                 version.timestamp.0 = version.timestamp.0.wrapping_add(step << 16 | 1);
                 version.meta.is_resolution ^= step == 3;
-                prop_assert!(change(&mut page, part, &versions, usize::MAX));
+                prop_assert!(change(&mut page, subkey, &versions, usize::MAX));
             }
-            model.insert(part.to_bytes(), versions);
+            model.insert(subkey.to_bytes(), versions);
             let page = Page::of(kind, &page);
             let mut found = stored_versions(&page);
             found.sort_by(|one, other| one.0.cmp(&other.0));
             let expected = model.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)));
             prop_assert!(found.iter().map(|(key, it)| (key, it)).eq(expected), "{:?}", found);
             for row in page.all() {
-                let part = row.part(b"");
+                let record = row.record(b"");
                 let value = row.value().as_deref().map(Vec::from);
-                prop_assert_eq!(value, part.entry().value.map(Vec::from));
-                prop_assert_eq!(row.expires(), part.entry().expires);
-                prop_assert_eq!(row.written(), part.entry().original().timestamp.millis());
+                prop_assert_eq!(value, record.entry().value.map(Vec::from));
+                prop_assert_eq!(row.expires(), record.entry().expires);
+                prop_assert_eq!(row.written(), record.entry().original().timestamp.millis());
             }
-            let spots: Vec<_> = page.elements().map(|row| (row.order(), row.name())).collect();
-            prop_assert!(spots.is_sorted_by(|one, other| one < other) && spots.len() == page.len());
-            for (rank, (order, name)) in spots.iter().enumerate() {
+            let sort_keys: Vec<_> = page.elements().map(|row| (row.order(), row.name())).collect();
+            prop_assert!(sort_keys.is_sorted_by(|one, other| one < other) && sort_keys.len() == page.len());
+            for (rank, (order, name)) in sort_keys.iter().enumerate() {
                 let sort_key = SortKey { order: *order, name };
                 prop_assert_eq!((page.rank(sort_key), page.find(sort_key, true)), (rank, Ok(rank)));
             }
@@ -165,15 +166,15 @@ fn size_of_run(role: RecordRole, record: impl Fn(u64) -> (Vec<u8>, Vec<u8>)) -> 
     for seq in 1_000_000..1_000_100 {
         let (name, value) = record(seq);
         let dot = Dot { origin: Incarnation(u64::MAX / 3), seq };
-        let stamp = Timestamp((1 << 56) + seq % 100);
+        let timestamp = Timestamp((1 << 56) + seq % 100);
         let version = Entry {
             dot,
-            timestamp: stamp,
+            timestamp,
             meta: WriteMeta::default(),
             expires: None,
             value: Some(value.into()),
         };
-        change(&mut page, PartKey { role, key: b"", name: &name }, &[version], usize::MAX);
+        change(&mut page, Subkey { role, key: b"", name: &name }, &[version], usize::MAX);
     }
     page.value().len()
 }
@@ -196,14 +197,8 @@ fn stored_versions_positions_integers_and_shards_take_few_bytes() {
 /// Returns the version of the write with the number `seq`, in a table with 100 writes in each ms.
 fn version(seq: u64, value: &[u8]) -> Entry {
     let dot = Dot { origin: Incarnation(7), seq };
-    let stamp = Timestamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
-    Entry {
-        dot,
-        timestamp: stamp,
-        meta: WriteMeta::default(),
-        expires: None,
-        value: Some(value.into()),
-    }
+    let timestamp = Timestamp(((1 << 40) + seq / 100) << 16 | (seq % 100));
+    Entry { dot, timestamp, meta: WriteMeta::default(), expires: None, value: Some(value.into()) }
 }
 
 #[test]
@@ -213,9 +208,9 @@ fn overwrites_rarely_move_the_page_and_a_single_row_stays_short() {
         let mut moves = 0;
         for write in 0..1_000_u64 {
             let name = [(write % fields) as u8];
-            let part = PartKey::element(CollectionType::Hash, b"", &name);
+            let subkey = Subkey::element(CollectionType::Hash, b"", &name);
             let before = page.value().as_ptr();
-            change(&mut page, part, &[version(1 + write * pace, b"value")], usize::MAX);
+            change(&mut page, subkey, &[version(1 + write * pace, b"value")], usize::MAX);
             moves += usize::from(page.value().as_ptr() != before);
         }
         assert!(moves < 3, "{moves} moves of {fields} fields at the pace {pace}");
@@ -230,7 +225,7 @@ fn a_page_forgets_the_processes_that_no_row_names() {
         let name = [process as u8 % 2];
         let mut new = version(process, b"value");
         new.dot.origin = Incarnation(process);
-        change(&mut page, PartKey::element(CollectionType::Hash, b"", &name), &[new], usize::MAX);
+        change(&mut page, Subkey::element(CollectionType::Hash, b"", &name), &[new], usize::MAX);
         assert!(page.value().len() < 100, "{} bytes", page.value().len());
     }
 }

@@ -58,7 +58,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering, fence};
 use std::{iter, mem, slice};
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
-use tombolo_data::UsageLevel;
+use tombolo_data::LfuCounter;
 
 /// Flag: the version was written to resolve a conflict.
 const RESOLUTION: u8 = 1;
@@ -87,7 +87,7 @@ const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Position of the LFU counter in `count`. A separate field would make every record longer.
-const USAGE_SHIFT: u32 = u32::BITS - UsageLevel::BITS;
+const USAGE_SHIFT: u32 = u32::BITS - LfuCounter::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
 const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
@@ -127,7 +127,7 @@ impl Header {
     fn empty() -> Header {
         Header {
             version: Anchor::NONE.into(),
-            count: AtomicU32::new(1 | u32::from(UsageLevel::NEW.bits()) << USAGE_SHIFT),
+            count: AtomicU32::new(1 | u32::from(LfuCounter::NEW.bits()) << USAGE_SHIFT),
             value: AtomicU32::new(0),
             key: 0,
             config_version_or_slack: AtomicU8::new(0),
@@ -233,9 +233,9 @@ impl Record {
                     if let Some(owner) = owner {
                         record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
                     }
-                    if let Some(OriginalWrite { timestamp: stamp, origin }) = original {
+                    if let Some(OriginalWrite { timestamp, origin }) = original {
                         let target = record.add(original_at(flags)).cast::<[u64; 2]>();
-                        target.write_unaligned([stamp.0, origin.0]);
+                        target.write_unaligned([timestamp.0, origin.0]);
                     }
                 }
                 OptionalFields::Indirect(indirect) => {
@@ -399,16 +399,16 @@ impl Record {
         let original = has_original.then(|| {
             // SAFETY: The flag `ORIGINAL` is set, so `allocate` initialised 16 bytes at this
             // offset. Any bytes are a valid pair of numbers.
-            let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
-            OriginalWrite { timestamp: Timestamp(stamp), origin: Incarnation(origin) }
+            let [timestamp, origin] = unsafe { self.at(original_at(header.flags)) };
+            OriginalWrite { timestamp: Timestamp(timestamp), origin: Incarnation(origin) }
         });
-        let outcome = header.flags & RESOLUTION != 0;
-        let epoch = header.config_version_or_slack.load(Ordering::Relaxed);
-        let Anchor { seq, stamp, origin } = *self.anchor();
+        let is_resolution = header.flags & RESOLUTION != 0;
+        let config_version = header.config_version_or_slack.load(Ordering::Relaxed);
+        let Anchor { seq, timestamp, origin } = *self.anchor();
         EntryRef {
             dot: Dot { origin, seq },
-            timestamp: stamp,
-            meta: WriteMeta { config_version: epoch, is_resolution: outcome, owner, original },
+            timestamp,
+            meta: WriteMeta { config_version, is_resolution, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
             value: value.then(|| self.bytes(key_at + key, header.value_length())),
@@ -417,9 +417,9 @@ impl Record {
 
     /// Applies `change` to the LFU counter, and returns the old counter.
     #[inline]
-    pub(crate) fn change_usage(&self, change: impl FnOnce(UsageLevel) -> UsageLevel) -> UsageLevel {
+    pub(crate) fn change_usage(&self, change: impl FnOnce(LfuCounter) -> LfuCounter) -> LfuCounter {
         let count = self.header().count.load(Ordering::Relaxed);
-        let before = UsageLevel::from_bits((count >> USAGE_SHIFT) as u8);
+        let before = LfuCounter::from_bits((count >> USAGE_SHIFT) as u8);
         let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
         // Skip the write if nothing changes, so that the cache line of a hot record stays shared
         // between processors.
@@ -436,7 +436,7 @@ impl Record {
     /// one use. `self` must be new, and have no other owner.
     #[inline]
     pub(crate) fn inherit_usage(&self, old: &Record) {
-        let usage = old.change_usage(|usage| usage).max(UsageLevel::ONCE);
+        let usage = old.change_usage(|usage| usage).max(LfuCounter::ONCE);
         // Nobody else has this record yet, so a plain store cannot lose a reference.
         self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
@@ -775,31 +775,31 @@ mod tests {
     }
 
     #[test]
-    fn a_rare_content_is_dropped_once() {
-        let held = Arc::default();
-        let pending = Indirect::pending(None, None, &held);
+    fn indirect_content_is_dropped_once() {
+        let is_committed = Arc::default();
+        let pending = Indirect::pending(None, None, &is_committed);
         for key in [3, 70_000] {
             let record = Record::indirect(&vec![1; key], pending.clone());
             assert!(record.as_indirect().is_some() && record.entry().value.is_none());
             let clone = record.clone();
-            assert_eq!(Arc::strong_count(&held), 3);
+            assert_eq!(Arc::strong_count(&is_committed), 3);
             drop(record);
-            assert_eq!(Arc::strong_count(&held), 3);
+            assert_eq!(Arc::strong_count(&is_committed), 3);
             drop(clone);
-            assert_eq!(Arc::strong_count(&held), 2);
+            assert_eq!(Arc::strong_count(&is_committed), 2);
         }
     }
 
     #[test]
-    fn use_is_noted_beside_the_references() {
+    fn the_lfu_counter_does_not_disturb_the_reference_count() {
         let record = Record::new(b"key", entry(Some(b"value"), None, None));
-        let often = UsageLevel::from_bits(15);
-        assert_eq!(record.change_usage(|_| often), UsageLevel::NEW);
+        let often = LfuCounter::from_bits(15);
+        assert_eq!(record.change_usage(|_| often), LfuCounter::NEW);
         let clone = record.clone();
         drop(record);
         let new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.inherit_usage(&clone);
-        assert_eq!(new.change_usage(|_| UsageLevel::from_bits(0)), often);
+        assert_eq!(new.change_usage(|_| LfuCounter::from_bits(0)), often);
         // Miri would report a leak here if the LFU counter were mistaken for references.
         drop(clone);
     }

@@ -37,7 +37,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tombolo_core::{ChunkPage, EntryRef, LeaseId, Millis, PageChoice, StoredPage};
-use tombolo_data::encoding::{PartKey, RESERVED_PREFIX};
+use tombolo_data::encoding::{RESERVED_PREFIX, Subkey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Value, stored};
 use xxhash_rust::xxh3::xxh3_64;
@@ -124,7 +124,7 @@ impl SnapshotKey {
             visit_page(page.to_chunk_page());
             PageChoice::SkipAndPause
         };
-        let after = after.and_then(PartKey::parse);
+        let after = after.and_then(Subkey::parse);
         collection.walk_leaves(RecordFilter::All, after, Some(offer), |key, versions| {
             let entries: Vec<_> = versions.iter().map(|version| version.entry()).collect();
             visit(key, &entries);
@@ -232,7 +232,7 @@ impl CowSnapshot {
                     Collection::from_snapshot(stored.clone(), now).map(|it| Arc::new(it) as _);
             }
             Some(stored) => drop(stored.walk(RecordFilter::All, None, |key, versions| {
-                context.with_visible_part(key, versions, |entry| show(key, Some(entry), None));
+                context.with_visible_record(key, versions, |entry| show(key, Some(entry), None));
                 ControlFlow::Continue(())
             })),
             None => {}

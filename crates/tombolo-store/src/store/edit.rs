@@ -47,7 +47,7 @@ use std::sync::Arc;
 use tombolo_core::{
     BatchKind, ChunkPage, EntryRef, KeyCursor, Millis, PageRecords, RecordKey, VisibleOwners,
 };
-use tombolo_data::encoding::{PartKey, RecordRole};
+use tombolo_data::encoding::{RecordRole, Subkey};
 use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
@@ -94,16 +94,16 @@ impl KeyCursor for StoreCursor<'_> {
     ) {
         let StoreCursor { store, key, number } = self;
         debug_assert_eq!(record.key, *key, "the record belongs to the open key");
-        let is_lone = record.part.is_none() && number.is_none() && store.batch.is_none();
-        if is_lone && store.replace_lone_string(key, &mut |old| removes(&old), new) {
+        let is_only_string = record.subkey.is_none() && number.is_none() && store.batch.is_none();
+        if is_only_string && store.replace_lone_string(key, &mut |old| removes(&old), new) {
             return;
         }
         if store.records.bag.is_some() {
             store.note_bag_change(record.encoded);
         }
         let number = *number.get_or_insert_with(|| store.open_number(key));
-        match PartKey::of_record(record) {
-            Some(part) => store.edit_part(number, (part, record.encoded), removes, new),
+        match Subkey::of_record(record) {
+            Some(subkey) => store.edit_subkey(number, (subkey, record.encoded), removes, new),
             None => store.edit_string(number, key, &mut |old| removes(&old), new),
         }
     }
@@ -182,15 +182,15 @@ impl ConcurrentStore {
     pub(crate) fn versions(&self, record: &RecordKey<'_>, visit: &mut dyn FnMut(EntryRef<'_>)) {
         let open = self.opened(record.key);
         let entry = if open.is_none() { self.writer.get(record.key) } else { None };
-        let Some(part) = PartKey::of_record(record) else {
+        let Some(subkey) = Subkey::of_record(record) else {
             let stored = || entry.as_deref().and_then(Record::string);
             let string = open.map_or_else(stored, |open| open.string.as_ref());
             return string.into_iter().flat_map(Record::versions).for_each(|it| visit(it.entry()));
         };
         if let Some(open) = open {
-            open.collection.versions(part, visit);
+            open.collection.versions(subkey, visit);
         } else if let Some(found) = entry.as_deref().and_then(Record::collection) {
-            collections::versions(found, part, visit);
+            collections::versions(found, subkey, visit);
         }
     }
 
@@ -245,13 +245,13 @@ impl ConcurrentStore {
         }
     }
 
-    /// Like [`ConcurrentStore::edit_string`] for the record `part` of a collection, whose encoded
+    /// Like [`ConcurrentStore::edit_string`] for the record `subkey` of a collection, whose encoded
     /// key is `record`.
     #[inline(always)]
-    fn edit_part(
+    fn edit_subkey(
         &mut self,
         number: usize,
-        (part, record): (PartKey<'_>, &[u8]),
+        (subkey, record): (Subkey<'_>, &[u8]),
         mut removes: impl FnMut(&EntryRef<'_>) -> bool,
         new: Option<EntryRef<'_>>,
     ) {
@@ -261,13 +261,13 @@ impl ConcurrentStore {
         let collection = &mut self.open.keys[number].collection;
         let mut journal = (self.batch == Some(BatchKind::Direct)).then_some(&mut self.journal);
         if let Some(journal) = &mut journal {
-            journal.begin_part(number, part, collection.bounds(new.as_ref()));
+            journal.begin_subkey(number, subkey, collection.bounds(new.as_ref()));
         }
         let mut save = |old: EntryRef<'_>| {
             journal.iter_mut().for_each(|journal| journal.save_version(&old));
             removes(&old)
         };
-        collection.edit(part, &mut Removal::Chosen(&mut save), new, &mut self.range_deletes);
+        collection.edit(subkey, &mut Removal::Chosen(&mut save), new, &mut self.range_deletes);
     }
 
     /// Updates the ordered index after an edit that may have given `record` its first value, or
@@ -479,14 +479,14 @@ impl Journal {
         self.edits.push((key, Undo::String(string)));
     }
 
-    /// Begins the undo entry for an edit of the record `part`, in the open key with the number
+    /// Begins the undo entry for an edit of the record `subkey`, in the open key with the number
     /// `key`. The caller must then pass each old version of the record to
     /// [`Journal::save_version`].
     #[inline]
-    fn begin_part(&mut self, key: usize, part: PartKey<'_>, bounds: Option<UndoBounds>) {
-        let name = append(&mut self.bytes, part.name);
+    fn begin_subkey(&mut self, key: usize, subkey: Subkey<'_>, bounds: Option<UndoBounds>) {
+        let name = append(&mut self.bytes, subkey.name);
         let first_version = self.versions.len();
-        self.edits.push((key, Undo::Part { role: part.role, name, first_version, bounds }));
+        self.edits.push((key, Undo::Subkey { role: subkey.role, name, first_version, bounds }));
     }
 
     #[inline]
@@ -508,17 +508,17 @@ impl Journal {
             let edited = &mut open.keys[number];
             match undo {
                 Undo::String(string) => edited.string = string,
-                Undo::Part { role, name, first_version, bounds } => {
+                Undo::Subkey { role, name, first_version, bounds } => {
                     let key = &open.key_bytes[edited.bytes.clone()];
-                    let part = PartKey { role, key, name: &bytes[name.clone()] };
+                    let subkey = Subkey { role, key, name: &bytes[name.clone()] };
                     let mut restored = versions.drain(first_version..).map(|(version, value)| {
                         EntryRef { value: value.map(|value| &bytes[value]), ..version }
                     });
                     let collection = &mut edited.collection;
-                    collection.edit(part, &mut { Removal::ALL }, restored.next(), range_deletes);
+                    collection.edit(subkey, &mut { Removal::ALL }, restored.next(), range_deletes);
                     for sibling in restored {
                         collection.edit(
-                            part,
+                            subkey,
                             &mut Removal::These(&[]),
                             Some(sibling),
                             range_deletes,
@@ -556,7 +556,7 @@ impl Journal {
 /// What is needed to undo one edit: the old string, or the old versions of a collection's record.
 enum Undo {
     String(Option<Record>),
-    Part {
+    Subkey {
         role: RecordRole,
         name: Range<usize>,
         /// Index of the record's first old version in `Journal::versions`. Its versions end where

@@ -44,7 +44,7 @@ use tombolo_core::{
     StoredPage, SyncBody, VersionVector, VisibleOwners, WalkCursor,
 };
 use tombolo_data::encoding::{
-    CollectionType, CounterShard, PartKey, RecordRole, TombstoneRange, TtlRecord,
+    CollectionType, CounterShard, RecordRole, Subkey, TombstoneRange, TtlRecord,
 };
 use tombolo_data::{Announcement, Arrivals, Collection as _, Subject};
 
@@ -203,15 +203,15 @@ impl ConcurrentStore {
     /// expired. Returns `None` if the record was deleted, or has expired together with the entire
     /// `hash`.
     fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
-        let part = PartKey::parse(record)?;
+        let subkey = Subkey::parse(record)?;
         let cutoff = hash.ttl_record().map(|ttl_record| ttl_record.cutoff(time));
         let mut counts = false;
         self.entries(record, &mut |entry| {
-            counts |= entry.value.is_some_and(|value| !part.is_reset(value))
+            counts |= entry.value.is_some_and(|value| !subkey.is_reset(value))
                 && cutoff.is_none_or(|cutoff| cutoff <= entry.original().timestamp.millis())
                 && !self.is_cleared(record, &entry);
         });
-        counts.then(|| part.element_name())
+        counts.then(|| subkey.element_name())
     }
 
     /// Does one step of a walk from the cursor `from`, and returns the next cursor. If there is an
@@ -303,7 +303,7 @@ impl ConcurrentStore {
     fn walk_entry(
         &self,
         entry: &Record,
-        after: Option<PartKey<'_>>,
+        after: Option<Subkey<'_>>,
         examined: &Cell<usize>,
         offer: Option<PageOffer<'_, '_>>,
         visit: &mut Visitor<'_>,
@@ -414,12 +414,12 @@ impl Default for ConcurrentStore {
 
 impl Store for ConcurrentStore {
     fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)) {
-        self.versions(&PartKey::locate(record), visit);
+        self.versions(&Subkey::locate(record), visit);
     }
 
     #[inline]
     fn locate(encoded: &[u8]) -> RecordKey<'_> {
-        PartKey::locate(encoded)
+        Subkey::locate(encoded)
     }
 
     #[inline]
@@ -467,7 +467,8 @@ impl Store for ConcurrentStore {
         changes: &[Replacement<'a>],
         structure: &mut dyn FnMut(&[u8], i64),
     ) -> i64 {
-        let collection = |change: &Replacement<'a>| PartKey::parse(change.key).map(|part| part.key);
+        let collection =
+            |change: &Replacement<'a>| Subkey::parse(change.key).map(|subkey| subkey.key);
         let growth = |run: &[Replacement<'a>]| {
             let Some(key) = collection(&run[0]) else {
                 return run.iter().map(|change| change.growth_as_record(self)).sum();
@@ -485,23 +486,23 @@ impl Store for ConcurrentStore {
     }
 
     fn tombstone_range(&self, tombstone: &[u8]) -> VersionVector {
-        let range = PartKey::parse(tombstone)
-            .map(|part| TombstoneRange::parse(part.name))
+        let range = Subkey::parse(tombstone)
+            .map(|subkey| TombstoneRange::parse(subkey.name))
             .unwrap_or_default();
         range.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
-        let Some(part) = PartKey::parse(key) else { return false };
-        if let Some(open) = self.opened(part.key) {
-            return open.collection.is_cleared(part, entry);
+        let Some(subkey) = Subkey::parse(key) else { return false };
+        if let Some(open) = self.opened(subkey.key) {
+            return open.collection.is_cleared(subkey, entry);
         }
-        let found = self.stored_collection(part.key);
-        found.as_deref().and_then(LargeSlot::of).is_some_and(|slot| slot.is_cleared(part, entry))
+        let found = self.stored_collection(subkey.key);
+        found.as_deref().and_then(LargeSlot::of).is_some_and(|slot| slot.is_cleared(subkey, entry))
     }
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
-        PartKey::parse(key).is_some_and(|part| part.role == RecordRole::Ttl)
+        Subkey::parse(key).is_some_and(|subkey| subkey.role == RecordRole::Ttl)
     }
 
     fn key_gaining_from<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
@@ -509,8 +510,8 @@ impl Store for ConcurrentStore {
     }
 
     fn ttl_record_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        let element = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
-        Some(PartKey::ttl(element.key).to_bytes().into())
+        let element = Subkey::parse(key).filter(|subkey| subkey.role.of().is_some())?;
+        Some(Subkey::ttl(element.key).to_bytes().into())
     }
 
     fn ttl_record_showing(
@@ -524,29 +525,30 @@ impl Store for ConcurrentStore {
         (value.cutoff(at) <= of.original().timestamp.millis()).then_some((dot, creation))
     }
 
-    fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
-        TtlRecord::winner(self, lifetime)
+    fn winner_of(&self, ttl_record: &[u8]) -> Option<Dot> {
+        TtlRecord::winner(self, ttl_record)
     }
 
     fn reset_beside(&self, key: &[u8], value: &[u8]) -> Option<Dot> {
         CounterShard::latest_reset(self, key).filter(|_| !CounterShard::is_frozen(value))
     }
 
-    fn hides_elements(&self, lifetime: &[u8], time: Millis) -> bool {
-        let found = PartKey::parse(lifetime).and_then(|part| self.current_collection(part.key));
+    fn hides_elements(&self, ttl_record: &[u8], time: Millis) -> bool {
+        let found =
+            Subkey::parse(ttl_record).and_then(|subkey| self.current_collection(subkey.key));
         found.is_some_and(|found| collections::hides_elements(&found, time))
     }
 
     fn ttl_record_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
-        let is_beside = || self.stored_collection(key).is_some();
-        match PartKey::parse(key) {
+        let has_collection = || self.stored_collection(key).is_some();
+        match Subkey::parse(key) {
             Some(_) => self.may_hide_others(key).then(|| key.into()),
-            None => is_beside().then(|| PartKey::ttl(key).to_bytes().into()),
+            None => has_collection().then(|| Subkey::ttl(key).to_bytes().into()),
         }
     }
 
-    fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
-        let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
+    fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) -> bool {
+        let Some(Subkey { key, .. }) = Subkey::parse(ttl_record) else { return false };
         let Some(deadline) = self.note_deadline(key, time) else { return false };
         // The key expires with its collection, unless the key's string was visible up to that
         // deadline. A string that expired earlier does not count, although it may still be stored.
@@ -561,7 +563,7 @@ impl Store for ConcurrentStore {
     }
 
     fn is_field(record: &[u8]) -> bool {
-        PartKey::parse(record).is_some_and(|part| part.role.of() == Some(CollectionType::Hash))
+        Subkey::parse(record).is_some_and(|subkey| subkey.role.of() == Some(CollectionType::Hash))
     }
 
     fn announced_keys(announcements: &[u8]) -> Vec<&[u8]> {

@@ -1,9 +1,9 @@
 //! Batches from the reader's side: invisible before the commit, and complete afterwards.
 
-use crate::common::{NOW, Writer, beside, read};
+use crate::common::{NOW, Writer, read, run_concurrently};
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::{BatchKind, Store, VisibleOwners};
-use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
+use tombolo_data::encoding::{CollectionType, Subkey, TtlRecord};
 use tombolo_data::{OpenKeys, Records};
 use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
@@ -81,7 +81,7 @@ fn a_reader_of_a_committed_record_never_sees_an_older_one_beside_it() {
         writer.store.commit();
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         let mut last = 0;
         // Read in both directions, because a batch is applied in the order of its keys.
         for key in KEYS.iter().chain(KEYS.iter().rev()) {
@@ -108,12 +108,12 @@ fn keys_added_and_removed_in_a_batch_change_together_in_ranges_too() {
         writer.store.commit();
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         let last = number(&reader, b"last");
         let keys = in_order(&reader);
         assert!(keys.iter().filter(|found| **found < key(last)).count() == 0, "one that went");
-        let came = keys.contains(&key(last));
-        assert!(came || number(&reader, b"last") > last, "one that came is not there");
+        let has_arrived = keys.contains(&key(last));
+        assert!(has_arrived || number(&reader, b"last") > last, "one that came is not there");
     });
 }
 
@@ -128,7 +128,7 @@ fn a_key_that_stays_through_batches_is_never_missed() {
         writer.store.commit();
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         assert!(read(&reader, b"stays").is_some() && read(&reader, b"goes").is_some());
         assert_eq!(in_order(&reader), [&b"goes"[..], b"stays"]);
     });
@@ -138,7 +138,7 @@ fn a_key_that_stays_through_batches_is_never_missed() {
 const SIZES: [usize; 2] = [2, 600];
 
 fn field(key: &[u8], name: usize) -> Vec<u8> {
-    PartKey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
+    Subkey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
 }
 
 fn put_fields(writer: &mut Writer, key: &[u8], count: usize) {
@@ -174,14 +174,14 @@ fn the_writer_reads_its_own_edits_in_every_kind_of_batch() {
         // More keys than the list of open keys searches linearly.
         let keys: Vec<_> = (0..20_u8).map(|number| [number]).collect();
         put_fields(&mut writer, &keys[0], size);
-        let lifetime = PartKey::ttl(&keys[0]).to_bytes();
+        let ttl_record = Subkey::ttl(&keys[0]).to_bytes();
         let expiring = TtlRecord { deadline: NOW, ..TtlRecord::default() };
-        writer.put(&lifetime, &expiring.to_bytes());
+        writer.put(&ttl_record, &expiring.to_bytes());
         writer.store.begin(kind);
         (0..size).for_each(|name| writer.remove(&field(&keys[0], name)));
         keys[1..].iter().for_each(|key| put_fields(&mut writer, key, 1));
-        assert!(!writer.store.hides_elements(&lifetime, NOW));
-        assert!(writer.store.note_expiry(&lifetime, NOW), "the hash had fields at its deadline");
+        assert!(!writer.store.hides_elements(&ttl_record, NOW));
+        assert!(writer.store.note_expiry(&ttl_record, NOW), "the hash had fields at its deadline");
         let mut records = 0;
         writer.store.walk_all(&mut |_, _| records += 1);
         assert_eq!(records, keys.len());
@@ -209,7 +209,7 @@ fn a_key_that_a_batch_turns_from_a_string_into_a_hash_is_never_missing() {
             writer.store.commit();
         };
         write(0);
-        beside(write, || {
+        run_concurrently(write, || {
             reader.key(b"key", NOW, &mut |string, hash| {
                 let fields = hash.map_or(0, |hash| hash.count());
                 assert_eq!(fields, if string.is_some() { 0 } else { size });

@@ -1,11 +1,11 @@
 //! Collections as readers see them, while they are small, while they grow, and in batches.
 
-use crate::common::{NOW, Replace, Writer, beside};
+use crate::common::{NOW, Replace, Writer, run_concurrently};
 use std::collections::BTreeSet;
 use tombolo_core::{
     BatchKind, Dot, EntryRef, Incarnation, Replacement, Store, Timestamp, WalkCursor, WriteMeta,
 };
-use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
+use tombolo_data::encoding::{CollectionType, Subkey, TtlRecord};
 use tombolo_data::{Collection, Records};
 use tombolo_store::{KeyOrder, Reader, visited_records};
 
@@ -13,7 +13,7 @@ use tombolo_store::{KeyOrder, Reader, visited_records};
 const MANY: usize = 400;
 
 fn field(key: &[u8], name: &[u8]) -> Vec<u8> {
-    PartKey::element(CollectionType::Hash, key, name).to_bytes()
+    Subkey::element(CollectionType::Hash, key, name).to_bytes()
 }
 
 fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
@@ -33,7 +33,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
             let found = reader.collections().get(b"key", NOW).expect("it has members");
             assert_eq!(found.count(), names.len());
             let shown: BTreeSet<_> =
-                found.range(0..names.len()).map(|member| member.name().to_vec()).collect();
+                found.range(0..names.len()).map(|element| element.name().to_vec()).collect();
             assert_eq!(shown, names);
             assert!(names.iter().all(|name| found.get(name).is_some_and(|it| it.value() == name)));
             assert_eq!(reader.collections().len(), 1);
@@ -55,8 +55,8 @@ fn the_elements_keep_their_order_when_the_collection_outgrows_its_page() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let names = || {
         let found = reader.collections().get(b"key", NOW).expect("it has members");
-        let members = found.range(0..found.count());
-        let names = members.map(|member| member.name().to_vec());
+        let elements = found.range(0..found.count());
+        let names = elements.map(|element| element.name().to_vec());
         names.filter(|name| name != b"long").collect::<Vec<_>>()
     };
     (0..20_u8).for_each(|name| writer.put(&field(b"key", &[name]), b""));
@@ -142,7 +142,7 @@ fn an_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
         }
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         let last = reader.read(b"last", || NOW, |it| it?.value.map(<[u8]>::to_vec));
         let last = last.expect("it was there throughout");
         let shown = value(&reader, &last, b"stays");
@@ -159,20 +159,15 @@ fn an_element_that_stays_is_seen_while_its_collection_outgrows_the_page() {
 fn a_collection_that_begins_again_after_its_expiry_visits_no_old_element() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
-    let lifetime = PartKey::ttl(b"key").to_bytes();
+    let ttl_record = Subkey::ttl(b"key").to_bytes();
     let expiring = TtlRecord { deadline: NOW, ..TtlRecord::default() };
-    writer.put(&lifetime, &expiring.to_bytes());
+    writer.put(&ttl_record, &expiring.to_bytes());
     let before = visited_records();
-    writer.put(&lifetime, &expiring.updated(NOW, None).to_bytes());
+    writer.put(&ttl_record, &expiring.updated(NOW, None).to_bytes());
     let dot = Dot { origin: Incarnation(2), seq: 1 };
-    let stamp = Timestamp(NOW.0 << 16);
-    let new = EntryRef {
-        dot,
-        timestamp: stamp,
-        meta: WriteMeta::default(),
-        expires: None,
-        value: Some(b""),
-    };
+    let timestamp = Timestamp(NOW.0 << 16);
+    let new =
+        EntryRef { dot, timestamp, meta: WriteMeta::default(), expires: None, value: Some(b"") };
     writer.store.replace(&field(b"key", b"new"), &[], Some(new));
     assert_eq!(reader.collections().get(b"key", NOW).unwrap().count(), 1);
     assert!(visited_records() - before < 10);
@@ -183,7 +178,7 @@ fn the_elements_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
     let later = TtlRecord { floor: NOW, ..TtlRecord::default() };
-    writer.put(&PartKey::ttl(b"key").to_bytes(), &later.to_bytes());
+    writer.put(&Subkey::ttl(b"key").to_bytes(), &later.to_bytes());
     assert_eq!(reader.collections().len(), 0);
 }
 
@@ -200,7 +195,7 @@ fn elements_change_together_with_the_other_keys_of_a_batch() {
         writer.store.commit();
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         let mut last = value(&reader, b"one", b"a");
         for now in [
             reader.read(b"string", || NOW, |it| it?.value.map(<[u8]>::to_vec)),

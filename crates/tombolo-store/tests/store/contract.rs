@@ -10,7 +10,7 @@ use tombolo_core::{
     BTreeStore, BatchKind, Dot, Entry, EntryRef, Incarnation, KeyCursor, Millis, RecordKey, Store,
     Timestamp, WalkCursor, WriteMeta,
 };
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_store::{ConcurrentStore, KeyOrder, SHARDS, TableMemory};
 
 /// A concurrent store with an ordered index.
@@ -79,7 +79,7 @@ fn put<S: Store>(store: &mut S, key: &[u8], gone: &[Dot], new: &Entry) {
     store.replace(key, gone, Some(new.as_ref()));
 }
 
-fn held<S: Store>(store: &S, key: &[u8]) -> Vec<Entry> {
+fn stored_versions<S: Store>(store: &S, key: &[u8]) -> Vec<Entry> {
     let mut entries = Vec::new();
     store.entries(key, &mut |entry| entries.push(entry.to_entry()));
     entries.sort_by_key(|entry| entry.dot);
@@ -155,7 +155,7 @@ contract! {
 
 fn an_empty_store_has_no_entries<S: Store + Default>() {
     let mut store = S::default();
-    assert_eq!(held(&store, b"a"), []);
+    assert_eq!(stored_versions(&store, b"a"), []);
     assert_eq!(walk(&mut store), Contents::new());
 }
 
@@ -172,9 +172,9 @@ fn an_entry_is_returned_completely_and_under_its_key_only<S: Store + Default>() 
     let tombstone = entry(dot(2, 1), None);
     put(&mut store, b"a", &[], &expiring);
     put(&mut store, b"b", &[], &tombstone);
-    assert_eq!(held(&store, b"a"), [expiring]);
-    assert_eq!(held(&store, b"b"), [tombstone]);
-    assert_eq!(held(&store, b"ab"), []);
+    assert_eq!(stored_versions(&store, b"a"), [expiring]);
+    assert_eq!(stored_versions(&store, b"b"), [tombstone]);
+    assert_eq!(stored_versions(&store, b"ab"), []);
     assert_eq!(walk(&mut store).len(), 2);
 }
 
@@ -182,10 +182,10 @@ fn a_replaced_entry_is_gone_and_the_new_one_is_there<S: Store + Default>() {
     let mut store = S::default();
     put(&mut store, b"a", &[], &value_of(dot(1, 1)));
     put(&mut store, b"a", &[dot(1, 1)], &value_of(dot(2, 1)));
-    assert_eq!(held(&store, b"a"), [value_of(dot(2, 1))]);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(2, 1))]);
     // An expired value is replaced by a tombstone with the same dot.
     put(&mut store, b"a", &[dot(2, 1)], &entry(dot(2, 1), None));
-    assert_eq!(held(&store, b"a"), [entry(dot(2, 1), None)]);
+    assert_eq!(stored_versions(&store, b"a"), [entry(dot(2, 1), None)]);
     assert_eq!(walk(&mut store).len(), 1);
 }
 
@@ -195,7 +195,7 @@ fn entries_that_are_not_replaced_stay_beside_the_new_one<S: Store + Default>() {
     for new in &all {
         put(&mut store, b"a", &[], new);
     }
-    assert_eq!(held(&store, b"a"), all);
+    assert_eq!(stored_versions(&store, b"a"), all);
     assert_eq!(walk(&mut store)[b"a".as_slice()], all);
 }
 
@@ -205,23 +205,23 @@ fn only_the_named_siblings_are_removed<S: Store + Default>() {
         put(&mut store, b"a", &[], &value_of(dot(origin, 1)));
     }
     store.replace(b"a", &[dot(2, 1)], None);
-    assert_eq!(held(&store, b"a"), [1, 3, 4].map(|origin| value_of(dot(origin, 1))));
+    assert_eq!(stored_versions(&store, b"a"), [1, 3, 4].map(|origin| value_of(dot(origin, 1))));
     put(&mut store, b"a", &[dot(1, 1), dot(4, 1)], &value_of(dot(1, 2)));
-    assert_eq!(held(&store, b"a"), [value_of(dot(1, 2)), value_of(dot(3, 1))]);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(1, 2)), value_of(dot(3, 1))]);
     store.replace(b"a", &[dot(1, 2)], None);
-    assert_eq!(held(&store, b"a"), [value_of(dot(3, 1))]);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(3, 1))]);
 }
 
 fn unknown_dots_have_no_effect<S: Store + Default>() {
     let mut store = S::default();
-    let strangers = [dot(1, 2), dot(9, 1)];
-    store.replace(b"a", &strangers, None);
+    let unknown_dots = [dot(1, 2), dot(9, 1)];
+    store.replace(b"a", &unknown_dots, None);
     assert_eq!(walk(&mut store), Contents::new());
-    put(&mut store, b"a", &strangers, &value_of(dot(1, 1)));
+    put(&mut store, b"a", &unknown_dots, &value_of(dot(1, 1)));
     put(&mut store, b"b", &[dot(1, 1)], &value_of(dot(1, 2)));
-    store.replace(b"a", &strangers, None);
-    assert_eq!(held(&store, b"a"), [value_of(dot(1, 1))]);
-    assert_eq!(held(&store, b"b"), [value_of(dot(1, 2))]);
+    store.replace(b"a", &unknown_dots, None);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(1, 1))]);
+    assert_eq!(stored_versions(&store, b"b"), [value_of(dot(1, 2))]);
 }
 
 fn a_key_without_entries_is_gone<S: Store + Default>() {
@@ -229,10 +229,10 @@ fn a_key_without_entries_is_gone<S: Store + Default>() {
     put(&mut store, b"a", &[], &value_of(dot(1, 1)));
     put(&mut store, b"a", &[], &value_of(dot(2, 1)));
     store.replace(b"a", &[dot(1, 1), dot(2, 1)], None);
-    assert_eq!(held(&store, b"a"), []);
+    assert_eq!(stored_versions(&store, b"a"), []);
     assert_eq!(walk(&mut store), Contents::new());
     put(&mut store, b"a", &[], &value_of(dot(1, 2)));
-    assert_eq!(held(&store, b"a"), [value_of(dot(1, 2))]);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(1, 2))]);
 }
 
 fn keys_and_values_can_be_any_bytes<S: Store + Default>() {
@@ -241,7 +241,7 @@ fn keys_and_values_can_be_any_bytes<S: Store + Default>() {
     for (seq, bytes) in (1u64..).zip([&b""[..], b"\0", b"\0\0", &[0xff, 0xfe], &long]) {
         let new = entry(dot(1, seq), Some(bytes));
         put(&mut store, bytes, &[], &new);
-        assert_eq!(held(&store, bytes), [new]);
+        assert_eq!(stored_versions(&store, bytes), [new]);
     }
     assert_eq!(walk(&mut store).len(), 5);
 }
@@ -296,14 +296,17 @@ fn an_open_batch_returns_its_own_changes<S: Store + Default>() {
         let walked = walk(&mut store);
         assert_eq!(walked.len(), 2, "committed: {committed}");
         assert_eq!(walked[b"a".as_slice()], [value_of(dot(1, 3)), value_of(dot(2, 1))]);
-        assert_eq!(held(&store, b"d"), [value_of(dot(1, 5))]);
-        assert_eq!((held(&store, b"b"), held(&store, b"c")), (vec![], vec![]));
+        assert_eq!(stored_versions(&store, b"d"), [value_of(dot(1, 5))]);
+        assert_eq!(
+            (stored_versions(&store, b"b"), stored_versions(&store, b"c")),
+            (vec![], vec![])
+        );
         if !committed {
             store.commit();
         }
     }
     put(&mut store, b"a", &[dot(1, 3), dot(2, 1)], &value_of(dot(1, 6)));
-    assert_eq!(held(&store, b"a"), [value_of(dot(1, 6))]);
+    assert_eq!(stored_versions(&store, b"a"), [value_of(dot(1, 6))]);
 }
 
 /// A step of a random test.
@@ -321,16 +324,16 @@ struct Step {
 
 /// The key of a step: a plain one, or that of a record of one of two collections.
 fn key_of(number: u8) -> Vec<u8> {
-    let part = match number {
+    let subkey = match number {
         0..3 => return vec![number],
-        3 => PartKey::ttl(b"key"),
-        4 => PartKey::element(CollectionType::Hash, b"key", b""),
-        5..8 => PartKey::element(CollectionType::Hash, b"key", &b"abc"[..usize::from(number - 4)]),
-        8 => PartKey::element(CollectionType::Set, b"key", b"a"),
-        9 => PartKey::increments(CollectionType::Hash, b"other", b"a"),
-        _ => PartKey::element(CollectionType::Hash, b"other", b"a"),
+        3 => Subkey::ttl(b"key"),
+        4 => Subkey::element(CollectionType::Hash, b"key", b""),
+        5..8 => Subkey::element(CollectionType::Hash, b"key", &b"abc"[..usize::from(number - 4)]),
+        8 => Subkey::element(CollectionType::Set, b"key", b"a"),
+        9 => Subkey::increments(CollectionType::Hash, b"other", b"a"),
+        _ => Subkey::element(CollectionType::Hash, b"other", b"a"),
     };
-    part.to_bytes()
+    subkey.to_bytes()
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -355,7 +358,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn both_arms_hold_what_a_plain_map_would(history in vec(step(), 0..120)) {
+    fn both_stores_contain_what_a_plain_map_would(history in vec(step(), 0..120)) {
         let mut reference = BTreeStore::default();
         let mut concurrent = ConcurrentStore::default();
         let mut model = Contents::new();
@@ -380,8 +383,8 @@ proptest! {
             concurrent.replace(&key, &gone, new.as_ref().map(Entry::as_ref));
             apply_to_model(&mut model, &key, &gone, new.as_ref());
             let expected = model.get(&key).cloned().unwrap_or_default();
-            prop_assert_eq!(held(&reference, &key), expected.clone());
-            prop_assert_eq!(held(&concurrent, &key), expected);
+            prop_assert_eq!(stored_versions(&reference, &key), expected.clone());
+            prop_assert_eq!(stored_versions(&concurrent, &key), expected);
         }
         prop_assert_eq!(walk(&mut reference), model.clone());
         prop_assert_eq!(walk(&mut concurrent), model);

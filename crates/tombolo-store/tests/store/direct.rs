@@ -1,6 +1,6 @@
 //! Direct transactions: edits in place, their rollback, and what readers see meanwhile.
 
-use crate::common::{NOW, Replace, beside};
+use crate::common::{NOW, Replace, run_concurrently};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tombolo_core::{
@@ -187,8 +187,8 @@ fn check_tombstone_range_after_rollback(fields: usize) {
     });
     assert!(undone.is_err());
     let hash = database.reader.collection(b"hash", NOW).unwrap();
-    let reach = hash.tally().expect("the hash is large").range();
-    let last: Vec<u64> = reach.dots().map(|dot| dot.seq).collect();
+    let covered = hash.tally().expect("the hash is large").range();
+    let last: Vec<u64> = covered.dots().map(|dot| dot.seq).collect();
     assert_eq!(last, [database.table.last_written()]);
 }
 
@@ -341,7 +341,7 @@ fn check_readers(fields: usize) {
     };
     write(0);
     let mut latest = 0;
-    beside(write, || {
+    run_concurrently(write, || {
         for key in [&b"first"[..], b"last", b"text", b"first", b"text", b"last"] {
             let text = crate::common::read(&reader, key);
             let all = text.map_or_else(|| stored_values(&reader, key), |text| vec![text; fields]);
@@ -422,7 +422,7 @@ fn a_key_that_changes_between_a_string_and_a_large_hash_is_never_missing() {
         database.write(|at| at.put(b"key", b"text", None));
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         reader.key(b"key", NOW, &mut |string, hash| {
             assert_ne!(string.is_some(), hash.is_some_and(|hash| hash.count() > 0));
         });
@@ -456,7 +456,7 @@ fn a_string_that_a_transaction_moves_to_another_key_is_never_seen_under_both() {
         });
     };
     write(0);
-    beside(write, || {
+    run_concurrently(write, || {
         let last = crate::common::read(&reader, b"last").unwrap();
         let last = u64::from_be_bytes(last.try_into().unwrap());
         assert_eq!(crate::common::read(&reader, &key(last)), None);

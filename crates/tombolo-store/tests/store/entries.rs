@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use tombolo_core::{BatchKind, Store, WalkCursor};
 use tombolo_data::Records;
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_data::time::ClockOffset;
 use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
@@ -13,7 +13,7 @@ use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 const SIZES: [usize; 2] = [2, 600];
 
 fn field(key: &[u8], name: usize) -> Vec<u8> {
-    PartKey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
+    Subkey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()
 }
 
 fn put_fields(writer: &mut Writer, key: &[u8], count: usize) {

@@ -39,14 +39,13 @@ fn key(kind: u8, number: u32) -> Vec<u8> {
 
 impl Cache {
     fn new(evict: Evict, max_memory: Option<u64>) -> Cache {
-        let declaration =
+        let config =
             TableConfig { evict, max_memory, ..TableConfig::database(Consistency::Eventual) };
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         reader.set_tracks_usage(evict.goes_by_use());
         let limits = TableLimits::default();
-        let table =
-            Table::new(Incarnation(1), store, limits, &declaration, ConfigHistory::default());
-        let keyspace = Keyspace::new(TableRules::of(&declaration));
+        let table = Table::new(Incarnation(1), store, limits, &config, ConfigHistory::default());
+        let keyspace = Keyspace::new(TableRules::of(&config));
         Cache { table, reader, keyspace, now: Millis(1_800_000_000_000) }
     }
 
@@ -60,7 +59,7 @@ impl Cache {
         self.now = self.now.plus(1);
         let Cache { table, reader: records, keyspace, now } = self;
         let outbox = &mut NoPeers;
-        let room = usize::MAX;
+        let memory_limit = usize::MAX;
         step(&mut Writer {
             has_stalled: false,
             table,
@@ -70,7 +69,7 @@ impl Cache {
             outbox,
             now: *now,
             pressure,
-            memory_limit: room,
+            memory_limit,
         })
     }
 

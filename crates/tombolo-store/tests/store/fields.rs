@@ -2,7 +2,7 @@
 
 use crate::writes::Database;
 use tombolo_core::{Change, ChangeKind, Consistency, Millis, TableConfig};
-use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_data::time::moment;
 use tombolo_data::{Announcement, Subject, Transaction, TransactionError};
 
@@ -33,17 +33,17 @@ fn feed_after(before: &[Step], next: Step) -> String {
     let head = database.table.watch();
     database.write(DEADLINE, next).unwrap();
     while database.table.publish_expiries(DEADLINE, Announcement::RECORD) {}
-    let mut told = Vec::new();
+    let mut announced = Vec::new();
     let changes = database.table.changes_since(head, usize::MAX).unwrap();
     for change in changes.iter().filter(|change| !change.is_announced) {
         if *change.key == *Announcement::RECORD && change.kind != ChangeKind::Insert {
-            told.extend(Announcement::all_in(&change.value).map(|it| it.name));
+            announced.extend(Announcement::all_in(&change.value).map(|it| it.name));
         } else if Subject::of(&change.key).key == b"k" {
-            told.push("change");
+            announced.push("change");
         }
     }
-    told.dedup();
-    told.join(" ")
+    announced.dedup();
+    announced.join(" ")
 }
 
 #[test]
@@ -75,8 +75,7 @@ fn fields_that_arrive_expired_are_not_announced_one_by_one() {
     let mut database = Database::new(&TableConfig::database(Consistency::Eventual));
     database.table.watch();
     database.table.publish_expiries(DEADLINE, Announcement::RECORD);
-    let records =
-        [b"a", b"b"].map(|it| PartKey::element(CollectionType::Hash, b"k", it).to_bytes());
+    let records = [b"a", b"b"].map(|it| Subkey::element(CollectionType::Hash, b"k", it).to_bytes());
     let late = Change::Put { value: b"", expires: Some(DEADLINE), owner: None };
     database.table.write_batch(DEADLINE, records.iter().map(|it| (&it[..], late)), |_, _, _| ());
     database.table.publish_expiries(DEADLINE, Announcement::RECORD);

@@ -53,9 +53,9 @@ fn show(value: Value<'_>) -> String {
     if let Value::String(text) = value {
         return format!("{:?} {expires:?}", text.bytes());
     }
-    let members = value.members();
-    let members = members.iter().flat_map(|members| members.iter());
-    let mut members: Vec<_> = members
+    let elements = value.elements();
+    let elements = elements.iter().flat_map(|elements| elements.iter());
+    let mut elements: Vec<_> = elements
         .map(|it| {
             (
                 if is_list { Vec::new() } else { it.name().to_vec() },
@@ -64,11 +64,11 @@ fn show(value: Value<'_>) -> String {
             )
         })
         .collect();
-    members.sort_by(|left, right| left.0.cmp(&right.0));
-    format!("{members:?} {expires:?}")
+    elements.sort_by(|left, right| left.0.cmp(&right.0));
+    format!("{elements:?} {expires:?}")
 }
 
-fn answer(at: &mut Transaction<'_>, request: &[u8]) -> Result<Vec<u8>, Refused> {
+fn reply_to(at: &mut Transaction<'_>, request: &[u8]) -> Result<Vec<u8>, Refused> {
     Ok(format!("{:?}", at.attempt(|at| execute(at, request))).into_bytes())
 }
 
@@ -86,13 +86,13 @@ struct Node {
 impl Node {
     /// Applies the rest of the log, and returns the replies in it.
     fn catch_up(&mut self, log: &[Vec<u8>]) -> Vec<(u64, Vec<u8>)> {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for entry in &log[std::mem::replace(&mut self.applied, log.len())..] {
             let entry = LogEntry::parse(entry).unwrap();
-            let answered = |id: RequestId, it: &[u8], _| answers.push((id.number, it.to_vec()));
-            self.database.at(entry.time).apply(entry, answered).unwrap();
+            let on_reply = |id: RequestId, it: &[u8], _| replies.push((id.number, it.to_vec()));
+            self.database.at(entry.time).apply(entry, on_reply).unwrap();
         }
-        answers
+        replies
     }
 
     fn time(&mut self) -> Millis {
@@ -120,7 +120,7 @@ enum Event {
     /// A leader, the milliseconds by which its clock is ahead of the log, and its requests.
     Round(usize, i64, Vec<Request>),
     CatchUp(usize),
-    Upkeep(usize),
+    CollectGarbage(usize),
     /// The first node takes the snapshot of the second, which may be an earlier one.
     Install(usize, usize),
 }
@@ -130,7 +130,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
         4 => (0..3_usize, -2..4_i64, requests).prop_map(|(at, by, all)| Event::Round(at, by, all)),
         1 => (0..3_usize).prop_map(Event::CatchUp),
-        2 => (0..3_usize).prop_map(Event::Upkeep),
+        2 => (0..3_usize).prop_map(Event::CollectGarbage),
         1 => (0..3_usize, 1..3_usize).prop_map(|(at, by)| Event::Install(at, (at + by) % 3)),
     ];
     prop::collection::vec(event, 0..30)
@@ -151,23 +151,23 @@ fn lead(
     let mut writer = tombolo_data::Writer { records: &reader, ..leader.database.at(clock) };
     let mut pass = writer.begin_entry(clock, Vec::new());
     writer.collect_garbage_into(&mut pass);
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     let mut expected = Vec::new();
     for (number, request) in (0..).zip(requests) {
         let id = RequestId { origin: Incarnation(1), number };
         let call = Call { argument: request, ..Call::default() };
-        answers.extend(pass.execute(id, &call, &answer).map(|it| (number, it.unwrap())));
+        replies.extend(pass.execute(id, &call, &reply_to).map(|it| (number, it.unwrap())));
         let serially = |at: &mut Transaction<'_>| {
             assert_eq!(at.now(), moment(pass.time()));
-            expected.push((number, answer(at, request).unwrap()));
+            expected.push((number, reply_to(at, request).unwrap()));
             Ok(())
         };
         oracle.write(pass.time(), serially).unwrap();
     }
     log.push(pass.finish());
-    answers.extend(leader.catch_up(log));
-    answers.sort();
-    assert_eq!(answers, expected);
+    replies.extend(leader.catch_up(log));
+    replies.sort();
+    assert_eq!(replies, expected);
 }
 
 proptest! {
@@ -185,7 +185,7 @@ proptest! {
             match event {
                 Event::Round(at, by, all) => lead(&mut nodes[at], by, &all, &mut log, &mut oracle),
                 Event::CatchUp(at) => drop(nodes[at].catch_up(&log)),
-                Event::Upkeep(at) => {
+                Event::CollectGarbage(at) => {
                     let time = nodes[at].time();
                     while nodes[at].database.table.gc(time, time, SweepScope::Nothing) {}
                 }

@@ -1,6 +1,6 @@
 //! Range reads of an ordered table, alone and with a concurrent writer.
 
-use crate::common::{NOW, Writer, beside, beside_a_writer, staying};
+use crate::common::{NOW, Writer, run_concurrently, staying, with_concurrent_writer};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -18,20 +18,20 @@ fn borrowed(bound: &Owned) -> Bound<&[u8]> {
     bound.as_ref().map(Vec::as_slice)
 }
 
-fn range(reader: &Reader, from: Bound<&[u8]>, to: Bound<&[u8]>, most: usize) -> Pairs {
+fn range(reader: &Reader, from: Bound<&[u8]>, to: Bound<&[u8]>, limit: usize) -> Pairs {
     let mut shown = Pairs::new();
     reader.ordered().expect("an ordered table").range(from, to, NOW, |key, entry| {
         shown.push((key.to_vec(), entry.value.expect("it is visible").to_vec()));
-        if shown.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if shown.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     shown
 }
 
-fn range_back(reader: &Reader, from: Bound<&[u8]>, to: Bound<&[u8]>, most: usize) -> Pairs {
+fn range_back(reader: &Reader, from: Bound<&[u8]>, to: Bound<&[u8]>, limit: usize) -> Pairs {
     let mut shown = Pairs::new();
     reader.ordered().expect("an ordered table").range_back(from, to, NOW, |key, entry| {
         shown.push((key.to_vec(), entry.value.expect("it is visible").to_vec()));
-        if shown.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if shown.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     shown
 }
@@ -130,14 +130,14 @@ proptest! {
             let all: Pairs = model.clone().into_iter().collect();
             prop_assert_eq!(range(&reader, Unbounded, Unbounded, usize::MAX), all);
         }
-        for (from, to, most) in &bounds {
+        for (from, to, limit) in &bounds {
             let expected = expected(&model, from, to);
             let lower = borrowed(from);
             let upper = borrowed(to);
-            let forth: Pairs = expected.iter().take(*most).cloned().collect();
-            prop_assert_eq!(range(&reader, lower, upper, *most), forth);
-            let back: Pairs = expected.into_iter().rev().take(*most).collect();
-            prop_assert_eq!(range_back(&reader, lower, upper, *most), back);
+            let forth: Pairs = expected.iter().take(*limit).cloned().collect();
+            prop_assert_eq!(range(&reader, lower, upper, *limit), forth);
+            let back: Pairs = expected.into_iter().rev().take(*limit).collect();
+            prop_assert_eq!(range_back(&reader, lower, upper, *limit), back);
         }
     }
 }
@@ -245,7 +245,7 @@ fn stays(count: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
 fn staying_keys_are_returned_once_and_in_order_beside_a_writer() {
     let stays = stays(500);
     let mut state = 1;
-    beside_a_writer(KeyOrder::Ordered, stays.len(), |reader| {
+    with_concurrent_writer(KeyOrder::Ordered, stays.len(), |reader| {
         check_range(reader, &stays, &mut state)
     });
 }
@@ -280,7 +280,7 @@ fn beside_waves(count: usize, wave: usize) {
         }
     };
     let mut state = 1;
-    beside(write, || check_range(&reader, &stays, &mut state));
+    run_concurrently(write, || check_range(&reader, &stays, &mut state));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn a_key_that_is_overwritten_constantly_is_in_every_range() {
         writer.put(key, b"first");
     }
     let mut state = 1;
-    beside(
+    run_concurrently(
         |pass| writer.put(&staying(1), &pass.to_be_bytes()),
         || check_range(&reader, &stays, &mut state),
     );

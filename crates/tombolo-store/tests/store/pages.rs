@@ -16,7 +16,7 @@ use tombolo_core::{
 };
 use tombolo_data::Collection;
 use tombolo_data::encoding::CollectionType::{self, Counter, Hash, List, Set, SortedSet, Stream};
-use tombolo_data::encoding::{CounterShard, CounterTotal, PartKey, STREAM_ENTRY, TtlRecord};
+use tombolo_data::encoding::{CounterShard, CounterTotal, STREAM_ENTRY, Subkey, TtlRecord};
 use tombolo_store::{
     ConcurrentStore, KeyOrder, Reader, SnapshotStream, TableMemory, visited_records,
 };
@@ -41,7 +41,7 @@ fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8
     let (name, value): (Vec<u8>, Vec<u8>) = match of {
         Hash | SortedSet if random.is_multiple_of(7) => {
             let name = [digits, numbers(&[0, writer, 1])].concat();
-            return (PartKey::increments(of, KEY, &name).to_bytes(), shard());
+            return (Subkey::increments(of, KEY, &name).to_bytes(), shard());
         }
         Counter => (numbers(&[0, writer, number]), shard()),
         List => (numbers(&[1 << 63, 1, number]), text),
@@ -49,7 +49,7 @@ fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8
         SortedSet => (digits, f64::from(random).to_be_bytes().to_vec()),
         Hash | Set => (digits, of.stored(0, if of == Set { &[] } else { &text }).to_vec()),
     };
-    (PartKey::element(of, KEY, &name).to_bytes(), value)
+    (Subkey::element(of, KEY, &name).to_bytes(), value)
 }
 
 /// Returns elements with these numbers. The random number beside each gives some of them other
@@ -58,11 +58,10 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
     let entries = numbers.iter().zip(1..).map(|(&(number, random), seq)| {
         let sometimes = |divisor: u16| random % divisor == 1;
         let origin = Incarnation(1 + u64::from(sometimes(5)));
-        let stamp = Timestamp((500 + u64::from(random % 3)) << 16 | seq);
-        let mark = WriteMeta {
+        let timestamp = Timestamp((500 + u64::from(random % 3)) << 16 | seq);
+        let meta = WriteMeta {
             owner: sometimes(11).then_some(Incarnation(3)),
-            original: sometimes(13)
-                .then_some(OriginalWrite { timestamp: stamp, origin: Incarnation(4) }),
+            original: sometimes(13).then_some(OriginalWrite { timestamp, origin: Incarnation(4) }),
             config_version: sometimes(17).into(),
             is_resolution: sometimes(19),
         };
@@ -70,22 +69,16 @@ fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
         let (record, value) = element(of, number, origin.0, random);
         (
             record,
-            Entry {
-                dot: Dot { origin, seq },
-                timestamp: stamp,
-                meta: mark,
-                expires,
-                value: Some(value.into()),
-            },
+            Entry { dot: Dot { origin, seq }, timestamp, meta, expires, value: Some(value.into()) },
         )
     });
     entries.collect()
 }
 
 fn ttl_record(deadline: u64) -> (Vec<u8>, Entry) {
-    let lifetime = TtlRecord::default().updated(Millis(600), Some(Millis(deadline)));
+    let ttl_record = TtlRecord::default().updated(Millis(600), Some(Millis(deadline)));
     let dot = Dot { origin: Incarnation(5), seq: 1 };
-    let value = Some(lifetime.to_bytes()[..].into());
+    let value = Some(ttl_record.to_bytes()[..].into());
     let entry = Entry {
         dot,
         timestamp: Timestamp(600 << 16),
@@ -93,7 +86,7 @@ fn ttl_record(deadline: u64) -> (Vec<u8>, Entry) {
         expires: None,
         value,
     };
-    (PartKey::ttl(KEY).to_bytes(), entry)
+    (Subkey::ttl(KEY).to_bytes(), entry)
 }
 
 struct TestStore {
@@ -149,9 +142,9 @@ impl TestStore {
         };
         let view = |it: &TestStore, now| {
             let found = it.reader.collections().get(KEY, now)?;
-            let members = found.range(0..found.count());
-            let members: Vec<_> = members.map(|it| [it.name(), it.value()].concat()).collect();
-            Some((found.of(), found.fingerprint(), members))
+            let elements = found.range(0..found.count());
+            let elements: Vec<_> = elements.map(|it| [it.name(), it.value()].concat()).collect();
+            Some((found.of(), found.fingerprint(), elements))
         };
         assert_eq!(entries(&self), entries(expected));
         assert_eq!(self.reader.collections().len(), expected.reader.collections().len());
@@ -170,7 +163,7 @@ fn unpacked(page: &ChunkPage) -> PageRecords {
 }
 
 fn collections(max_elements: usize) -> impl Strategy<Value = Entries> {
-    let numbers = |most| prop::collection::vec((0..4_000_u64, any::<u16>()), 1..most);
+    let numbers = |limit| prop::collection::vec((0..4_000_u64, any::<u16>()), 1..limit);
     let deadline = prop::option::of(prop::sample::select(&[501, 900, 9_000][..]));
     let sizes = prop_oneof![numbers(20), numbers(max_elements)];
     (prop::sample::select(&TYPES[..]), sizes, deadline).prop_map(|(of, numbers, deadline)| {
@@ -211,7 +204,7 @@ proptest! {
 
     #[test]
     fn an_empty_store_adopts_all_pages_of_a_key_without_a_ttl(mut all in collections(1_500)) {
-        all.remove(&PartKey::ttl(KEY).to_bytes());
+        all.remove(&Subkey::ttl(KEY).to_bytes());
         let sender = TestStore::with(&all);
         let (pages, others) = sender.pages();
         prop_assert!(others.is_empty());
@@ -303,11 +296,7 @@ fn full_table() -> Table<ConcurrentStore> {
     }
     for number in 0..5_000_u32 {
         let key = (number / 5).to_be_bytes();
-        table.write(
-            NOW,
-            &PartKey::element(Hash, &key, &[number as u8]).to_bytes(),
-            put(b"\0value"),
-        );
+        table.write(NOW, &Subkey::element(Hash, &key, &[number as u8]).to_bytes(), put(b"\0value"));
     }
     table
 }
@@ -319,12 +308,12 @@ fn sync(
     mut change: impl FnMut(&mut SyncBody),
 ) -> FinishStep {
     let peer = responder.me();
-    let (session, SyncBody::Request(ask)) =
+    let (session, SyncBody::Request(request)) =
         requester.request_sync(peer, SyncGoal::Merge, Vec::new(), NOW)
     else {
         unreachable!("a sync begins with a request")
     };
-    let mut next = Some(responder.begin_response(requester.me(), session, ask));
+    let mut next = Some(responder.begin_response(requester.me(), session, request));
     while next.is_some() || responder.is_responding(requester.me()) {
         next.iter_mut().for_each(&mut change);
         match next.take() {

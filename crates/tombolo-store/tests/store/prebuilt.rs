@@ -6,7 +6,7 @@ use tombolo_core::{
     BatchKind, ConfigHistory, Consistency, Entry, Incarnation, Millis, TableLimits, WriteMeta,
 };
 use tombolo_core::{OpRef, PrebuiltPages, Store, Table, TableConfig};
-use tombolo_data::encoding::PartKey;
+use tombolo_data::encoding::Subkey;
 use tombolo_data::time::moment;
 use tombolo_data::{CollectionType, NewRows, Order, Outbox, ReadWriteSet, Records as _, StreamId};
 use tombolo_data::{Transaction, TransactionError, Writer};
@@ -58,30 +58,30 @@ fn load(
     // A few values are longer than a page.
     let text = |number: u64| format!("{number}").repeat(if number % 997 == 5 { 1_500 } else { 1 });
     let last = StreamId { ms: numbers.end, seq: 1 };
-    let mut members = numbers.map(|number| (number, text(number).into_bytes()));
+    let mut elements = numbers.map(|number| (number, text(number).into_bytes()));
     match of {
         List => {
             let mut list = at.list_appender(KEY)?;
-            members.try_for_each(|(_, text)| list.push(&text))
+            elements.try_for_each(|(_, text)| list.push(&text))
         }
         Stream => {
             let mut stream = at.stream_mut(KEY)?;
-            members.try_for_each(|(number, text)| {
+            elements.try_for_each(|(number, text)| {
                 stream.append(StreamId { ms: number + 1, seq: 1 }, [b"f", &text[..]].into_iter())
             })?;
             stream.set_last_id(last, None, None)
         }
         Hash => {
             let mut hash = at.hash_mut(KEY)?;
-            members.try_for_each(|(number, text)| hash.append(&number.to_le_bytes(), &text, None))
+            elements.try_for_each(|(number, text)| hash.append(&number.to_le_bytes(), &text, None))
         }
         Set => {
             let mut set = at.set_mut(KEY)?;
-            members.try_for_each(|(_, text)| set.append(&text))
+            elements.try_for_each(|(_, text)| set.append(&text))
         }
         _ => {
             let mut set = at.sorted_set_mut(KEY)?;
-            members.try_for_each(|(number, text)| set.set(&text, (number * 7_919 % 1_009) as f64))
+            elements.try_for_each(|(number, text)| set.set(&text, (number * 7_919 % 1_009) as f64))
         }
     }
 }
@@ -113,14 +113,14 @@ fn state(database: &Database) -> TableState {
     let mut records = Vec::new();
     database.table.store().walk_all(&mut |key, entry| records.push((key.into(), entry.to_entry())));
     let found = database.reader.collection(KEY, NOW).unwrap();
-    let by_rank = found.range(0..found.count()).map(|member| member.name().to_vec()).collect();
+    let by_rank = found.range(0..found.count()).map(|element| element.name().to_vec()).collect();
     let Database { table, .. } = database;
     let live = table.origins().live_count(ME);
     (records, by_rank, [table.fingerprint(), found.fingerprint(), table.seen_of(ME), live])
 }
 
 fn count(at: &mut Transaction<'_>, of: CollectionType) -> usize {
-    at.members(KEY, of).unwrap().len()
+    at.elements(KEY, of).unwrap().len()
 }
 
 #[test]
@@ -153,26 +153,21 @@ fn pages_give_the_same_table_as_a_replay_and_as_the_ops_do() {
     }
 }
 
-/// Offers the table pages with the elements `numbers` of a list, which were built for `mark`.
+/// Offers the table pages with the elements `numbers` of a list, which were built for `meta`.
 /// Returns the number of records that it has adopted.
 fn offer(
     database: &mut Database,
     numbers: std::ops::Range<u32>,
-    mark: WriteMeta,
+    meta: WriteMeta,
     owner: u64,
 ) -> usize {
     let names: Vec<_> = numbers.map(u32::to_be_bytes).collect();
     let records: Vec<_> =
-        names.iter().map(|it| PartKey::element(List, KEY, it).to_bytes()).collect();
-    let members = &mut names.iter().map(|name| (&name[..], &b"value"[..]));
-    let pages = database.reader.build_pages(NewRows {
-        key: KEY,
-        of: List,
-        origin: ME,
-        mark,
-        elements: members,
-    });
-    let built = PrebuiltPages { origin: ME, meta: mark, pages };
+        names.iter().map(|it| Subkey::element(List, KEY, it).to_bytes()).collect();
+    let elements = &mut names.iter().map(|name| (&name[..], &b"value"[..]));
+    let pages =
+        database.reader.build_pages(NewRows { key: KEY, of: List, origin: ME, meta, elements });
+    let built = PrebuiltPages { origin: ME, meta, pages };
     let records = records.iter().map(|record| (&record[..], &b"value"[..]));
     let mut ops = 0;
     database.table.begin_batch(BatchKind::Long);

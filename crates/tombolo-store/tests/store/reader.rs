@@ -1,6 +1,6 @@
 //! The guarantees of a `Reader`, alone and with a concurrent writer.
 
-use crate::common::{NOW, Replace, Writer, beside_a_writer, read, staying};
+use crate::common::{NOW, Replace, Writer, read, staying, with_concurrent_writer};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, Timestamp, WriteMeta};
@@ -96,9 +96,9 @@ fn a_reader_sees_the_last_write() {
 #[test]
 fn the_newest_sibling_is_read_even_beside_a_tombstone() {
     let (mut store, reader) = TableMemory::open(KeyOrder::Hashed, 0);
-    let version = |origin, stamp, value| EntryRef {
+    let version = |origin, timestamp, value| EntryRef {
         dot: Dot { origin: Incarnation(origin), seq: 1 },
-        timestamp: Timestamp(stamp),
+        timestamp: Timestamp(timestamp),
         meta: WriteMeta::default(),
         expires: None,
         value,
@@ -220,7 +220,7 @@ fn any_key_can_return_every_visible_key() {
 }
 
 #[test]
-fn any_key_gives_the_keys_of_a_large_table_like_chances() {
+fn any_key_picks_the_keys_of_a_large_table_about_uniformly() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     for number in 0..100_000 {
         writer.put(&staying(number), b"x");
@@ -239,7 +239,7 @@ fn any_key_gives_the_keys_of_a_large_table_like_chances() {
 #[test]
 fn a_scan_beside_a_writer_returns_staying_keys_exactly_once() {
     let mut min_keys = [1, 10, 100, 5_000].into_iter().cycle();
-    beside_a_writer(KeyOrder::Hashed, 1_000, |reader| {
+    with_concurrent_writer(KeyOrder::Hashed, 1_000, |reader| {
         let shown = scan_all(reader, min_keys.next().expect("a cycle has no end"));
         assert_complete(&shown, 1_000);
         assert!(shown.values().all(|times| *times == 1));
@@ -248,14 +248,14 @@ fn a_scan_beside_a_writer_returns_staying_keys_exactly_once() {
 
 #[test]
 fn a_walk_beside_a_writer_returns_staying_keys_exactly_once() {
-    beside_a_writer(KeyOrder::Hashed, 1_000, |reader| assert_complete(&walk(reader), 1_000));
+    with_concurrent_writer(KeyOrder::Hashed, 1_000, |reader| assert_complete(&walk(reader), 1_000));
 }
 
 #[test]
 fn an_overwritten_key_is_never_absent_and_never_goes_back() {
     const COUNT: usize = 64;
     let mut last = [0u64; COUNT];
-    beside_a_writer(KeyOrder::Hashed, COUNT, |reader| {
+    with_concurrent_writer(KeyOrder::Hashed, COUNT, |reader| {
         for number in (0..COUNT).step_by(2) {
             let value = read(reader, &staying(number)).expect("it is never deleted");
             let pass = value.try_into().map_or(0, u64::from_be_bytes);
@@ -269,7 +269,7 @@ fn an_overwritten_key_is_never_absent_and_never_goes_back() {
 #[test]
 fn any_key_beside_a_writer_always_finds_one() {
     let mut random = 0u64;
-    beside_a_writer(KeyOrder::Hashed, 64, |reader| {
+    with_concurrent_writer(KeyOrder::Hashed, 64, |reader| {
         random = random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         assert!(reader.any_key(random, NOW, &|_| true).is_some());
     });

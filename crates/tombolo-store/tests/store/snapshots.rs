@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{BatchKind, EntryRef, Incarnation, Store, VisibleOwners};
-use tombolo_data::encoding::{BagFormat, PartKey};
+use tombolo_data::encoding::{BagFormat, Subkey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
 use tombolo_store::{
@@ -18,15 +18,15 @@ type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn element(key: u16, name: u16) -> Vec<u8> {
     let [key, name] = [key, name].map(u16::to_be_bytes);
-    PartKey::element(CollectionType::List, &key, &name).to_bytes()
+    Subkey::element(CollectionType::List, &key, &name).to_bytes()
 }
 
 fn string(key: u16) -> Vec<u8> {
     format!("string {key}").into_bytes()
 }
 
-fn begin(writer: &mut Writer, unit: SnapshotUnit, room: usize) -> CowSnapshot {
-    writer.store.cow_snapshot(unit, room)
+fn begin(writer: &mut Writer, unit: SnapshotUnit, max_bytes: usize) -> CowSnapshot {
+    writer.store.cow_snapshot(unit, max_bytes)
 }
 
 /// Adds what a snapshot has yielded to `content`, which must not have it yet.
@@ -35,9 +35,9 @@ fn add(snapshot: &CowSnapshot, key: SnapshotKey, content: &mut Content) {
     snapshot.for_each_value(key, NOW, ClockOffset::NONE, |key, value| match value {
         Value::String(text) => add(key.into(), text.bytes()),
         list => {
-            for element in list.members().unwrap().iter() {
-                let part = PartKey::element(CollectionType::List, key, element.name());
-                add(part.to_bytes(), element.value());
+            for element in list.elements().unwrap().iter() {
+                let subkey = Subkey::element(CollectionType::List, key, element.name());
+                add(subkey.to_bytes(), element.value());
             }
         }
     });
@@ -54,8 +54,8 @@ fn read(snapshot: &mut CowSnapshot, count: usize, content: &mut Content) {
 /// A batch of writes: keys with the length of their new values. Long elements make their collection
 /// large.
 fn writes() -> impl Strategy<Value = Vec<(Vec<u8>, Option<usize>)>> {
-    let members = (0..12u16, 0..6u16).prop_map(|(key, name)| element(key, name));
-    let keys = prop_oneof![(0..12u16).prop_map(string), members];
+    let elements = (0..12u16, 0..6u16).prop_map(|(key, name)| element(key, name));
+    let keys = prop_oneof![(0..12u16).prop_map(string), elements];
     prop::collection::vec((keys, prop::option::of(prop_oneof![1..9usize, 600..1_200usize])), 1..5)
 }
 

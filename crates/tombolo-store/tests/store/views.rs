@@ -21,14 +21,14 @@ type ViewCall = (Vec<u8>, Vec<Vec<u8>>);
 
 /// A view that always returns the same result, and records its calls.
 struct Always {
-    answer: ViewResult,
-    asked: Mutex<Vec<ViewCall>>,
+    result: ViewResult,
+    recorded: Mutex<Vec<ViewCall>>,
     calls: AtomicUsize,
 }
 
 impl Always {
-    fn new(answer: ViewResult) -> Arc<Always> {
-        Arc::new(Always { answer, asked: Mutex::default(), calls: AtomicUsize::new(0) })
+    fn new(result: ViewResult) -> Arc<Always> {
+        Arc::new(Always { result, recorded: Mutex::default(), calls: AtomicUsize::new(0) })
     }
 }
 
@@ -36,14 +36,20 @@ impl SiblingView for Always {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let values = siblings.iter().map(|entry| entry.value.expect("it is visible").to_vec());
-        self.asked.lock().expect("no test poisons it").push((key.to_vec(), values.collect()));
-        self.answer.clone()
+        self.recorded.lock().expect("no test poisons it").push((key.to_vec(), values.collect()));
+        self.result.clone()
     }
 }
 
-fn version(origin: u64, stamp: u64, value: Option<&[u8]>) -> EntryRef<'_> {
-    let dot = Dot { origin: Incarnation(origin), seq: stamp };
-    EntryRef { dot, timestamp: Timestamp(stamp), meta: WriteMeta::default(), expires: None, value }
+fn version(origin: u64, timestamp: u64, value: Option<&[u8]>) -> EntryRef<'_> {
+    let dot = Dot { origin: Incarnation(origin), seq: timestamp };
+    EntryRef {
+        dot,
+        timestamp: Timestamp(timestamp),
+        meta: WriteMeta::default(),
+        expires: None,
+        value,
+    }
 }
 
 fn add(store: &mut ConcurrentStore, key: &[u8], new: EntryRef<'_>) {
@@ -116,10 +122,10 @@ fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
     let past = EntryRef { expires: Some(NOW), ..version(4, 6, Some(b"past")) };
     add(&mut store, b"a", past);
     assert_shown(&reader, Some(b"second"));
-    let asked = view.asked.lock().expect("no test poisons it").clone();
+    let recorded = view.recorded.lock().expect("no test poisons it").clone();
     let siblings = [&b"first"[..], b"second", b"third"].map(<[u8]>::to_vec).to_vec();
-    assert!(!asked.is_empty());
-    assert!(asked.iter().all(|asked| *asked == (b"a".to_vec(), siblings.clone())));
+    assert!(!recorded.is_empty());
+    assert!(recorded.iter().all(|recorded| *recorded == (b"a".to_vec(), siblings.clone())));
     let listed = reader.siblings(b"a", NOW);
     assert!(
         listed
@@ -138,7 +144,7 @@ fn every_read_returns_the_result_of_the_view() {
     assert_shown(&reader, Some(b"new"));
     let made = |expires| ViewResult::Value { value: b"made".as_slice().into(), expires };
     let other = reader.clone();
-    for (answer, shown) in [
+    for (result, shown) in [
         (ViewResult::Sibling(0), Some(&b"old"[..])),
         (ViewResult::Sibling(1), Some(b"new")),
         (ViewResult::Sibling(9), Some(b"new")),
@@ -147,7 +153,7 @@ fn every_read_returns_the_result_of_the_view() {
         (made(Some(NOW)), None),
         (ViewResult::Nothing, None),
     ] {
-        reader.set_view(Always::new(answer));
+        reader.set_view(Always::new(result));
         assert_shown(&other, shown);
     }
     // An entry made by the view has the rank of the newest sibling.
@@ -234,7 +240,7 @@ fn views_and_owners_change_beside_a_reader() {
 }
 
 #[test]
-fn a_read_of_a_merged_value_does_not_hold_once_an_older_sibling_arrives() {
+fn a_read_of_a_merged_value_is_invalid_once_an_older_sibling_arrives() {
     struct Count;
 
     impl SiblingView for Count {

@@ -33,17 +33,11 @@ pub struct Database {
 }
 
 impl Database {
-    pub fn new(declaration: &TableConfig) -> Database {
+    pub fn new(config: &TableConfig) -> Database {
         let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
         let limits = TableLimits::default();
-        let table =
-            Table::new(Incarnation(1), store, limits, declaration, ConfigHistory::default());
-        Database {
-            table,
-            reader,
-            keyspace: Keyspace::new(TableRules::of(declaration)),
-            outbox: NoPeers,
-        }
+        let table = Table::new(Incarnation(1), store, limits, config, ConfigHistory::default());
+        Database { table, reader, keyspace: Keyspace::new(TableRules::of(config)), outbox: NoPeers }
     }
 
     pub fn at(&mut self, now: Millis) -> Writer<'_, '_, ConcurrentStore> {
@@ -118,8 +112,8 @@ fn database() -> TableConfig {
 
 const KEYS: [&[u8]; 6] = [b"string", b"counter", b"set", b"missing", b"expired", b"\xffT\xff?"];
 
-fn filled(declaration: &TableConfig) -> Database {
-    let mut database = Database::new(declaration);
+fn filled(config: &TableConfig) -> Database {
+    let mut database = Database::new(config);
     let fill = |at: &mut Transaction<'_>| {
         at.put(b"string", b"old", Some(moment(DEADLINE)))?;
         at.put(b"expired", b"old", Some(moment(START)))?;
@@ -138,7 +132,7 @@ proptest! {
     fn the_shortcut_for_strings_equals_a_transaction(
         writes in prop::collection::vec((0..KEYS.len(), any::<Option<[u8; 1]>>()), 0..5),
         expires in prop::option::of(Just(DEADLINE)),
-        declaration in prop::sample::select(vec![
+        config in prop::sample::select(vec![
             database(),
             TableConfig::last_writer_wins(),
             TableConfig {
@@ -149,9 +143,9 @@ proptest! {
     ) {
         let strings =
             writes.iter().map(|(key, value)| (KEYS[*key], value.as_ref().map(|it| &it[..])));
-        let mut short = filled(&declaration);
+        let mut short = filled(&config);
         let put = short.at(START).put(strings.clone(), expires).map(|done| assert!(done.is_ok()));
-        let mut long = filled(&declaration);
+        let mut long = filled(&config);
         let transacted = long.write(START, |at| {
             strings.clone().try_for_each(|(key, value)| match value {
                 Some(value) => at.put(key, value, expires.map(moment)),
@@ -285,17 +279,17 @@ impl Outbox for Peer {
 
 /// Returns a database, and a peer that applies its ops.
 fn with_peer() -> (Database, Peer) {
-    let declaration = TableConfig::database(Consistency::Eventual);
-    let mut peer = Peer(Database::new(&declaration));
+    let config = TableConfig::database(Consistency::Eventual);
+    let mut peer = Peer(Database::new(&config));
     peer.0.table.attach(Incarnation(2));
     peer.0.table.on_attach(Incarnation(2), 0);
-    let mut own = Database::new(&declaration);
+    let mut own = Database::new(&config);
     let (store, reader) = TableMemory::open(tombolo_store::KeyOrder::Hashed, 0);
     own.table = Table::new(
         Incarnation(2),
         store,
         TableLimits::default(),
-        &declaration,
+        &config,
         ConfigHistory::default(),
     );
     own.reader = reader;
@@ -307,8 +301,8 @@ fn the_newest_sibling_wins_although_an_older_one_has_a_later_config_version() {
     let (mut own, mut peer) = with_peer();
     let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
     let before = TableConfig::database(Consistency::Eventual);
-    let epochs = ConfigHistory::default().after(&before).unwrap();
-    peer.0.table.adopt(&TableConfig { max_memory: Some(1 << 30), ..before }, epochs);
+    let history = ConfigHistory::default().after(&before).unwrap();
+    peer.0.table.adopt(&TableConfig { max_memory: Some(1 << 30), ..before }, history);
     peer.0.write(START, add).unwrap();
     let mut writer = Writer { outbox: &mut peer, ..own.at(DEADLINE) };
     let mut transaction = writer.begin();

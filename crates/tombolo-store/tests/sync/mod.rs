@@ -83,8 +83,8 @@ pub(crate) struct LocalGuard<'a>(&'a Collector);
 
 /// The guard of a pinned reader, with the interface of `seize`.
 pub(crate) trait Guard {
-    fn protect<T>(&self, place: &AtomicPtr<T>, _: Ordering) -> *mut T {
-        place.load(Ordering::Acquire)
+    fn protect<T>(&self, pointer: &AtomicPtr<T>, _: Ordering) -> *mut T {
+        pointer.load(Ordering::Acquire)
     }
 }
 

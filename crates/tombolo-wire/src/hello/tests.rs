@@ -204,8 +204,8 @@ fn a_secret_does_not_appear_in_debug_output() {
 
 #[test]
 fn another_protocol_is_refused_at_its_first_wrong_byte() {
-    for stranger in ["G", "GET / HTTP/1.1\r\n", "*1\r\n", "T\r", "TMBX"] {
-        assert_eq!(split_opening(stranger.as_bytes()), Err(Refusal::NotTombolo), "{stranger:?}");
+    for foreign in ["G", "GET / HTTP/1.1\r\n", "*1\r\n", "T\r", "TMBX"] {
+        assert_eq!(split_opening(foreign.as_bytes()), Err(Refusal::NotTombolo), "{foreign:?}");
     }
     let mut opening = Vec::new();
     encode_opening(&mut opening, &Handshake::Hello(hello()));

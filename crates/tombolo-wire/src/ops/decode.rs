@@ -14,8 +14,8 @@
 
 use super::{
     AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT,
-    NEW_OP, OPS, ORIGINAL, OWNER, PART, PartName, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
-    RecordKey, SAME_OP, TIMESTAMP, distance, may_continue_op,
+    NEW_OP, OPS, ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
+    RecordKey, SAME_OP, SubkeySuffix, TIMESTAMP, distance, may_continue_op,
 };
 use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
 use crate::framing::MAX_FRAME;
@@ -255,11 +255,11 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let rare = if flags & RARE == 0 { 0 } else { self.read_rare_flags()? };
         self.enter_op(flags & BEGINS, left_before)?;
         let part = self.optional(flags & PART, |reader| {
-            Ok(PartName { role: reader.u8("role")?, name: reader.bytes("name")? })
+            Ok(SubkeySuffix { role: reader.u8("role")?, name: reader.bytes("name")? })
         })?;
-        let stamp = self.read_timestamp(flags)?;
+        let timestamp = self.read_timestamp(flags)?;
         let expires = self.optional(flags & EXPIRES, |reader| reader.u64("expires").map(Millis))?;
-        let mark = self.read_mark(rare)?;
+        let meta = self.read_meta(rare)?;
         let request = self.optional(rare & REQUEST, read_executed_request)?;
         if rare & AFTER != 0 {
             self.read_dots("after")?;
@@ -275,7 +275,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let begins = flags & BEGINS;
         let key_end = keys.len();
         extents.push(RecordExtent { key_end, after_end, replaces_end: dots.len(), begins });
-        let entry = EntryRef { dot: self.next_dot, timestamp: stamp, meta: mark, expires, value };
+        let entry = EntryRef { dot: self.next_dot, timestamp, meta, expires, value };
         self.next_dot.seq += 1;
         Ok(OpRef { key: self.op_key, entry, replaces: &[], after: &[], request })
     }
@@ -349,9 +349,10 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     }
 
     #[inline]
-    fn read_mark(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
-        if let Some(epoch) = self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
-            && epoch == std::mem::replace(&mut self.last_config_version, epoch)
+    fn read_meta(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
+        if let Some(config_version) =
+            self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
+            && config_version == std::mem::replace(&mut self.last_config_version, config_version)
         {
             return Err(self.reader.error("epoch", DecodeProblem::Redundant));
         }
@@ -392,7 +393,11 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     /// Checks the size of a record. For a record of a collection, also assembles its full key in
     /// the buffer.
     #[inline]
-    fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> DecodeResult<()> {
+    fn build_key(
+        &mut self,
+        part: Option<SubkeySuffix<'_>>,
+        value_bytes: usize,
+    ) -> DecodeResult<()> {
         let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
         if length > MAX_FRAME {
             return Err(self

@@ -206,11 +206,11 @@ impl OpsEncoder {
 
     #[inline]
     fn rare_flags(&self, record: &OpRef<'_>) -> u8 {
-        let mark = &record.entry.meta;
-        flag(RESOLUTION, mark.is_resolution)
-            | flag(CONFIG_VERSION, mark.config_version != self.last_config_version)
-            | flag(OWNER, mark.owner.is_some())
-            | flag(ORIGINAL, mark.original.is_some())
+        let meta = &record.entry.meta;
+        flag(RESOLUTION, meta.is_resolution)
+            | flag(CONFIG_VERSION, meta.config_version != self.last_config_version)
+            | flag(OWNER, meta.owner.is_some())
+            | flag(ORIGINAL, meta.original.is_some())
             | flag(REQUEST, record.request.is_some())
             | flag(AFTER, !record.after.is_empty())
     }
@@ -255,14 +255,14 @@ fn flag(bit: u8, is_set: bool) -> u8 {
 }
 
 fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
-    let mark = &record.entry.meta;
+    let meta = &record.entry.meta;
     if rare & CONFIG_VERSION != 0 {
-        out.push(mark.config_version);
+        out.push(meta.config_version);
     }
-    if let Some(owner) = mark.owner {
+    if let Some(owner) = meta.owner {
         write::u64(out, owner.0);
     }
-    if let Some(original) = mark.original {
+    if let Some(original) = meta.original {
         write_original(out, original);
     }
     if let Some(request) = &record.request {

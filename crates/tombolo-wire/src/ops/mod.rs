@@ -31,11 +31,11 @@
 //! # Keys of records
 //!
 //! The record of the field `f` in the hash `h` has the key `FF 'T' FF | role | 1 | h | f`, where 1
-//! is the length of `h`. `PartKey` in `tombolo-data` defines that form. [`RecordKey`] splits such a
+//! is the length of `h`. `Subkey` in `tombolo-data` defines that form. [`RecordKey`] splits such a
 //! key into `h` and the rest. It needs only the shape, and does not know what a role means.
 //!
 //! Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
-//! it is, so a change of `PartKey` could make ops larger, but never wrong.
+//! it is, so a change of `Subkey` could make ops larger, but never wrong.
 
 mod decode;
 mod encode;
@@ -116,7 +116,7 @@ fn distance(dot: Dot, own: Dot) -> u64 {
 /// The part of a record's key that distinguishes it from the other records of its collection, such
 /// as the name of a field.
 #[derive(Clone, Copy)]
-struct PartName<'a> {
+struct SubkeySuffix<'a> {
     role: u8,
     name: &'a [u8],
 }
@@ -127,7 +127,7 @@ struct RecordKey<'a> {
     /// The key that clients use, such as the name of a hash.
     key: &'a [u8],
     /// `None` if `key` is the entire key of the record, as for a string.
-    part: Option<PartName<'a>>,
+    part: Option<SubkeySuffix<'a>>,
 }
 
 impl<'a> RecordKey<'a> {
@@ -147,11 +147,11 @@ impl<'a> RecordKey<'a> {
             // Refuse the long form for a short key, because `join` would not reproduce it.
             rest.split_at_checked(length).filter(|_| length >= LONG_KEY.into())?
         };
-        Some(RecordKey { key, part: Some(PartName { role, name }) })
+        Some(RecordKey { key, part: Some(SubkeySuffix { role, name }) })
     }
 }
 
-impl PartName<'_> {
+impl SubkeySuffix<'_> {
     /// Appends the key of this record of the collection `key`, which must be shorter than 4 GiB.
     #[inline]
     fn join(self, key: &[u8], out: &mut Vec<u8>) {

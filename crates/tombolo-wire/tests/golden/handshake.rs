@@ -82,15 +82,15 @@ fn welcome() {
 #[test]
 fn prove_accepted_confirm_and_sealed() {
     let proof = "cc".repeat(32);
-    let members = vec![node()];
+    let nodes = vec![node()];
     let proofs = vec![[0xcc; 32], [0xdd; 32]];
     let other = "dd".repeat(32);
     check_handshake(Handshake::Prove { proofs }, &format!("42000000 22 02 {proof} {other}"));
     check_handshake(
-        Handshake::Accepted { nodes: members.clone() },
+        Handshake::Accepted { nodes: nodes.clone() },
         &format!("1c000000 23 01 {NODE}"),
     );
-    check_handshake(Handshake::Confirm { nodes: members }, &format!("1c000000 25 01 {NODE}"));
+    check_handshake(Handshake::Confirm { nodes }, &format!("1c000000 25 01 {NODE}"));
     check_handshake(Handshake::Sealed { records: vec![0xab; 3] }, "04000000 26 ababab");
 }
 

@@ -83,9 +83,9 @@ fn remembered() -> ExecutedRequest {
     }
 }
 
-fn declare(declaration: TableConfig, past: Vec<PastConfig>) -> Message {
-    let epochs = ConfigHistory::from_past(past, true).unwrap();
-    Message::Declare { name: "users".to_owned(), config: declaration, history: epochs }
+fn declare(config: TableConfig, past: Vec<PastConfig>) -> Message {
+    let history = ConfigHistory::from_past(past, true).unwrap();
+    Message::Declare { name: "users".to_owned(), config, history }
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn declare_by_default() {
 #[test]
 fn declare_with_everything() {
     let per = Some("/id".to_owned());
-    let declaration = TableConfig {
+    let config = TableConfig {
         kind: Kind::Bag,
         policy: Policy::LastVersion(Versioned { field: "/v".to_owned(), per }),
         owner_down: OwnerDown::Hide,
@@ -113,7 +113,7 @@ fn declare_with_everything() {
         PastConfig { config: 0x0a, last_writer_wins: false },
     ];
     check(
-        declare(declaration, past),
+        declare(config, past),
         "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 01 ac02 07 01 \
          02 0102030405060708 01 0a00000000000000 00 01",
     );
@@ -207,7 +207,7 @@ fn declare_zonal() {
 
 #[test]
 fn sync_request() {
-    let ask = SyncRequest {
+    let request = SyncRequest {
         seen: vector(),
         rest: None,
         live_beyond: [(OTHER, DotSet::from_iter([301, 1 << 32]))].into_iter().collect(),
@@ -216,7 +216,7 @@ fn sync_request() {
         purpose: SyncPurpose::Merge,
     };
     check(
-        sync(SyncBody::Request(ask)),
+        sync(SyncBody::Request(request)),
         "70000000 05 a100000000000000 02 01 00 \
          02 5100000000000000 05 5200000000000000 ac02 00 \
          01 5200000000000000 0200000000000000 \
@@ -240,13 +240,14 @@ fn sync_request_with_every_purpose() {
 }
 
 #[test]
-fn sync_request_with_a_rest() {
+fn sync_request_with_an_origin_digest() {
     let rest = OriginDigest { named_parts: vec![3, 255], checksums: (0..256).collect() };
-    let ask = SyncRequest { rest: Some(rest), ..SyncRequest::default() };
-    let sums: String = (0..=255).map(|sum| format!("{sum:02x}00000000000000")).collect();
+    let request = SyncRequest { rest: Some(rest), ..SyncRequest::default() };
+    let checksums: String =
+        (0..=255).map(|checksum| format!("{checksum:02x}00000000000000")).collect();
     check(
-        sync(SyncBody::Request(ask)),
-        &format!("14080000 05 a100000000000000 02 01 00 00 01 02 03ff {sums} 00 00 01"),
+        sync(SyncBody::Request(request)),
+        &format!("14080000 05 a100000000000000 02 01 00 00 01 02 03ff {checksums} 00 00 01"),
     );
 }
 
@@ -323,13 +324,9 @@ fn sync_chunk() {
 #[test]
 fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
-    let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
+    let pending_removals = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
-        sync(SyncBody::End(SyncEnd {
-            live,
-            pending_removals: removed_ahead,
-            ..SyncEnd::default()
-        })),
+        sync(SyncBody::End(SyncEnd { live, pending_removals, ..SyncEnd::default() })),
         "5e000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \
@@ -421,12 +418,12 @@ fn key_usage() {
 
 #[test]
 fn dumps() {
-    let ask = DumpRequest { table: TABLE, call: 300, cursor: 7 };
+    let request = DumpRequest { table: TABLE, call: 300, cursor: 7 };
     let mut out = Vec::new();
-    encode_dump_request(&mut out, &ask);
+    encode_dump_request(&mut out, &request);
     assert_bytes(&out, "0c000000 0e a100000000000000 ac02 07");
     let frame = split_frame(&out, MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_frame(frame), Ok(Frame::DumpRequest(ask)));
+    assert_eq!(decode_frame(frame), Ok(Frame::DumpRequest(request)));
 
     let record =
         |key: &[u8], expires| DumpRecord { key: key.into(), value: b"v"[..].into(), expires };

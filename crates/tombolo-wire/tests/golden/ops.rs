@@ -8,9 +8,8 @@ use tombolo_wire::{Commit, OpsBuffer, OpsEncoder, OpsFrame, decode_ops, split_pa
 
 fn record<'a>(seq: u64, key: &'a [u8], value: Option<&'a [u8]>) -> OpRef<'a> {
     let dot = Dot { origin: SENDER, seq };
-    let stamp = Timestamp(0x0003_0000 + seq);
-    let entry =
-        EntryRef { dot, timestamp: stamp, meta: WriteMeta::default(), expires: None, value };
+    let timestamp = Timestamp(0x0003_0000 + seq);
+    let entry = EntryRef { dot, timestamp, meta: WriteMeta::default(), expires: None, value };
     OpRef { key, entry, replaces: &[], after: &[], request: None }
 }
 

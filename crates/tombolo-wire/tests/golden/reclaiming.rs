@@ -44,14 +44,14 @@ fn sync_steps_with_reclaimed_dots() {
 
 #[test]
 fn sync_done_with_lease_notes() {
-    let member = tombolo_core::ForgottenNode {
+    let node = tombolo_core::ForgottenNode {
         process: SENDER,
         since: tombolo_core::Millis(3),
         confirmed: tombolo_core::VersionVector::default(),
         is_awaited: true,
     };
     let loss = (tombolo_core::LeaseId::new(5), tombolo_core::Dot { origin: OTHER, seq: 7 });
-    let leases = tombolo_core::LeaseNotes { losses: vec![loss], forgotten: vec![member] };
+    let leases = tombolo_core::LeaseNotes { losses: vec![loss], forgotten: vec![node] };
     check(
         sync(SyncBody::End(SyncEnd { leases, ..SyncEnd::default() })),
         "33000000 05 a100000000000000 02 09 00 00 00 01 0500000000e0a51e 5200000000000000 07 \

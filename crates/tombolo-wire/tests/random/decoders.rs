@@ -51,8 +51,8 @@ pub fn decode_frames(frame: &[u8]) {
             tombolo_wire::encode_key_usage(&mut again, table, &uses);
             assert_eq!(&again[4..], frame);
         }
-        Ok(Frame::DumpRequest(ask)) => {
-            encode_dump_request(&mut again, &ask);
+        Ok(Frame::DumpRequest(request)) => {
+            encode_dump_request(&mut again, &request);
             assert_eq!(&again[4..], frame);
         }
         Ok(Frame::DumpPart(part)) => {
@@ -99,9 +99,9 @@ fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
 /// Checks what the core relies on in every message.
 fn assert_sense(message: &Message) {
     match message {
-        Message::Declare { config: TableConfig { policy, .. }, history: epochs, .. } => {
+        Message::Declare { config: TableConfig { policy, .. }, history, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
-            assert!(epochs.past().len() <= ConfigHistory::MAX_ALTERATIONS);
+            assert!(history.past().len() <= ConfigHistory::MAX_ALTERATIONS);
         }
         Message::Sync { body: SyncBody::Request(SyncRequest { purpose, .. }), .. } => {
             assert!(!matches!(purpose, SyncPurpose::InitialSync { index, of } if index >= of));

@@ -36,19 +36,19 @@ fn sent() -> impl Strategy<Value = Vec<u8>> {
         encode_handshake(&mut out, &handshake);
         out
     });
-    let dump = (dump_request(), dump_part()).prop_flat_map(|(ask, part)| {
-        let mut asked = Vec::new();
-        let mut answered = Vec::new();
-        encode_dump_request(&mut asked, &ask);
-        encode_dump_part(&mut answered, &part);
-        prop_oneof![Just(asked), Just(answered)]
+    let dump = (dump_request(), dump_part()).prop_flat_map(|(request, part)| {
+        let mut request_frame = Vec::new();
+        let mut response_frame = Vec::new();
+        encode_dump_request(&mut request_frame, &request);
+        encode_dump_part(&mut response_frame, &part);
+        prop_oneof![Just(request_frame), Just(response_frame)]
     });
     let topics = (bytes(), any::<bool>(), any::<u64>()).prop_flat_map(|(name, pattern, count)| {
         let mut published = Vec::new();
-        let mut told = Vec::new();
+        let mut subscribers_frame = Vec::new();
         encode_published(&mut published, &name, b"message");
-        encode_subscribers(&mut told, Subscribers { name: &name, pattern, count });
-        prop_oneof![Just(published), Just(told)]
+        encode_subscribers(&mut subscribers_frame, Subscribers { name: &name, pattern, count });
+        prop_oneof![Just(published), Just(subscribers_frame)]
     });
     prop_oneof![2 => ops, 3 => message, 1 => handshake, 1 => dump, 1 => topics]
 }
@@ -113,8 +113,8 @@ proptest! {
 
     #[test]
     fn frames_cut_short_are_refused(frame in sent(), cut in any::<prop::sample::Index>()) {
-        let whole = &frame[4..];
-        let part = &whole[..cut.index(whole.len())];
+        let entire = &frame[4..];
+        let part = &entire[..cut.index(entire.len())];
         decode_frames(part);
         if !reaches_to_the_end(part) {
             prop_assert!(validate(part).is_err());
@@ -125,11 +125,11 @@ proptest! {
     #[test]
     fn a_policy_is_accepted_exactly_if_its_text_parses_to_it(policy in unchecked_policy()) {
         let good = policy.to_string().parse::<Policy>().as_ref() == Ok(&policy);
-        let declaration = TableConfig { policy, ..TableConfig::default() };
+        let config = TableConfig { policy, ..TableConfig::default() };
         let name = "t".to_owned();
-        let epochs = ConfigHistory::default();
+        let history = ConfigHistory::default();
         let mut out = Vec::new();
-        encode_message(&mut out, &Message::Declare { name, config: declaration, history: epochs });
+        encode_message(&mut out, &Message::Declare { name, config, history });
         prop_assert_eq!(decode_frame(&out[4..]).is_ok(), good);
     }
 
@@ -204,8 +204,8 @@ fn number(number: usize) -> Vec<u8> {
 }
 
 /// The error in the table configuration of a table named `t` with these bytes.
-fn config_refused(declaration: &[u8]) -> (&'static str, DecodeProblem) {
-    let error = refusal_of(&[b"\x02\x01t", declaration].concat());
+fn config_refused(config: &[u8]) -> (&'static str, DecodeProblem) {
+    let error = refusal_of(&[b"\x02\x01t", config].concat());
     assert_eq!(error.frame, "declare");
     (error.field, error.problem)
 }
@@ -221,8 +221,8 @@ fn unknown_values_in_a_table_config_are_refused() {
         (b"\x01\x01\x03\x01\0\0\0", "owner down"),
         (b"\x01\x01\x01\x03\0\0\0", "merge"),
     ];
-    for (declaration, field) in cases {
-        let (refused, problem) = config_refused(declaration);
+    for (config, field) in cases {
+        let (refused, problem) = config_refused(config);
         assert_eq!(refused, field);
         assert!(matches!(problem, DecodeProblem::Unknown(3 | 4 | 10)));
     }
@@ -240,13 +240,13 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
     };
     let words = ["", " ", "a b", "a,per=b", "a)", "(a", "a=b", "a\n", "\u{2003}", "\u{7f}"];
     for word in words {
-        for declaration in [resolve(word), version(word, "p"), version("f", word)] {
-            assert_eq!(config_refused(&declaration), ("policy", DecodeProblem::Policy), "{word:?}");
+        for config in [resolve(word), version(word, "p"), version("f", word)] {
+            assert_eq!(config_refused(&config), ("policy", DecodeProblem::Policy), "{word:?}");
         }
     }
     let long = "x".repeat(200);
-    for declaration in [resolve(&long), version(&long, &long)] {
-        let frame = [b"\x02\x01t", &declaration[..]].concat();
+    for config in [resolve(&long), version(&long, &long)] {
+        let frame = [b"\x02\x01t", &config[..]].concat();
         assert!(decode_frame(&frame).is_ok());
     }
     let longer = "x".repeat(201);
@@ -256,8 +256,8 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
         (version(&longer, "p"), "argument of the policy"),
         (version("f", &longer), "second key of the policy"),
     ];
-    for (declaration, field) in cases {
-        assert_eq!(config_refused(&declaration), (field, problem));
+    for (config, field) in cases {
+        assert_eq!(config_refused(&config), (field, problem));
     }
     let text = refusal_of(&[b"\x02\x01t", &resolve("a b")[..]].concat()).to_string();
     assert!(text.ends_with(
@@ -268,8 +268,8 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
 #[test]
 fn a_table_with_too_many_alterations_is_refused() {
     let altered = |count: usize| {
-        let declaration = b"\x01\x01\x01\x01\0\0\0\0\0";
-        [declaration, &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
+        let config = b"\x01\x01\x01\x01\0\0\0\0\0";
+        [config, &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
     };
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
     assert!(decode_frame(&most).is_ok());
@@ -359,12 +359,12 @@ fn the_beginning_of_a_sync_may_have_the_number_0_but_no_duplicate_origin() {
 
 #[test]
 fn a_name_above_the_limit_is_refused_in_merge_blocked() {
-    let apart = |length: usize| {
+    let merge_blocked = |length: usize| {
         let head = b"\x0b\0\0\0\0\0\0\0\0\x01\0\0\0";
         [&head[..], &number(length), &vec![b'n'; length], &[0]].concat()
     };
-    assert!(decode_frame(&apart(512)).is_ok());
-    let error = refusal_of(&apart(513));
+    assert!(decode_frame(&merge_blocked(512)).is_ok());
+    let error = refusal_of(&merge_blocked(513));
     assert_eq!((error.frame, error.field), ("apart", "lowest name"));
     assert_eq!(error.problem, DecodeProblem::Length { length: 513, limit: 512 });
 }

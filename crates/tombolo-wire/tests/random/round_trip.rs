@@ -43,14 +43,14 @@ proptest! {
     }
 
     #[test]
-    fn a_dump_is_unchanged(ask in dump_request(), part in dump_part()) {
-        let mut asked = Vec::new();
-        let mut answered = Vec::new();
-        encode_dump_request(&mut asked, &ask);
-        encode_dump_part(&mut answered, &part);
-        let frame = decode_frame(only(&asked));
-        prop_assert_eq!(frame, Ok(Frame::DumpRequest(ask)));
-        let frame = decode_frame(only(&answered));
+    fn a_dump_is_unchanged(request in dump_request(), part in dump_part()) {
+        let mut request_frame = Vec::new();
+        let mut response_frame = Vec::new();
+        encode_dump_request(&mut request_frame, &request);
+        encode_dump_part(&mut response_frame, &part);
+        let frame = decode_frame(only(&request_frame));
+        prop_assert_eq!(frame, Ok(Frame::DumpRequest(request)));
+        let frame = decode_frame(only(&response_frame));
         prop_assert_eq!(frame, Ok(Frame::DumpPart(part)));
     }
 
@@ -67,10 +67,10 @@ proptest! {
         prop_assert_eq!(decode_frame(only(&published)), Ok(expected));
 
         let subscribers = Subscribers { name: &topic, pattern, count };
-        let mut told = Vec::new();
-        encode_subscribers(&mut told, subscribers);
+        let mut subscribers_frame = Vec::new();
+        encode_subscribers(&mut subscribers_frame, subscribers);
         let expected = Frame::Subscribers(subscribers);
-        prop_assert_eq!(decode_frame(only(&told)), Ok(expected));
+        prop_assert_eq!(decode_frame(only(&subscribers_frame)), Ok(expected));
     }
 
     #[test]

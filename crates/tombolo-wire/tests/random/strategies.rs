@@ -52,30 +52,31 @@ fn reply_payload() -> impl Strategy<Value = Option<Arc<[u8]>>> {
 }
 
 fn remembered() -> impl Strategy<Value = ExecutedRequest> {
-    let told = prop_oneof![reply_payload().prop_map(|told| (told, false)), Just((None, true))];
-    let parts = (request_id(), number(), dot(), told, any::<bool>());
-    parts.prop_map(|(id, floor, dot, (told, lost), old)| ExecutedRequest {
+    let payload =
+        prop_oneof![reply_payload().prop_map(|payload| (payload, false)), Just((None, true))];
+    let parts = (request_id(), number(), dot(), payload, any::<bool>());
+    parts.prop_map(|(id, floor, dot, (payload, is_payload_lost), old)| ExecutedRequest {
         old,
         id,
         floor,
         dot,
-        payload: told,
-        is_payload_lost: lost,
+        payload,
+        is_payload_lost,
     })
 }
 
 fn request() -> impl Strategy<Value = Request> {
     let rest = (option::of(any::<u32>()), any::<u32>(), any::<u32>());
     (request_id(), number(), any::<bool>(), number(), bytes(), rest).prop_map(
-        |(id, floor, is_recall, after, call, (copies, patience, attempt))| Request {
+        |(id, floor, is_lookup_only, after, call, (copies, ack_timeout, attempt))| Request {
             id,
             floor,
             attempt,
-            is_lookup_only: is_recall,
+            is_lookup_only,
             after,
             call: call.into(),
             copies,
-            ack_timeout: patience,
+            ack_timeout,
         },
     )
 }
@@ -84,11 +85,11 @@ fn reply() -> impl Strategy<Value = Reply> {
     let names = || vec(r"\PC{0,20}", 0..3);
     let done =
         (option::of(dot()), option::of(dot()), reply_payload(), any::<bool>(), names(), names())
-            .prop_map(|(dot, read, told, lost, by, missing)| ExecutedReply {
+            .prop_map(|(dot, read, payload, is_payload_lost, by, missing)| ExecutedReply {
                 dot,
                 read,
-                payload: told,
-                is_payload_lost: lost,
+                payload,
+                is_payload_lost,
                 by: by.into(),
                 missing,
             });
@@ -115,11 +116,11 @@ fn path() -> impl Strategy<Value = Vec<Incarnation>> {
 }
 
 fn following() -> impl Strategy<Value = Following> {
-    let standings = [LeaderPriority::Preferred, LeaderPriority::Ordinary, LeaderPriority::Leaving];
+    let priorities = [LeaderPriority::Preferred, LeaderPriority::Ordinary, LeaderPriority::Leaving];
     let route = (r"\PC{0,20}", 0..1u64 << 50, 0..3usize, number(), path(), any::<u32>()).prop_map(
-        move |(name, started, standing, term, path, cost)| {
+        move |(name, started, priority, term, path, cost)| {
             let leader = NodeId { name, started };
-            Route { leader, priority: standings[standing], term, path, cost }
+            Route { leader, priority: priorities[priority], term, path, cost }
         },
     );
     (option::of(route), number(), any::<bool>()).prop_map(|(route, serial, lease)| Following {
@@ -178,13 +179,13 @@ pub fn bytes() -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>(), 0..200)
 }
 
-fn mark() -> impl Strategy<Value = WriteMeta> {
-    let of = |(stamp, origin)| OriginalWrite { timestamp: Timestamp(stamp), origin };
+fn meta() -> impl Strategy<Value = WriteMeta> {
+    let of = |(timestamp, origin)| OriginalWrite { timestamp: Timestamp(timestamp), origin };
     let original = option::of((any::<u64>(), incarnation()).prop_map(of));
     (prop_oneof![Just(0), any::<u8>()], any::<bool>(), option::of(incarnation()), original)
-        .prop_map(|(epoch, outcome, owner, original)| WriteMeta {
-            config_version: epoch,
-            is_resolution: outcome,
+        .prop_map(|(config_version, is_resolution, owner, original)| WriteMeta {
+            config_version,
+            is_resolution,
             owner,
             original,
         })
@@ -193,14 +194,8 @@ fn mark() -> impl Strategy<Value = WriteMeta> {
 pub fn entry() -> impl Strategy<Value = Entry> {
     let value = option::of(bytes().prop_map(Arc::from));
     let expires = option::of(number().prop_map(Millis));
-    (dot(), number().prop_map(Timestamp), mark(), expires, value).prop_map(
-        |(dot, stamp, mark, expires, value)| Entry {
-            dot,
-            timestamp: stamp,
-            meta: mark,
-            expires,
-            value,
-        },
+    (dot(), number().prop_map(Timestamp), meta(), expires, value).prop_map(
+        |(dot, timestamp, meta, expires, value)| Entry { dot, timestamp, meta, expires, value },
     )
 }
 
@@ -309,14 +304,14 @@ pub fn sent_ops() -> impl Strategy<Value = SentOps> {
     let commits = vec((vec(op(), 1..5), any::<bool>()), 1..4);
     let first = prop_oneof![0u64..40, seq().prop_map(|seq| seq / 2)];
     let parts = (number(), first, commits, any::<bool>(), any::<bool>());
-    parts.prop_map(|(table, mut seq, mut commits, is_relayed, has_usual_stamps)| {
+    parts.prop_map(|(table, mut seq, mut commits, is_relayed, has_usual_timestamps)| {
         let table = TableId(table);
         let mut encoder =
             if is_relayed { OpsEncoder::relaying(table) } else { OpsEncoder::new(table) };
         for (records, is_atomic) in &mut commits {
             for record in records {
                 record.entry.dot = Dot { origin: SENDER, seq };
-                if has_usual_stamps {
+                if has_usual_timestamps {
                     record.entry.timestamp = Timestamp(seq);
                 }
                 encoder.add(&record.as_ref());
@@ -345,18 +340,18 @@ fn dots() -> impl Strategy<Value = Dots> {
 }
 
 fn sync_request() -> impl Strategy<Value = SyncRequest> {
-    let sums = btree_map(incarnation(), any::<u64>(), 0..4);
-    let whole = vec(any::<u8>(), 0..9);
-    let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
+    let checksums = btree_map(incarnation(), any::<u64>(), 0..4);
+    let named_parts = vec(any::<u8>(), 0..9);
+    let rest = (named_parts, vec(any::<u64>(), DIGEST_PARTS));
     let rest = option::of(
-        rest.prop_map(|(whole, sums)| OriginDigest { named_parts: whole, checksums: sums }),
+        rest.prop_map(|(named_parts, checksums)| OriginDigest { named_parts, checksums }),
     );
-    (vector(), rest, dots(), sums, dots(), purpose()).prop_map(
-        |(seen, rest, live_beyond, sums, reclaimed, purpose)| SyncRequest {
+    (vector(), rest, dots(), checksums, dots(), purpose()).prop_map(
+        |(seen, rest, live_beyond, checksums, reclaimed, purpose)| SyncRequest {
             seen,
             rest,
             live_beyond,
-            checksums: sums,
+            checksums,
             reclaimed,
             purpose,
         },
@@ -375,16 +370,11 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
     let live = (incarnation(), dot_set()).prop_map(|(origin, live)| LiveSet { origin, live });
     let done =
         (vec(live, 0..4), vec(dot(), 0..8), dots()).prop_map(|(live, removed, reclaimed)| {
-            let mut removed_ahead = Dots::new();
+            let mut pending_removals = Dots::new();
             for dot in removed {
-                removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
+                pending_removals.entry(dot.origin).or_default().insert(dot.seq);
             }
-            SyncBody::End(SyncEnd {
-                live,
-                pending_removals: removed_ahead,
-                reclaimed,
-                ..SyncEnd::default()
-            })
+            SyncBody::End(SyncEnd { live, pending_removals, reclaimed, ..SyncEnd::default() })
         });
     prop_oneof![
         sync_request().prop_map(SyncBody::Request),
@@ -469,10 +459,8 @@ fn table_config() -> impl Strategy<Value = TableConfig> {
 }
 
 fn config_versions() -> impl Strategy<Value = ConfigHistory> {
-    let past = any::<(u64, bool)>().prop_map(|(declaration, last_writer_wins)| PastConfig {
-        config: declaration,
-        last_writer_wins,
-    });
+    let past = any::<(u64, bool)>()
+        .prop_map(|(config, last_writer_wins)| PastConfig { config, last_writer_wins });
     let long = vec(past.clone(), 250..=ConfigHistory::MAX_ALTERATIONS);
     let past = prop_oneof![9 => vec(past, 0..4), 1 => long];
     (past, any::<bool>())
@@ -502,8 +490,8 @@ pub fn message() -> impl Strategy<Value = Message> {
             fingerprint,
         }),
         1 => (table(), any::<u32>(), r"\PC{0,30}", any::<bool>()).prop_map(
-            |(table, members, lowest, must_hold)| {
-                Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold }
+            |(table, nodes, lowest, must_block)| {
+                Message::MergeBlocked { table, nodes, lowest, must_block }
             }
         ),
         2 => (table(), atomic_message()).prop_map(|(table, body)| Message::Atomic { table, body }),

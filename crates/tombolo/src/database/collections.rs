@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, RangeBounds};
 use tombolo_data::CollectionType::{self, Hash, SortedSet as Sorted};
-use tombolo_data::{Edit, Member};
+use tombolo_data::{Edit, Element};
 use tombolo_node::ReadError;
 
 handle! {
@@ -60,7 +60,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
     /// in insertion order.
     pub fn to_vec(&self) -> Result<Vec<(K, V)>, ReadError> {
         let target = &self.target;
-        let decode = |it: Member<'_>| Ok((target.decode(it.name())?, target.decode(it.value())?));
+        let decode = |it: Element<'_>| Ok((target.decode(it.name())?, target.decode(it.value())?));
         target.members(&self.source, Hash)?.iter().map(decode).collect()
     }
 }
@@ -193,7 +193,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
             .members(&self.source, Sorted)?
             .get(&plain::encode_unchecked::<T, _>(member)?)
             .as_ref()
-            .map(Member::score))
+            .map(Element::score))
     }
 
     /// Returns true if `member` is in the sorted set.

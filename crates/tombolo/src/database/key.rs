@@ -12,7 +12,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_data::{
-    AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order,
+    AtomicOp, AtomicResult, CollectionType, Edit, Element, Elements, Expect, Expiry, Order,
     StringValue,
 };
 use tombolo_node::WriteError::{self, Lost};
@@ -92,8 +92,8 @@ impl KeyHandle {
         &self,
         source: &impl Source,
         of: CollectionType,
-    ) -> Result<Members, ReadError> {
-        let found = source.look(&self.raw, |at| at.members(&self.key, of));
+    ) -> Result<Elements, ReadError> {
+        let found = source.look(&self.raw, |at| at.elements(&self.key, of));
         found.or(Err(ReadError::OtherType))
     }
 
@@ -177,7 +177,7 @@ impl KeyHandle {
     /// Decodes members of a sorted set.
     pub(super) fn scored<'m, T: DeserializeOwned>(
         &self,
-        members: impl Iterator<Item = Member<'m>>,
+        members: impl Iterator<Item = Element<'m>>,
     ) -> Result<Vec<(T, f64)>, DecodeError> {
         members.map(|member| Ok((self.decode(member.name())?, member.score()))).collect()
     }

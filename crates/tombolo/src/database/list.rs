@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::time::Duration;
 use tombolo_data::{
-    AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Members, Order, Transaction,
+    AtomicOp, AtomicResult, CollectionType, Edit, Element, Elements, End, Order, Transaction,
 };
 use tombolo_node::{ReadError, WriteError};
 
@@ -86,10 +86,10 @@ impl<T: DeserializeOwned + 'static> List<T> {
         B: Serialize + ?Sized,
     {
         let read = |target: &KeyHandle, at: &mut Transaction<'_>| {
-            at.members(&target.key, CollectionType::List)
+            at.elements(&target.key, CollectionType::List)
         };
-        let ops = |target: &KeyHandle, bytes, elements: Members, options: WriteOptions| {
-            let stored = plain::stored_like::<T>(bytes, elements.iter().map(Member::into_value));
+        let ops = |target: &KeyHandle, bytes, elements: Elements, options: WriteOptions| {
+            let stored = plain::stored_like::<T>(bytes, elements.iter().map(Element::into_value));
             expiring(target.op(Edit::RemoveElement(stored)), options.expiry)
         };
         self.target.call("remove").write(

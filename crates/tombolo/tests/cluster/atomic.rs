@@ -12,13 +12,13 @@ use tombolo_node::{
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
-    AtomicOp { key: key.as_bytes().to_vec(), expect, edit, tell_previous: true }
+    AtomicOp { key: key.as_bytes().to_vec(), expect, edit, return_previous: true }
 }
 
 fn add(key: &str, by: i64) -> AtomicOp {
     let expect = Expect::Anything;
     let edit = Edit::Add(by);
-    AtomicOp { key: key.as_bytes().to_vec(), expect, edit, tell_previous: false }
+    AtomicOp { key: key.as_bytes().to_vec(), expect, edit, return_previous: false }
 }
 
 async fn run(table: &RawTable, op: AtomicOp) -> Result<AtomicResult, WriteError> {

@@ -169,7 +169,7 @@ async fn a_number_comes_back_with_its_increments() {
             table.insert(&[at], b"5", None).unwrap();
         }
         let expect = Expect::Anything;
-        let op = AtomicOp { key: vec![at], expect, edit: Edit::Add(1), tell_previous: false };
+        let op = AtomicOp { key: vec![at], expect, edit: Edit::Add(1), return_previous: false };
         table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
     }
     let before = content(&table);

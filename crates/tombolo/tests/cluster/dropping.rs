@@ -33,7 +33,7 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     assert!(!anew[0].is_dropped() && before[0].is_dropped());
     // The leader of the new table executes atomic operations.
     let edit = Edit::Put { value: b"1".as_slice().into(), expiry: Expiry::Default };
-    let op = AtomicOp { key: b"a".into(), expect: Expect::Absent, edit, tell_previous: false };
+    let op = AtomicOp { key: b"a".into(), expect: Expect::Absent, edit, return_previous: false };
     anew[1].write_atomic(op, Ack::All, PATIENCE).await.unwrap();
 }
 

@@ -75,7 +75,7 @@ async fn a_full_leader_refuses_atomic_operations_that_grow() {
     node.set_max_memory(Some(1));
     let value = b"1".as_slice().into();
     let edit = Edit::Put { value, expiry: Expiry::Default };
-    let op = AtomicOp { key: b"k".into(), expect: Expect::Absent, edit, tell_previous: false };
+    let op = AtomicOp { key: b"k".into(), expect: Expect::Absent, edit, return_previous: false };
     let refused = table.write_atomic(op.clone(), Ack::All, PATIENCE).await.unwrap_err();
     assert_eq!(refused, WriteError::Refused(Refused::Memory));
     node.set_max_memory(None);
@@ -132,7 +132,7 @@ async fn a_collection_is_evicted_as_a_whole() {
                 at.hash_mut(&key)?.insert(&name, &[7; 10_000], None)?;
             }
             // Key 0 is read all the time.
-            at.members(&0_u32.to_be_bytes(), CollectionType::Hash).map(drop)
+            at.elements(&0_u32.to_be_bytes(), CollectionType::Hash).map(drop)
         };
         let (receipt, ()) = transact(&tables[0], fill).unwrap();
         tables[0].acknowledged(receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_collection_is_evicted_as_a_whole() {
     equal(&tables).await;
     let members = |number: u32| {
         tables[1]
-            .read_transaction(|at| at.members(&number.to_be_bytes(), CollectionType::Hash))
+            .read_transaction(|at| at.elements(&number.to_be_bytes(), CollectionType::Hash))
             .unwrap()
             .len()
     };

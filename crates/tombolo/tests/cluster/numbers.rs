@@ -14,7 +14,7 @@ async fn node_with_numbers() -> (Node, RawTable) {
 
 async fn add(table: &RawTable, key: &[u8], by: i64) {
     let edit = Edit::Add(by);
-    let op = AtomicOp { key: key.to_vec(), expect: Expect::Anything, edit, tell_previous: false };
+    let op = AtomicOp { key: key.to_vec(), expect: Expect::Anything, edit, return_previous: false };
     table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
 }
 

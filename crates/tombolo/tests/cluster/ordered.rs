@@ -210,7 +210,7 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
             at.set_mut(b"set")?.insert(&number.to_be_bytes())?;
         }
         Ok::<_, WriteError>(
-            at.rename(b"set", b"renamed")? && at.members(b"set", CollectionType::Set)?.is_empty(),
+            at.rename(b"set", b"renamed")? && at.elements(b"set", CollectionType::Set)?.is_empty(),
         )
     };
     assert_eq!(on_bytes(&follower, fill).await, Ok(true));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::{Ack, Consistency, Database, Evict, Kind, Node, Policy, TableConfig, WriteError};
-use tombolo_node::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
+use tombolo_node::{Element, End, RawTable, Transaction, TransactionError, cluster_time};
 use tombolo_world::{apply, simulated};
 
 /// Returns three nodes with an ordered database. The last one follows.
@@ -32,11 +32,11 @@ fn keys(table: &RawTable) -> BTreeMap<String, String> {
         at.for_each_key(|key| keys.push(String::from_utf8(key.into()).unwrap()));
         let described = keys.into_iter().map(|key| {
             let expires = at.value(key.as_bytes(), |value| value.expires());
-            let text = match at.value(key.as_bytes(), |value| value.members()) {
+            let text = match at.value(key.as_bytes(), |value| value.elements()) {
                 None => format!("{:?}", at.get(key.as_bytes())),
                 Some(members) => {
                     let is_list = members.of() == tombolo_node::CollectionType::List;
-                    let item = |it: Member<'_>| {
+                    let item = |it: Element<'_>| {
                         format!("{:?}", ((!is_list).then_some(it.name()), it.value(), it.expires()))
                     };
                     format!("{:?} {}", members.of(), members.iter().map(item).collect::<String>())

@@ -829,7 +829,7 @@ impl TableReplication {
             let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
             for peer in sources {
                 let was_idle = table.sync_activity(peer).is_none();
-                let stuck = table.abandon_silent(peer, now, sync_timeout);
+                let stuck = table.abandon_stalled_sync(peer, now, sync_timeout);
                 if table.sync_activity(peer).is_none() {
                     initial_sync.end_part(peer);
                 }
@@ -1023,14 +1023,14 @@ pub(super) fn tick(
     table: TableId,
     lacks_memory: impl Fn(Incarnation) -> bool,
 ) {
-    let calm = cx.settings.sync_interval;
+    let idle_timeout = cx.settings.sync_interval;
     let missing = cx.catalog.with(table, |table_state| {
         // Writers wait for the acknowledgements of waiting ops, so the wait is short. It is longer
         // at the leader of a site: its syncs with other sites take longer, and no writer waits for
         // those ops.
         let is_gateway = table_state.leads() && table_state.has_remote_peers();
-        table_state.end_waits(now, if is_gateway { calm } else { calm / 4 });
-        table_state.end_catching_up(now, calm, |table_state, dot| {
+        table_state.end_waits(now, if is_gateway { idle_timeout } else { idle_timeout / 4 });
+        table_state.end_catching_up(now, idle_timeout, |table_state, dot| {
             may_arrive(&cx.nodes, &cx.liveness, table_state, dot, &lacks_memory)
         })
     });

@@ -580,7 +580,7 @@ impl<T: TableHost> MergeControl<'_, T> {
             _ => return,
         };
         let timeout = self.cx.settings.sync_timeout;
-        self.cx.catalog.with(id, |table| table.abandon_silent(peer, self.now, timeout));
+        self.cx.catalog.with(id, |table| table.abandon_stalled_sync(peer, self.now, timeout));
         self.cx.start_sync(self.now, peer, id, goal);
     }
 
@@ -775,7 +775,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.note_shortfall(peer, id, |blocked| blocked.need = Some(UnmetNeed { missing, ..need }));
         if self.now >= need.due {
             let timeout = self.cx.settings.sync_timeout;
-            self.cx.catalog.with(id, |table| table.abandon_silent(peer, self.now, timeout));
+            self.cx.catalog.with(id, |table| table.abandon_stalled_sync(peer, self.now, timeout));
             self.cx.start_sync(self.now, peer, id, SyncGoal::Estimate);
         }
     }

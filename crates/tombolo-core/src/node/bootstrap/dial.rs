@@ -111,7 +111,7 @@ impl AddressState {
 
     /// Returns true if a cluster may be running behind the address, so that this node must not
     /// bootstrap another.
-    fn is_obstacle(&self, me: &NodeId, rule: &BootstrapRule, now: Millis) -> bool {
+    fn blocks_bootstrap(&self, me: &NodeId, rule: &BootstrapRule, now: Millis) -> bool {
         let long = rule.after.is_some_and(|after| now.since(self.process_found_at) >= after);
         let closed = rule.after.is_some() && now.since(self.other_found_at) >= rule.after_closed;
         match &self.met {
@@ -313,7 +313,7 @@ impl Dials {
     /// Returns the addresses behind which a cluster may be running. They keep this node from
     /// bootstrapping one.
     pub(crate) fn obstacles(&self, rule: &BootstrapRule, now: Millis) -> Vec<UnreadyReason> {
-        self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
+        self.unready(|dial| dial.blocks_bootstrap(&self.me, rule, now))
     }
 
     /// Returns true if the last dial of an address that is not linked ended in a refusal.
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn made_up_addresses_do_not_hold_up_the_operators() {
+    fn made_up_addresses_do_not_delay_the_configured_ones() {
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
         for number in 0..1_000 {
             let address = alloc::format!("nobody:{number}");
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_holds_up_a_bootstrap_until_nobody_was_met_there_for_long_enough() {
+    fn an_address_blocks_a_bootstrap_until_no_node_was_found_there_for_long_enough() {
         let rule =
             BootstrapRule { after: Some(1_000), after_closed: 100, ..BootstrapRule::default() };
         let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));

@@ -180,8 +180,11 @@ impl JoinProgress {
 
     /// Returns the bootstrap timeout, if this node could restart its site after waiting that long.
     pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
-        let is_entitled = self.has_zonal_snapshot && !settings.site.is_empty();
-        settings.begin.after.filter(|_| is_entitled && self.is_pending() && !dials.is_refused())
+        let may_restart_site = self.has_zonal_snapshot && !settings.site.is_empty();
+        settings
+            .begin
+            .after
+            .filter(|_| may_restart_site && self.is_pending() && !dials.is_refused())
     }
 
     /// Returns true if the node may restart its site now. Discovery need not have replied, because

@@ -102,7 +102,7 @@ struct RequesterRoute {
     /// The highest [`Following::serial`] of the node.
     serial: u64,
     /// The path from this node back to the requester, as taken by its last forwarded request.
-    way_back: Vec<Incarnation>,
+    return_path: Vec<Incarnation>,
     /// The serial of the node's route for which this leader has completed the newcomer handling, in
     /// the current term. On that route, the node is no longer a newcomer.
     welcomed: Option<u64>,
@@ -158,7 +158,7 @@ impl Election {
 
     /// Remembers the current leader as `former`, if the table has become zonal and that leader is
     /// in another site.
-    pub(crate) fn part_from_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
+    pub(crate) fn leave_remote_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
         let leader = self.mine.route.as_ref().map(|route| route.path[0]);
         self.former = leader.filter(|it| is_remote(*it)).map(|it| (it, false)).or(self.former);
     }
@@ -256,8 +256,9 @@ impl Election {
         // outdated. Without this check, nodes would try every path to a leader that has ended (the
         // "count to infinity" problem).
         let is_outdated = |node: &Incarnation| {
-            let says = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
-            says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
+            let announced = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
+            announced
+                .is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
         };
         let is_unusable = |node| input.excluded.contains(node) || is_outdated(node);
         if offer.path.contains(&me) || offer.path.iter().any(is_unusable) {
@@ -422,17 +423,17 @@ impl Election {
             return false;
         }
         requester.serial = serial;
-        requester.way_back.clear();
-        requester.way_back.extend(path.iter().rev());
+        requester.return_path.clear();
+        requester.return_path.extend(path.iter().rev());
         true
     }
 
     /// The path from this node to a requester whose requests are relayed.
-    pub(crate) fn way_back(&self, requester: Incarnation) -> Option<&[Incarnation]> {
+    pub(crate) fn return_path(&self, requester: Incarnation) -> Option<&[Incarnation]> {
         self.requesters
             .get(&requester)
-            .map(|requester| &requester.way_back[..])
-            .filter(|way| !way.is_empty())
+            .map(|requester| &requester.return_path[..])
+            .filter(|path| !path.is_empty())
     }
 }
 

@@ -59,7 +59,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use election::{Election, ElectionInput};
 use merging::{MergingNode, Outbox, PeerMerges};
-use requests::{RequestFacts, Requests};
+use requests::{RequestContext, Requests};
 
 /// The leaders of all tables, and this node's requests to them.
 #[derive(Default, Debug)]
@@ -88,13 +88,13 @@ struct TableLeadership {
 }
 
 /// Gives the requests of one table access to that table and to the failure detector.
-struct TableFacts<'a, T> {
+struct TableSummary<'a, T> {
     host: &'a T,
     table: TableId,
     liveness: &'a Liveness,
 }
 
-impl<T: TableHost> RequestFacts for TableFacts<'_, T> {
+impl<T: TableHost> RequestContext for TableSummary<'_, T> {
     fn has(&self, dot: Dot) -> bool {
         self.host.with(self.table, |table| table.seen_of(dot.origin) >= dot.seq)
     }
@@ -404,7 +404,7 @@ impl TableLeadership {
                 self.send(from, AtomicMessage::ProbeReply { serial, serves }, &mut cx.effects);
             }
             AtomicMessage::ProbeReply { serial, serves } => {
-                self.requests.on_echo(now, serial, serves)
+                self.requests.on_probe_reply(now, serial, serves)
             }
             // If this node does not lead, the table's reply tells the requester to retry.
             AtomicMessage::Request(request) => {
@@ -464,7 +464,7 @@ impl TableLeadership {
 
     /// Sends a message back along the path on which the requester's messages arrive.
     fn send_back(&self, requester: Incarnation, body: AtomicMessage, effects: &mut Effects) {
-        if let Some(path @ [_, next, ..]) = self.election.way_back(requester) {
+        if let Some(path @ [_, next, ..]) = self.election.return_path(requester) {
             let body = AtomicMessage::Relayed { path: path.to_vec(), serial: 0, body: body.into() };
             self.send(*next, body, effects);
         }
@@ -483,7 +483,7 @@ impl TableLeadership {
             return self.send_back(id.origin, reply, &mut cx.effects);
         }
         let facts =
-            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+            TableSummary { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.on_reply(now, (id, attempt), reply, &facts, &mut cx.effects);
     }
 
@@ -512,7 +512,7 @@ impl TableLeadership {
         let entry = &cx.catalog[self.table];
         let is_remote = |peer| cx.is_remote(self.table, peer);
         if entry.writable {
-            self.election.part_from_leader(|it| is_remote(it) && replicated.has_peer(it));
+            self.election.leave_remote_leader(|it| is_remote(it) && replicated.has_peer(it));
         }
         let peers = &self.side(cx);
         let flapping = &cx.liveness.flapping();
@@ -530,10 +530,10 @@ impl TableLeadership {
         self.apply_lease(cx, now, peers, flapping, skipped);
         let following = self.election.following();
         if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
-            self.requests.on_echo(now, following.serial, following.lease);
+            self.requests.on_probe_reply(now, following.serial, following.lease);
         }
         let facts =
-            TableFacts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
+            TableSummary { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 

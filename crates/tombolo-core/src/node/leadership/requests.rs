@@ -124,7 +124,7 @@ struct InDoubtAttempt {
 }
 
 /// The facts about the table and the peers that the requests depend on.
-pub(crate) trait RequestFacts {
+pub(crate) trait RequestContext {
     /// Returns true if this node has the write `dot`, and all earlier writes of its origin.
     fn has(&self, dot: Dot) -> bool;
 
@@ -186,7 +186,7 @@ impl PendingRequest {
         &self,
         now: Millis,
         leader: Incarnation,
-        facts: &impl RequestFacts,
+        facts: &impl RequestContext,
     ) -> Option<bool> {
         let others = || self.in_doubt.iter().filter(|unanswered| unanswered.leader != leader);
         let is_over = |it: &InDoubtAttempt| {
@@ -387,7 +387,7 @@ impl Requests {
     }
 
     /// Handles the leader's reply to a probe on the route with the number `serial`.
-    pub(crate) fn on_echo(&mut self, now: Millis, serial: u64, serves: bool) {
+    pub(crate) fn on_probe_reply(&mut self, now: Millis, serial: u64, serves: bool) {
         if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
             let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
             self.contact = if serves {
@@ -404,7 +404,7 @@ impl Requests {
         now: Millis,
         (id, attempt): (RequestId, u32),
         reply: Reply,
-        facts: &impl RequestFacts,
+        facts: &impl RequestContext,
         out: &mut Effects,
     ) {
         let Some(pending) = self.open.get_mut(&id.number) else { return };
@@ -438,7 +438,7 @@ impl Requests {
 
     /// Ends, repeats and sends the requests that are due, and probes the leader. The cost grows
     /// with the number of requests.
-    pub(crate) fn drive(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+    pub(crate) fn drive(&mut self, now: Millis, facts: &impl RequestContext, out: &mut Effects) {
         self.finish(now, facts, out);
         self.retry(now, facts, out);
         self.admit(now, out);
@@ -446,7 +446,7 @@ impl Requests {
     }
 
     /// Ends the requests whose write has arrived, or that have timed out.
-    fn finish(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+    fn finish(&mut self, now: Millis, facts: &impl RequestContext, out: &mut Effects) {
         let is_absent = matches!(self.contact, LeaderContact::Absent { .. });
         let current = self.leader_path.as_ref().map(LeaderPath::leader);
         self.open.retain(|_, pending| {
@@ -479,7 +479,7 @@ impl Requests {
     }
 
     /// Sends again the requests whose last attempt was refused, or may be lost.
-    fn retry(&mut self, now: Millis, facts: &impl RequestFacts, out: &mut Effects) {
+    fn retry(&mut self, now: Millis, facts: &impl RequestContext, out: &mut Effects) {
         let (LeaderContact::Open { .. }, Some(leader_path)) = (self.contact, &self.leader_path)
         else {
             return;

@@ -29,7 +29,7 @@
 //! table. A second process called `a` is `a2`. The driver's part is played by a policy that keeps
 //! the newest sibling, or raises the alarm if the table is `merge_only`.
 
-mod lane;
+mod connection;
 mod process;
 mod render;
 mod world;
@@ -78,8 +78,8 @@ fn play(script: &str) -> String {
             played.push('\n');
         } else if let Some(command) = line.strip_prefix('>') {
             let _ = writeln!(played, "{line}");
-            for said in world.play(command) {
-                let _ = writeln!(played, "  {said}");
+            for transcript in world.play(command) {
+                let _ = writeln!(played, "  {transcript}");
             }
         }
     }
@@ -88,8 +88,8 @@ fn play(script: &str) -> String {
 
 fn difference(name: &str, written: &str, played: &str) -> String {
     let mut pairs = written.lines().zip(played.lines()).enumerate();
-    let place = pairs.find(|(_, (written, played))| written != played);
-    let (line, expected, found) = place.map_or_else(
+    let mismatch = pairs.find(|(_, (written, played))| written != played);
+    let (line, expected, found) = mismatch.map_or_else(
         || (written.lines().count().min(played.lines().count()), "", ""),
         |(line, (written, played))| (line, written, played),
     );

@@ -50,7 +50,7 @@ impl Names {
     }
 
     /// Learns what the present fingerprints of a process stand for.
-    pub fn add_sums(&mut self, process: &Process) {
+    pub fn add_checksums(&mut self, process: &Process) {
         for id in process.tables() {
             let (entire, parts) =
                 process.with(id, |table| (table.fingerprint(), table.origins().checksums()));
@@ -61,8 +61,8 @@ impl Names {
                 }
             });
             self.checksums.insert(entire, list(values.values().flatten().cloned()));
-            for (origin, sum) in parts {
-                self.checksums.insert(sum, list(values.remove(&origin).unwrap_or_default()));
+            for (origin, checksum) in parts {
+                self.checksums.insert(checksum, list(values.remove(&origin).unwrap_or_default()));
             }
         }
     }
@@ -95,8 +95,8 @@ impl Names {
         list(vector.iter().map(|(origin, seq)| self.dot(Dot { origin, seq })))
     }
 
-    fn sum(&self, sum: u64) -> &str {
-        self.checksums.get(&sum).map_or("values that nobody has", String::as_str)
+    fn checksum(&self, checksum: u64) -> &str {
+        self.checksums.get(&checksum).map_or("values that nobody has", String::as_str)
     }
 
     fn entry(&self, key: &[u8], entry: &Entry) -> String {
@@ -146,7 +146,7 @@ impl Names {
                 let table = self.table(*table);
                 let about = self.node(*about);
                 let seen = self.vector(seen);
-                let values = self.sum(*fingerprint);
+                let values = self.checksum(*fingerprint);
                 format!("report {table}: {about} has newly seen {seen}, holds values {values}")
             }
             Message::MergeBlocked { table, nodes, lowest, .. } => format!(
@@ -210,7 +210,12 @@ impl Names {
             "{purpose}, seen {}{rest}, live beyond that {}, values {}",
             self.vector(&sync_request.seen),
             self.dot_sets(&sync_request.live_beyond),
-            list(sync_request.checksums.values().map(|sum| self.sum(*sum).to_string()))
+            list(
+                sync_request
+                    .checksums
+                    .values()
+                    .map(|checksum| self.checksum(*checksum).to_string())
+            )
         )
     }
 
@@ -263,8 +268,8 @@ impl Names {
                 let peer = self.node(*peer);
                 match (report.brought, report.removed) {
                     (0, 0) => format!("has synced {table} with {peer}"),
-                    (came, went) => {
-                        format!("has synced {table} with {peer}: {came} came, {went} went")
+                    (brought, removed) => {
+                        format!("has synced {table} with {peer}: {brought} came, {removed} went")
                     }
                 }
             }
@@ -337,20 +342,20 @@ impl Names {
                 };
                 lines.push(format!("  {}{hidden}", self.entry(key, entry)));
             }
-            lines.extend(self.troubles(process, id));
+            lines.extend(self.alarms(process, id));
         }
         lines
     }
 
     /// The troubles of a table that an operator has to look at.
-    fn troubles(&self, process: &Process, id: TableId) -> Vec<String> {
+    fn alarms(&self, process: &Process, id: TableId) -> Vec<String> {
         let mut lines = Vec::new();
         let views = process.node.table_views();
         for blocked in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
             let preview = blocked.preview.as_ref();
             let would = preview.map_or(String::new(), |(p, _)| format!(": {}", self.preview(p)));
-            let apart = if blocked.is_diverged { "is apart from" } else { "may be apart from" };
-            lines.push(format!("  {apart} {}{would}", self.node(blocked.peer)));
+            let state = if blocked.is_diverged { "is apart from" } else { "may be apart from" };
+            lines.push(format!("  {state} {}{would}", self.node(blocked.peer)));
         }
         process.with(id, |table| {
             for waits in table.unresolved(b"", 100) {

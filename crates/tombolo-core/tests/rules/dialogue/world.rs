@@ -1,6 +1,6 @@
 //! The nodes of a dialogue, the messages in flight between them, and the commands of a script.
 
-use super::lane::{Packet, Way, arrow, declared, is_bounded, number};
+use super::connection::{Direction, Packet, is_bounded, number, parse_config, parse_direction};
 use super::process::{Memory, Op, Process};
 use super::render::{Names, label};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -15,11 +15,11 @@ pub struct World {
     nodes: BTreeMap<String, Process>,
     /// Number of processes of each name that were started.
     started: BTreeMap<String, u64>,
-    lanes: BTreeMap<Way, VecDeque<Packet>>,
+    queues: BTreeMap<Direction, VecDeque<Packet>>,
     /// The connections whose full queue was dropped. They carry no ops until the command `resume`.
-    full: BTreeSet<Way>,
+    full: BTreeSet<Direction>,
     names: Names,
-    said: Vec<String>,
+    transcript: Vec<String>,
 }
 
 impl Default for World {
@@ -28,10 +28,10 @@ impl Default for World {
             now: Millis(1_000),
             nodes: BTreeMap::new(),
             started: BTreeMap::new(),
-            lanes: BTreeMap::new(),
+            queues: BTreeMap::new(),
             full: BTreeSet::new(),
             names: Names::default(),
-            said: Vec::new(),
+            transcript: Vec::new(),
         }
     }
 }
@@ -48,8 +48,8 @@ impl World {
             ["start", name] => self.start(name, &[]),
             ["start", name, "knows", ref peers @ ..] => self.start(name, peers),
             ["stepwise", name] => self.node(name).make_stepwise(),
-            ["declare", name, table, ref how @ ..] => self.declare(name, table, declared(how)),
-            ["alter", name, table, ref how @ ..] => self.alter(name, table, declared(how)),
+            ["declare", name, table, ref how @ ..] => self.declare(name, table, parse_config(how)),
+            ["alter", name, table, ref how @ ..] => self.alter(name, table, parse_config(how)),
             ["approve", name, table] => self.decide(name, |now, node| node.approve(now, table)),
             ["choose", name, table] => self.decide(name, |now, node| node.choose(now, table)),
             ["clock", name, ahead] => self.node(name).ahead = number(ahead),
@@ -61,10 +61,14 @@ impl World {
                 self.write(name, key, Some((value, Some(number(span)))));
             }
             ["delete", name, key] => self.write(name, key, None),
-            ["deliver", way] => self.deliver(&arrow(way), usize::MAX),
-            ["deliver", way, limit] => self.deliver(&arrow(way), number(limit) as usize),
-            ["answer", way] => drop(self.respond(&arrow(way), usize::MAX)),
-            ["answer", way, limit] => drop(self.respond(&arrow(way), number(limit) as usize)),
+            ["deliver", direction] => self.deliver(&parse_direction(direction), usize::MAX),
+            ["deliver", direction, limit] => {
+                self.deliver(&parse_direction(direction), number(limit) as usize)
+            }
+            ["answer", direction] => drop(self.respond(&parse_direction(direction), usize::MAX)),
+            ["answer", direction, limit] => {
+                self.respond(&parse_direction(direction), number(limit) as usize);
+            }
             ["finish", name] => drop(self.finish(name)),
             ["arriving", name, peer] => {
                 let from = self.incarnation(peer);
@@ -73,24 +77,24 @@ impl World {
             ["settle"] => self.settle(),
             ["dial-fails", name, address] => self.dial_fails(name, address),
             ["tick", ref names @ .., span] => self.tick(names, number(span)),
-            ["drop-queue", way] => self.drop_queue(arrow(way)),
-            ["resume", way] => self.resume(&arrow(way)),
-            ["show", name] => self.said.extend(self.names.show(&self.nodes[name], self.now)),
+            ["drop-queue", direction] => self.drop_queue(parse_direction(direction)),
+            ["resume", direction] => self.resume(&parse_direction(direction)),
+            ["show", name] => self.transcript.extend(self.names.show(&self.nodes[name], self.now)),
             _ => panic!("there is no command `{command}`"),
         }
-        self.tell_changes();
-        let said = std::mem::take(&mut self.said);
-        if quietly { Vec::new() } else { said }
+        self.add_state_changes();
+        let transcript = std::mem::take(&mut self.transcript);
+        if quietly { Vec::new() } else { transcript }
     }
 
-    fn say(&mut self, text: String) {
-        self.said.push(text);
+    fn add_line(&mut self, text: String) {
+        self.transcript.push(text);
     }
 
     /// Adds a line about a node to the transcript.
-    fn tell(&mut self, name: &str, text: &str) {
+    fn add_line_about(&mut self, name: &str, text: &str) {
         let label = self.label(name);
-        self.say(format!("{label} {text}"));
+        self.add_line(format!("{label} {text}"));
     }
 
     /// The label of the process that runs under a name.
@@ -128,7 +132,7 @@ impl World {
         let now = self.now;
         match self.node(name).node.create(now, table, config) {
             Ok((_, effects)) => self.carry_out(name, effects),
-            Err(mismatch) => self.tell(name, &format!("refuses: {mismatch}")),
+            Err(mismatch) => self.add_line_about(name, &format!("refuses: {mismatch}")),
         }
     }
 
@@ -136,7 +140,7 @@ impl World {
         let now = self.now;
         match self.node(name).node.alter(now, table, config) {
             Ok(effects) => self.carry_out(name, effects),
-            Err(error) => self.tell(name, &format!("refuses: {error}")),
+            Err(error) => self.add_line_about(name, &format!("refuses: {error}")),
         }
     }
 
@@ -149,7 +153,7 @@ impl World {
         let now = self.now;
         match how(now, &mut self.node(name).node) {
             Ok(effects) => self.carry_out(name, effects),
-            Err(error) => self.tell(name, &format!("refuses: {error}")),
+            Err(error) => self.add_line_about(name, &format!("refuses: {error}")),
         }
     }
 
@@ -162,7 +166,7 @@ impl World {
             (peer.id.clone(), peer.node.nodes().to_gossip())
         });
         for ((name, peer), (id, nodes)) in ends.into_iter().zip(handshakes) {
-            self.lanes.insert((name.to_string(), peer.to_string()), VecDeque::new());
+            self.queues.insert((name.to_string(), peer.to_string()), VecDeque::new());
             self.event(name, Event::Linked { peer: id.clone(), site: String::new(), nodes });
             if self.node(name).dialling.remove(peer) {
                 let dialled =
@@ -179,13 +183,13 @@ impl World {
 
     fn unlink(&mut self, a: &str, b: &str) {
         for (name, peer) in [(a, b), (b, a)] {
-            let way = (name.to_string(), peer.to_string());
-            let lost = self.lanes.remove(&way).expect("there is a link").len();
-            self.full.remove(&way);
+            let direction = (name.to_string(), peer.to_string());
+            let lost = self.queues.remove(&direction).expect("there is a link").len();
+            self.full.remove(&direction);
             if lost > 0 {
                 let from = self.label(name);
                 let to = self.label(peer);
-                self.say(format!("{lost} on the way from {from} to {to} are lost"));
+                self.add_line(format!("{lost} on the way from {from} to {to} are lost"));
             }
         }
         for (name, peer) in [(a, b), (b, a)] {
@@ -197,14 +201,18 @@ impl World {
     }
 
     fn crash(&mut self, name: &str) {
-        let peers: Vec<String> =
-            self.lanes.keys().filter(|way| way.0 == name).map(|way| way.1.clone()).collect();
+        let peers: Vec<String> = self
+            .queues
+            .keys()
+            .filter(|direction| direction.0 == name)
+            .map(|direction| direction.1.clone())
+            .collect();
         for peer in peers {
             self.unlink(&peer, name);
         }
         // Drop the last lines of the node itself: nobody would see them.
         let gone = format!("{} ", self.label(name));
-        self.said.retain(|line| !line.starts_with(&gone));
+        self.transcript.retain(|line| !line.starts_with(&gone));
         self.nodes.remove(name);
     }
 
@@ -213,10 +221,10 @@ impl World {
         let table = process.table();
         if !process.writable.contains(&table) {
             let table = self.names.table(table).to_string();
-            return self.tell(name, &format!("may not write {table} yet"));
+            return self.add_line_about(name, &format!("may not write {table} yet"));
         }
         let Some(op) = process.write(self.now, key, value) else {
-            return self.tell(name, &format!("has no {key}: nothing happens"));
+            return self.add_line_about(name, &format!("has no {key}: nothing happens"));
         };
         self.spread(name, table, &op);
     }
@@ -228,7 +236,7 @@ impl World {
         let links: Vec<Incarnation> = links.map(|(_, to)| *to).collect();
         if links.is_empty() {
             let dot = self.names.dot(op.entry.dot);
-            self.tell(name, &format!("has written {dot}, which goes to nobody"));
+            self.add_line_about(name, &format!("has written {dot}, which goes to nobody"));
         }
         for to in links {
             self.send(name, to, Packet::Op(table, op.clone()));
@@ -255,25 +263,25 @@ impl World {
                 Effect::CloseLink { .. } => unreachable!("no dialogue samples a link"),
                 Effect::PathsChanged => {}
                 Effect::Dial { address } => {
-                    self.tell(name, &format!("dials {address}"));
+                    self.add_line_about(name, &format!("dials {address}"));
                     self.node(name).dialling.insert(address);
                 }
                 Effect::Writable { table } => {
                     let table_name = self.names.table(table).to_string();
-                    self.tell(name, &format!("may write {table_name} from now on"));
+                    self.add_line_about(name, &format!("may write {table_name} from now on"));
                     self.node(name).writable.insert(table);
                 }
                 Effect::Adopt { table, config, history } => {
                     let config_version = history.current();
                     let known = self.names.table(table).to_string();
                     self.node(name).with(table, |table| table.adopt(&config, history));
-                    self.tell(
+                    self.add_line_about(
                         name,
                         &format!("writes {known} in epoch {config_version} from now on"),
                     );
                 }
                 Effect::ResolveConflicts { table, rank } => {
-                    self.judge(name, table, rank == Some(0))
+                    self.resolve_conflicts(name, table, rank == Some(0))
                 }
                 Effect::Override { table, exclusive } => {
                     self.override_writes(name, table, &exclusive)
@@ -284,7 +292,7 @@ impl World {
                 }
                 Effect::Notice(notice) => {
                     if let Some(text) = self.names.notice(&notice) {
-                        self.tell(name, &text);
+                        self.add_line_about(name, &text);
                     }
                 }
             }
@@ -293,7 +301,7 @@ impl World {
 
     /// Resolves siblings as a leader does: the newest takes the place of all, unless the policy
     /// leaves them to a person.
-    fn judge(&mut self, name: &str, id: TableId, leads: bool) {
+    fn resolve_conflicts(&mut self, name: &str, id: TableId, leads: bool) {
         let now = self.now;
         let views = self.nodes[name].node.table_views();
         let view = views.iter().find(|view| view.id == id).expect("it has the table");
@@ -303,7 +311,7 @@ impl World {
                 let cause = "the values differ";
                 self.node(name).with(id, |table| table.alarm(&resolvable, now, cause));
                 let key = String::from_utf8_lossy(&resolvable.key).into_owned();
-                self.tell(name, &format!("raises the alarm: {cause} of {key}"));
+                self.add_line_about(name, &format!("raises the alarm: {cause} of {key}"));
             } else if leads && let Some(op) = self.nodes[name].resolve(now, id, &resolvable) {
                 self.spread(name, id, &op);
             }
@@ -320,7 +328,7 @@ impl World {
 
     fn render(&mut self, from: Incarnation, to: Incarnation, packet: &Packet) -> String {
         for process in self.nodes.values() {
-            self.names.add_sums(process);
+            self.names.add_checksums(process);
         }
         match packet {
             Packet::Op(table, op) => self.names.op(*table, op),
@@ -339,39 +347,44 @@ impl World {
             let to = self.name_of(to);
             return self.event(&to, Event::Received { from, message });
         }
-        let way = (name.to_string(), self.name_of(to));
+        let direction = (name.to_string(), self.name_of(to));
         let text = self.render(self.incarnation(name), to, &packet);
-        let peer = self.label(&way.1);
-        if self.full.contains(&way) && is_bounded(&packet) {
-            return self.tell(name, &format!("-> {peer}, dropped: {text}"));
+        let peer = self.label(&direction.1);
+        if self.full.contains(&direction) && is_bounded(&packet) {
+            return self.add_line_about(name, &format!("-> {peer}, dropped: {text}"));
         }
-        self.tell(name, &format!("-> {peer}: {text}"));
-        self.lanes.get_mut(&way).expect("only those that are linked are sent to").push_back(packet);
+        self.add_line_about(name, &format!("-> {peer}: {text}"));
+        self.queues
+            .get_mut(&direction)
+            .expect("only those that are linked are sent to")
+            .push_back(packet);
     }
 
     /// Lets packets arrive. A run of ops is acknowledged once, at its end.
-    fn deliver(&mut self, way: &Way, limit: usize) {
-        let from = self.incarnation(&way.0);
-        let to = self.incarnation(&way.1);
+    fn deliver(&mut self, direction: &Direction, limit: usize) {
+        let from = self.incarnation(&direction.0);
+        let to = self.incarnation(&direction.1);
         let mut unacknowledged = BTreeSet::new();
-        for _ in 0..limit.min(self.lanes[way].len()) {
-            let lane = self.lanes.get_mut(way).expect("it was there above");
-            let packet = lane.pop_front().expect("that many are on the way");
+        for _ in 0..limit.min(self.queues[direction].len()) {
+            let queue = self.queues.get_mut(direction).expect("it was there above");
+            let packet = queue.pop_front().expect("that many are on the way");
             if matches!(packet, Packet::Message(_)) {
-                self.acknowledge(&way.1, from, &mut unacknowledged);
+                self.acknowledge(&direction.1, from, &mut unacknowledged);
             }
             let text = self.render(from, to, &packet);
-            let text = format!("gets from {}: {text}", self.label(&way.0));
-            self.tell(&way.1, &text);
+            let text = format!("gets from {}: {text}", self.label(&direction.0));
+            self.add_line_about(&direction.1, &text);
             match packet {
                 Packet::Op(table, op) => {
-                    self.apply_op(&way.1, from, table, &op);
+                    self.apply_op(&direction.1, from, table, &op);
                     unacknowledged.insert(table);
                 }
-                Packet::Message(message) => self.event(&way.1, Event::Received { from, message }),
+                Packet::Message(message) => {
+                    self.event(&direction.1, Event::Received { from, message })
+                }
             }
         }
-        self.acknowledge(&way.1, from, &mut unacknowledged);
+        self.acknowledge(&direction.1, from, &mut unacknowledged);
     }
 
     fn apply_op(&mut self, name: &str, from: Incarnation, table: TableId, op: &Op) {
@@ -380,7 +393,7 @@ impl World {
         let arrival = self.node(name).with(table, |table| table.apply_op(from, &op.as_ref()));
         if arrival == OpArrival::Gap {
             let dot = self.names.dot(op.entry.dot);
-            self.tell(name, &format!("lacks ops before {dot}"));
+            self.add_line_about(name, &format!("lacks ops before {dot}"));
             self.event(name, Event::Gap { from, table });
         }
     }
@@ -395,15 +408,15 @@ impl World {
 
     /// Runs the sync responses of one node to another, up to the given number of messages. Returns
     /// false if there was nothing to do.
-    fn respond(&mut self, way: &Way, limit: usize) -> bool {
-        let to = self.incarnation(&way.1);
+    fn respond(&mut self, direction: &Direction, limit: usize) -> bool {
+        let to = self.incarnation(&direction.1);
         let mut sent = 0;
         while sent < limit {
-            match self.node(&way.0).node.respond_step(to) {
+            match self.node(&direction.0).node.respond_step(to) {
                 ResponseProgress::Idle => break,
                 ResponseProgress::Walked => {}
                 ResponseProgress::Send(message) => {
-                    self.send(&way.0, to, Packet::Message(message));
+                    self.send(&direction.0, to, Packet::Message(message));
                     sent += 1;
                 }
             }
@@ -424,16 +437,16 @@ impl World {
 
     fn settle(&mut self) {
         let names: Vec<String> = self.nodes.keys().cloned().collect();
-        let ways: Vec<Way> = self.lanes.keys().cloned().collect();
+        let directions: Vec<Direction> = self.queues.keys().cloned().collect();
         let mut worked = true;
         while worked {
             worked = false;
-            for way in &ways {
-                worked |= !self.lanes[way].is_empty();
-                self.deliver(way, usize::MAX);
+            for direction in &directions {
+                worked |= !self.queues[direction].is_empty();
+                self.deliver(direction, usize::MAX);
             }
-            for way in &ways {
-                worked |= self.respond(way, usize::MAX);
+            for direction in &directions {
+                worked |= self.respond(direction, usize::MAX);
             }
             for name in &names {
                 worked |= self.finish(name);
@@ -456,47 +469,50 @@ impl World {
         }
     }
 
-    fn drop_queue(&mut self, way: Way) {
-        let from = self.incarnation(&way.0);
-        let to = self.incarnation(&way.1);
-        let queue = self.lanes.get_mut(&way).expect("there is a link");
+    fn drop_queue(&mut self, direction: Direction) {
+        let from = self.incarnation(&direction.0);
+        let to = self.incarnation(&direction.1);
+        let queue = self.queues.get_mut(&direction).expect("there is a link");
         let (dropped, kept) = std::mem::take(queue).into_iter().partition(is_bounded);
         *queue = kept;
         let dropped: VecDeque<Packet> = dropped;
         for packet in &dropped {
             let text = self.render(from, to, packet);
-            self.say(format!("dropped: {text}"));
+            self.add_line(format!("dropped: {text}"));
         }
-        self.full.insert(way);
+        self.full.insert(direction);
     }
 
-    fn resume(&mut self, way: &Way) {
-        assert!(self.lanes[way].is_empty(), "ops flow again when the rest has gone out");
-        assert!(self.full.remove(way), "nothing was dropped");
-        let to = self.incarnation(&way.1);
-        for (table, _) in self.nodes[&way.0].fan_out.clone().iter().filter(|(_, at)| *at == to) {
-            let seq = self.node(&way.0).with(*table, |table| table.last_written());
-            self.send(&way.0, to, Packet::Message(Message::Attach { table: *table, seq }));
-            self.acknowledge(&way.0, to, &mut BTreeSet::from([*table]));
+    fn resume(&mut self, direction: &Direction) {
+        assert!(self.queues[direction].is_empty(), "ops flow again when the rest has gone out");
+        assert!(self.full.remove(direction), "nothing was dropped");
+        let to = self.incarnation(&direction.1);
+        for (table, _) in
+            self.nodes[&direction.0].fan_out.clone().iter().filter(|(_, at)| *at == to)
+        {
+            let seq = self.node(&direction.0).with(*table, |table| table.last_written());
+            self.send(&direction.0, to, Packet::Message(Message::Attach { table: *table, seq }));
+            self.acknowledge(&direction.0, to, &mut BTreeSet::from([*table]));
         }
     }
 
     /// Adds to the transcript what no message shows: which writes are acknowledged by all peers,
     /// and how many tombstones are kept.
-    fn tell_changes(&mut self) {
+    fn add_state_changes(&mut self) {
         for process in self.nodes.values_mut() {
             for (id, was, is) in process.changes() {
                 let name = label(&process.id);
                 let table = self.names.table(id);
                 if was.acked != is.acked {
                     let acked = format!("{name}.{}", is.acked);
-                    self.said
+                    self.transcript
                         .push(format!("{name} waits for nobody any more up to {acked} of {table}"));
                 }
                 if was.tombstones != is.tombstones {
                     let was = was.tombstones;
                     let is = is.tombstones;
-                    self.said.push(format!("{name} remembers {is} deletes of {table}, not {was}"));
+                    self.transcript
+                        .push(format!("{name} remembers {is} deletes of {table}, not {was}"));
                 }
             }
         }

@@ -26,7 +26,7 @@ use crate::encoding::stream::{
 };
 use crate::encoding::{Bytes, StreamId};
 use crate::error::{TransactionError, TxResult};
-use crate::records::Member;
+use crate::records::Element;
 use crate::types::stream;
 use std::ops::{Range, RangeInclusive};
 use tombolo_core::Millis;
@@ -260,7 +260,7 @@ impl<'a> PendingEntry<'a> {
         self.is_released() || now.saturating_sub(self.delivered) >= idle
     }
 
-    pub(super) fn of(record: Member<'a>) -> PendingEntry<'a> {
+    pub(super) fn of(record: Element<'a>) -> PendingEntry<'a> {
         let stored: Delivery<'_> = decode(record.stored_value());
         let Delivery { consumer, time, count } =
             stored.converted(|at| record.offset.to_cluster(at));
@@ -274,7 +274,7 @@ impl<'a> PendingEntry<'a> {
 }
 
 impl<'a> Consumer<'a> {
-    pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
+    pub(super) fn of(record: Element<'a>) -> Consumer<'a> {
         let stored: ConsumerTimes = decode(record.value());
         let ConsumerTimes { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
         Consumer { name: Section::split(record.stored_name()).1, seen, active }
@@ -359,7 +359,7 @@ impl Stream {
             .filter(|(name, _)| self.group(name).is_none())
     }
 
-    fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
+    fn group_of<'s>(&'s self, record: Element<'s>) -> Group<'s> {
         let name = &record.stored_name()[1..];
         let GroupDefinition { floor, generation, progress } = decode(record.value());
         let marks = self.with_prefix(mark_name(name, generation, &[]));

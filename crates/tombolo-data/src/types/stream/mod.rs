@@ -24,7 +24,7 @@ mod producers;
 pub use groups::{ClaimResult, Consumer, Group, GroupMut, PendingEntry};
 pub use producers::{DedupLimits, Message, Producers};
 
-use super::Members;
+use super::Elements;
 use super::editor::{Editor, charge_visit};
 use crate::encoding::stream::{
     EntryHeader, Generation, GroupDefinition, GroupMark, GroupProgress, Run, RunId, Section,
@@ -33,7 +33,7 @@ use crate::encoding::stream::{
 use crate::encoding::{Bytes, CollectionType, StreamId};
 use crate::error::{TransactionError, TxResult};
 use crate::meter::LOOKUP;
-use crate::records::{Collection, Member};
+use crate::records::{Collection, Element};
 use crate::subject::{Aspect, Subject};
 use crate::transaction::{Transaction, TransactionContext};
 use serde::{Deserialize, Serialize};
@@ -49,17 +49,17 @@ const RUN_COMPACTION_PERIOD: u64 = 256;
 /// A missing key is a stream without entries. Finding an id takes logarithmic time.
 #[derive(Clone, Debug)]
 pub struct Stream {
-    records: Members,
+    records: Elements,
     /// True if earlier entries may still arrive, because the table is catching up
     /// (rule "Catching up").
     is_catching_up: bool,
 }
 
-impl From<Members> for Stream {
+impl From<Elements> for Stream {
     /// Wraps the records of a [`Value::Stream`](crate::Value::Stream), to display them. A reader
     /// that continues from an id must use [`Transaction::stream`] instead, which knows whether
     /// earlier entries may still arrive.
-    fn from(records: Members) -> Stream {
+    fn from(records: Elements) -> Stream {
         debug_assert_eq!(records.of(), CollectionType::Stream);
         Stream { records, is_catching_up: false }
     }
@@ -159,7 +159,7 @@ impl Stream {
     }
 
     /// Returns the records whose names begin with `prefix`.
-    fn with_prefix(&self, prefix: impl Into<Bytes<'static>>) -> impl Iterator<Item = Member<'_>> {
+    fn with_prefix(&self, prefix: impl Into<Bytes<'static>>) -> impl Iterator<Item = Element<'_>> {
         let prefix = prefix.into();
         let all = self.records.range(self.records.count_below(&prefix)..self.records.ranks());
         all.take_while(move |record| record.name().starts_with(&prefix))
@@ -272,7 +272,7 @@ impl<'a> Transaction<'a> {
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn stream(&mut self, key: &[u8]) -> Result<Stream, TransactionError> {
-        let records = self.members(key, CollectionType::Stream)?;
+        let records = self.elements(key, CollectionType::Stream)?;
         // Check after the read, because the table may begin to catch up during it.
         Ok(Stream { records, is_catching_up: self.records.is_catching_up() })
     }
@@ -359,7 +359,7 @@ impl StreamMut<'_, '_> {
             self.runs.extend(parse_run(&record));
         }
         let last = charge_visit(count.checked_sub(1).and_then(|rank| records.nth(rank)), meter)?;
-        let last = last.as_ref().map(Member::name).filter(|name| Section::Entries.has(name));
+        let last = last.as_ref().map(Element::name).filter(|name| Section::Entries.has(name));
         let last = last.map(StreamId::ending);
         self.len = last.is_none().then_some(0);
         self.head = merged_head(self.runs.iter().map(|(_, run)| *run), last);
@@ -383,7 +383,7 @@ impl StreamMut<'_, '_> {
     /// Returns a snapshot of the stream. Drop it before the next change, which otherwise has to
     /// copy the pages that the snapshot shares.
     pub fn stream(&mut self) -> TxResult<Stream> {
-        Ok(Stream { records: self.editor.members()?, is_catching_up: self.is_catching_up })
+        Ok(Stream { records: self.editor.elements()?, is_catching_up: self.is_catching_up })
     }
 
     /// Returns false if the key is missing.
@@ -862,12 +862,12 @@ impl StreamMut<'_, '_> {
     }
 }
 
-fn parse_entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
+fn parse_entry(record: Element<'_>) -> Option<StreamEntry<'_>> {
     StreamEntry::parse(record.name(), record.stored_value())
 }
 
 /// Decodes a record of the section of runs.
-fn parse_run(record: &Member<'_>) -> Option<(RunId, Run)> {
+fn parse_run(record: &Element<'_>) -> Option<(RunId, Run)> {
     Some((*record.name().last_chunk()?, Run::parse(record.value())))
 }
 

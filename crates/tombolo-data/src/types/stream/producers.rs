@@ -19,7 +19,7 @@ use super::{Stream, StreamMut};
 use crate::encoding::StreamId;
 use crate::encoding::stream::{PRODUCERS, decode};
 use crate::error::{TransactionError, TxResult};
-use crate::records::Member;
+use crate::records::Element;
 use serde::{Deserialize, Serialize};
 
 const SETTINGS: u8 = 0;
@@ -88,7 +88,7 @@ fn producer_of(name: &[u8]) -> &[u8] {
 
 impl Stream {
     /// Returns the names of a message's records, given its `BY_ID` record.
-    fn records_of_message(&self, record: &Member<'_>) -> impl Iterator<Item = Vec<u8>> + use<> {
+    fn records_of_message(&self, record: &Element<'_>) -> impl Iterator<Item = Vec<u8>> + use<> {
         let message = Message { producer: producer_of(record.name()), name: record.value() };
         // The producer may have reused the message's name. The `BY_NAME` record then belongs to the
         // newer message, and must stay.
@@ -183,7 +183,7 @@ impl StreamMut<'_, '_> {
         let all = rank(name_prefix(BY_ID))..rank(name_prefix(BY_ID + 1));
         for _ in 0..EXPIRY_SAMPLES.min(all.len()) {
             let at = all.start + self.editor.transaction.random() as usize % all.len();
-            let is_over = |it: &Member<'_>| !dedup_limits.covers(StreamId::ending(it.name()), now);
+            let is_over = |it: &Element<'_>| !dedup_limits.covers(StreamId::ending(it.name()), now);
             if let Some(record) = stream.records.nth(at).filter(is_over) {
                 forgotten.extend(stream.records_of_message(&record));
             }

@@ -334,7 +334,7 @@ fn pin(txn: &mut Transaction<'_>, args: Args<'_>) -> Command {
 /// Returns the stream under `key` with all entries that this node has. While the table is catching
 /// up, `Transaction::stream` hides entries from readers, because earlier ones may still be missing.
 fn unfiltered_stream(txn: &mut Transaction<'_>, key: &[u8]) -> Option<Stream> {
-    txn.members(key, CollectionType::Stream).ok().map(Stream::from)
+    txn.elements(key, CollectionType::Stream).ok().map(Stream::from)
 }
 
 /// Returns true if a blocked `XREAD` has an entry after its id. As in Redis, the command keeps

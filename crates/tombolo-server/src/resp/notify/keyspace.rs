@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::SystemTime;
 
 use tombolo_data::CollectionType::{self, Counter};
-use tombolo_data::{Announcement, Aspect, Stream, StreamPart, Subject};
+use tombolo_data::{Announcement, Aspect, Stream, StreamRecord, Subject};
 use tombolo_node::{Kind, Node, RawTable, WatchEvent};
 use tombolo_redis::{ClientContext, notification};
 
@@ -230,15 +230,15 @@ fn names_in_stream(
     subject: Subject<'_>,
     event: &WatchEvent,
 ) -> &'static [EventName] {
-    let Some(part) = subject.stream_part() else { return &[] };
+    let Some(part) = subject.stream_record() else { return &[] };
     if let WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. } = event {
         let is_new = matches!(event, WatchEvent::Insert { .. });
         return match part {
-            StreamPart::Run if subject.sets_last_id(value) => &[(b't', "xsetid")],
-            StreamPart::Entry(_) => &[(b't', "xadd")],
-            StreamPart::Group(_) if is_new => &[(b't', "xgroup-create")],
-            StreamPart::Group(_) => &[(b't', "xgroup-setid")],
-            StreamPart::Consumer(_) if is_new => &[(b't', "xgroup-createconsumer")],
+            StreamRecord::Run if subject.sets_last_id(value) => &[(b't', "xsetid")],
+            StreamRecord::Entry(_) => &[(b't', "xadd")],
+            StreamRecord::Group(_) if is_new => &[(b't', "xgroup-create")],
+            StreamRecord::Group(_) => &[(b't', "xgroup-setid")],
+            StreamRecord::Consumer(_) if is_new => &[(b't', "xgroup-createconsumer")],
             _ => &[],
         };
     }
@@ -246,10 +246,10 @@ fn names_in_stream(
     let remaining = table.read_transaction(|at| at.stream(subject.key));
     let Some(remaining) = remaining.ok().filter(Stream::exists) else { return &[] };
     match part {
-        StreamPart::Entry(id) if id <= remaining.max_trimmed_id() => &[(b't', "xtrim")],
-        StreamPart::Entry(_) => &[(b't', "xdel")],
-        StreamPart::Group(_) => &[(b't', "xgroup-destroy")],
-        StreamPart::Consumer(of) if remaining.group(of).is_some() => {
+        StreamRecord::Entry(id) if id <= remaining.max_trimmed_id() => &[(b't', "xtrim")],
+        StreamRecord::Entry(_) => &[(b't', "xdel")],
+        StreamRecord::Group(_) => &[(b't', "xgroup-destroy")],
+        StreamRecord::Consumer(of) if remaining.group(of).is_some() => {
             &[(b't', "xgroup-delconsumer")]
         }
         _ => &[],

@@ -25,14 +25,14 @@ fn write() -> impl Strategy<Value = Write> {
 
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
-    let stamp = Timestamp(time << 16);
+    let timestamp = Timestamp(time << 16);
     // A TTL record usually names its original write, and its page is then read by a faster path.
     let is_ttl_record = value.as_deref().and_then(TtlRecord::parse).is_some();
     let original = OriginalWrite { timestamp: Timestamp(1), origin: dot.origin };
     let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
     Entry {
         dot,
-        timestamp: stamp,
+        timestamp,
         meta: WriteMeta { original, ..WriteMeta::default() },
         expires: None,
         value: value.map(Into::into),
@@ -68,7 +68,7 @@ fn record_of(of: CollectionType, write: &Write, time: u64) -> (RecordRole, Vec<u
 /// Returns what readers learn from a collection at `now`.
 fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug + use<>> {
     let found = Collection::at(record.clone(), Millis(now))?;
-    let owned = |part: CollectionRecord<'_>| (part.key().to_bytes(), part.entry().to_entry());
+    let owned = |stored: CollectionRecord<'_>| (stored.key().to_bytes(), stored.entry().to_entry());
     let shown: Vec<_> = found.entries().map(owned).collect();
     let remains: Vec<_> = found.garbage().map(owned).collect();
     // Only a large collection detects that it contains nothing but tombstones, so normalise that
@@ -92,13 +92,13 @@ fn reading(record: &Record, now: u64) -> Option<impl PartialEq + std::fmt::Debug
 /// Edits a large collection in its slot, and leaves it large however few rows it has.
 fn edit_large(
     record: &Record,
-    part: PartKey<'_>,
+    subkey: Subkey<'_>,
     gone: &mut Removal<'_>,
     new: Option<EntryRef<'_>>,
 ) {
     let slot = LargeSlot::of(record).unwrap();
     let (mut large, counted) = slot.take();
-    Arc::make_mut(&mut large).replace(part, gone, new.as_slice(), &mut RangeDeletes::default());
+    Arc::make_mut(&mut large).replace(subkey, gone, new.as_slice(), &mut RangeDeletes::default());
     slot.put_back(large, counted);
 }
 
@@ -114,14 +114,14 @@ proptest! {
         let large = LargeSlot::copy(b"key", None);
         for (time, write) in (1..).zip(&writes) {
             let (role, name, new) = record_of(of, write, time);
-            let part = PartKey { role, key: b"key", name: &name };
+            let subkey = Subkey { role, key: b"key", name: &name };
             let new = new.as_ref().map(Entry::as_ref);
             let gone = || if write.keeps_siblings { Removal::These(&[]) } else { Removal::ALL };
-            edit_large(&large, part, &mut gone(), new);
+            edit_large(&large, subkey, &mut gone(), new);
             let mut gone = gone();
-            if edit(&mut record, part, &mut gone, new).is_err() {
+            if edit(&mut record, subkey, &mut gone, new).is_err() {
                 let copy = LargeSlot::copy(b"key", record.as_ref());
-                edit_large(&copy, part, &mut gone, new);
+                edit_large(&copy, subkey, &mut gone, new);
                 prop_assert_eq!(reading(&copy, time), reading(&large, time));
                 break;
             }
@@ -143,8 +143,8 @@ fn a_counter_is_overwritten_in_place_unless_a_reader_has_it() {
     let increment = |record: &mut Option<Record>, time: u64| {
         let write = Write { element: Some(1), keeps_siblings: false, value: Some(Some(time)) };
         let (role, name, new) = record_of(CollectionType::Counter, &write, time);
-        let part = PartKey { role, key: b"key", name: &name };
-        edit(record, part, &mut { Removal::ALL }, new.as_ref().map(Entry::as_ref)).unwrap();
+        let subkey = Subkey { role, key: b"key", name: &name };
+        edit(record, subkey, &mut { Removal::ALL }, new.as_ref().map(Entry::as_ref)).unwrap();
         record.as_ref().unwrap().value().as_ptr()
     };
     increment(&mut record, 1);

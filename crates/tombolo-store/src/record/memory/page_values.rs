@@ -20,22 +20,23 @@ use tombolo_core::{EntryRef, Incarnation, Millis, Timestamp};
 #[repr(C, packed(4))]
 pub(crate) struct Anchor {
     pub(crate) seq: u64,
-    pub(crate) stamp: Timestamp,
+    pub(crate) timestamp: Timestamp,
     pub(crate) origin: Incarnation,
 }
 
 impl Anchor {
     /// The anchor of records without rows.
-    pub(crate) const NONE: Anchor = Anchor { seq: 0, stamp: Timestamp(0), origin: Incarnation(0) };
+    pub(crate) const NONE: Anchor =
+        Anchor { seq: 0, timestamp: Timestamp(0), origin: Incarnation(0) };
 
     #[inline]
     pub(crate) fn of(version: &EntryRef<'_>) -> Anchor {
-        Anchor { seq: version.dot.seq, stamp: version.timestamp, origin: version.dot.origin }
+        Anchor { seq: version.dot.seq, timestamp: version.timestamp, origin: version.dot.origin }
     }
 
     #[inline]
     pub(crate) fn millis(self) -> Millis {
-        self.stamp.millis()
+        self.timestamp.millis()
     }
 }
 
@@ -230,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_value_is_resized_in_place_unless_it_is_shared_or_its_block_does_not_fit() {
-        let anchor = Anchor { seq: 2, stamp: Timestamp(3), origin: Incarnation(1) };
+        let anchor = Anchor { seq: 2, timestamp: Timestamp(3), origin: Incarnation(1) };
         let mut model: Vec<u8> = (0..100).collect();
         let mut record = Record::leaf(anchor, &model.chunks(7).collect::<Vec<_>>());
         let mut moves = 0;

@@ -69,7 +69,7 @@ pub fn staying(number: usize) -> Vec<u8> {
 }
 
 /// Runs `inspect` repeatedly, while another thread calls `write` with 1, 2, 3 and so on.
-pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
+pub fn run_concurrently(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -94,7 +94,7 @@ const GROWING: u64 = 64;
 
 /// Runs `inspect` repeatedly while a writer overwrites half of the `staying` keys, and adds and
 /// removes so many others that the map has to move to larger arrays.
-pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&Reader)) {
+pub fn with_concurrent_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&Reader)) {
     let (mut writer, reader) = Writer::open(order);
     for number in 0..count {
         writer.put(&staying(number), b"old");
@@ -113,7 +113,7 @@ pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&R
             }
         }
     };
-    beside(write, || inspect(&reader));
+    run_concurrently(write, || inspect(&reader));
 }
 
 /// A key that sorts directly after a staying one.

@@ -12,15 +12,16 @@ pub enum Packet {
 }
 
 /// From one node to another.
-pub type Way = (String, String);
+pub type Direction = (String, String);
 
 /// Returns true if a packet counts against the bound of a queue and is dropped from a full one.
 pub fn is_bounded(packet: &Packet) -> bool {
     matches!(packet, Packet::Op(..) | Packet::Message(Message::Ack { .. }))
 }
 
-pub fn arrow(way: &str) -> Way {
-    let (from, to) = way.split_once("->").unwrap_or_else(|| panic!("`{way}` is no FROM->TO"));
+pub fn parse_direction(direction: &str) -> Direction {
+    let (from, to) =
+        direction.split_once("->").unwrap_or_else(|| panic!("`{direction}` is no FROM->TO"));
     (from.to_string(), to.to_string())
 }
 
@@ -29,7 +30,7 @@ pub fn number(word: &str) -> u64 {
 }
 
 /// Parses a table config from its settings, in any order.
-pub fn declared(words: &[&str]) -> TableConfig {
+pub fn parse_config(words: &[&str]) -> TableConfig {
     let mut config = TableConfig::last_writer_wins();
     for word in words {
         let known = "a word of a declaration";
