@@ -9,7 +9,7 @@
 //! such blocks would fill the processor's store buffer and stall. So [`allocate`] prefetches each
 //! cached block a few allocations before handing it out.
 
-#![allow(unsafe_code, reason = "memory of any length is had from the allocator alone")]
+#![allow(unsafe_code, reason = "an allocator works with raw blocks of memory")]
 
 use crate::heap;
 use crate::prefetch::{CACHE_LINE, prefetch_line};
@@ -56,7 +56,12 @@ impl BlockCache {
 
     /// Caches a free block. Returns `None` if the size class is full or is not cached at all. The
     /// caller must then free the block.
-    fn push(&mut self, block: NonNull<u8>, class: usize) -> Option<()> {
+    ///
+    /// # Safety
+    ///
+    /// The block must come from [`allocate`] with a length of this size class, and must not be used
+    /// any more once it is cached.
+    unsafe fn push(&mut self, block: NonNull<u8>, class: usize) -> Option<()> {
         self.by_class
             .get(class)
             .filter(|cached| cached.len() < MAX_BYTES_PER_CLASS / class_bytes(class))?;
@@ -75,8 +80,8 @@ impl BlockCache {
         self.bytes = 0;
         for (class, blocks) in self.by_class.iter_mut().enumerate() {
             for block in std::mem::take(blocks) {
-                // SAFETY: The block was allocated with a length of this size class, so it has this
-                // layout.
+                // SAFETY: The caller of `push` has given up a block of this size class, so the
+                // block has this layout. No cached class is as long as `LARGE_BLOCK_BYTES`.
                 unsafe { heap::free(block, layout(class_bytes(class))) };
             }
         }
@@ -142,7 +147,8 @@ pub(crate) fn allocate(length: usize) -> NonNull<u8> {
 ///
 /// # Safety
 ///
-/// The block must have been allocated with this length, and must not be used any more.
+/// The block must come from [`allocate`] with a length of the same [size class](size_class), and
+/// must not be used any more.
 pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
     let class = size_class(length);
     let keep = |blocks: &RefCell<BlockCache>| {
@@ -153,15 +159,16 @@ pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
             blocks.clear();
             return None;
         }
-        blocks.push(block, class)
+        // SAFETY: The caller guarantees the size class, and no longer uses the block.
+        unsafe { blocks.push(block, class) }
     };
     if let Ok(Some(())) = CACHE.try_with(keep) {
         return;
     }
     let layout = layout(class_bytes(class));
     let free = if layout.size() < LARGE_BLOCK_BYTES { heap::free } else { heap::free_large };
-    // SAFETY: The caller guarantees that `allocate` allocated the block with this length, and so
-    // from the same part of the heap.
+    // SAFETY: The caller guarantees that `allocate` allocated the block in this size class, and so
+    // with this layout and from the same part of the heap.
     unsafe { free(block, layout) };
 }
 

@@ -34,7 +34,8 @@
 //!
 //! To follow a write, start in `store/edit.rs`. To follow a read, start with [`Reader::read`].
 //! Unsafe code is confined to `heap`, `block`, `map`, `record/memory`, `prefetch` and
-//! `collections/tree/cow_arc`.
+//! `collections/tree/cow_arc`. Outside of these, only the opening of a key for edits in place is
+//! unsafe (`Record::lend`).
 //!
 //! The types that show a conflict to applications, such as [`Sibling`], are in this crate and not
 //! in the core, because they use `SystemTime` and the core is `no_std`.

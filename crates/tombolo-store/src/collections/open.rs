@@ -53,12 +53,26 @@ pub(crate) struct OpenCollection {
 
 impl OpenCollection {
     /// Opens the collection of a key's entry in the map. `self` must be the default.
+    ///
+    /// # Safety
+    ///
+    /// `entry` may be lent until the collection is released, so the caller must keep the contract
+    /// of [`Record::lend`] for it.
     #[inline]
-    pub(crate) fn open(&mut self, entry: &Record) {
+    #[expect(unsafe_code, reason = "passes on the contract of `Record::lend`")]
+    pub(crate) unsafe fn open(&mut self, entry: &Record) {
         debug_assert!(self.is_absent() && entry.is_collection());
         let Some(slot) = LargeSlot::of(entry) else {
-            return self.open_small(entry.lend().unwrap_or_else(|| entry.clone()));
+            // SAFETY: The caller keeps the contract for `entry`. This type never clones the lent
+            // handle: `snapshot` copies the record.
+            let lent = unsafe { entry.lend() };
+            return self.open_small(lent.unwrap_or_else(|| entry.clone()));
         };
+        self.open_large(entry, slot);
+    }
+
+    #[inline(always)]
+    fn open_large(&mut self, entry: &Record, slot: &LargeSlot) {
         let (large, counted) = slot.take();
         self.collection = Some(Collection::unsettled(entry.clone(), Some(large)));
         self.counted = Some(counted);
@@ -95,7 +109,8 @@ impl OpenCollection {
         if LargeSlot::of(entry).is_none() {
             return self.open_small(entry.clone());
         }
-        self.open(&LargeSlot::copy(entry.key(), Some(entry)));
+        let copy = LargeSlot::copy(entry.key(), Some(entry));
+        self.open_large(&copy, LargeSlot::of(&copy).expect("the copy is large"));
         self.has_new_slot = true;
     }
 
@@ -190,7 +205,7 @@ impl OpenCollection {
     /// for lack of memory.
     pub(crate) fn restore_small(&mut self) {
         let Some((record, Some(large))) = self.parts() else { return };
-        let Some(small) = SmallCollection::of_few_elements(record.key(), large) else {
+        let Some(mut small) = SmallCollection::of_few_elements(record.key(), large) else {
             return self.large_mut().into_iter().for_each(LargeCollection::recount);
         };
         small.inherit_usage(record);

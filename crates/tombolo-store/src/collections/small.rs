@@ -483,7 +483,7 @@ fn edit_any(
     let of = subkey.role.of().or(small.element_type());
     if small.is_empty() {
         let Some(new) = new.first() else { return Ok(()) };
-        let created = create(subkey, new)?;
+        let mut created = create(subkey, new)?;
         created.inherit_usage(record);
         *record = created;
         return Ok(());

@@ -113,7 +113,7 @@ impl LargeSlot {
                 let large = old.map_or(SmallCollection::EMPTY, SmallCollection::of).to_large();
                 SlotContent { counted: stats_of_large(key, &large), large: Some(Arc::new(large)) }
             });
-        let record = Record::indirect_collection(
+        let mut record = Record::indirect_collection(
             key,
             Indirect::Attached(Arc::new(LargeSlot(RwLock::new(content)))),
         );
@@ -213,8 +213,8 @@ impl LargeEditResult {
         counted: &mut CollectionStats,
     ) -> LargeEditResult {
         *counted = stats_of_large(record.key(), large);
-        let shrunk = SmallCollection::of_large(record.key(), large).ok();
-        shrunk.iter().flatten().for_each(|small| small.inherit_usage(record));
+        let mut shrunk = SmallCollection::of_large(record.key(), large).ok();
+        shrunk.iter_mut().flatten().for_each(|small| small.inherit_usage(record));
         LargeEditResult {
             copied: if large.has_copied() { Arc::make_mut(large).take_copied() } else { 0 },
             shrunk,

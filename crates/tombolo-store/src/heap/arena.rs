@@ -89,7 +89,8 @@ impl Arena {
         self.touched
     }
 
-    /// Allocates a block. `None` if no gap is large enough.
+    /// Allocates a block, which is valid until it is freed or the arena is dropped. Returns `None`
+    /// if no gap is large enough.
     pub(super) fn alloc(&mut self, layout: Layout) -> Option<NonNull<u8>> {
         // SAFETY: The alignment of a layout is a power of two.
         let block = NonNull::new(unsafe { self.blocks.malloc(layout.size(), layout.align()) })?;
@@ -121,7 +122,9 @@ impl Arena {
         for size in successors(Some(size), |size| Some(size / 2).filter(|half| *half > 2 * PAGE)) {
             // SAFETY: The alignment is a power of two.
             while let Some(gap) = NonNull::new(unsafe { self.blocks.malloc(size, 1) }) {
-                pages::discard(gap.as_ptr(), size);
+                // SAFETY: The block was just allocated, so neither a record nor the allocator's
+                // own lists lie in it.
+                unsafe { pages::discard(gap.as_ptr(), size) };
                 gaps.push((gap, size));
             }
         }
@@ -135,6 +138,8 @@ impl Arena {
 impl Drop for Arena {
     fn drop(&mut self) {
         let Mapping { start, size, .. } = *self.blocks.allocator();
-        pages::unmap_huge(start, size);
+        // SAFETY: `new` got this mapping from `map_huge`. `alloc` promises its blocks only for as
+        // long as the arena exists.
+        unsafe { pages::unmap_huge(start, size) };
     }
 }

@@ -74,11 +74,19 @@ pub(super) struct Heap {
 }
 
 /// Allocates like `std::alloc::alloc`.
+///
+/// # Safety
+///
+/// `layout` must not have the size 0.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     HEAP.lock().alloc(layout).map_or(null_mut(), NonNull::as_ptr)
 }
 
 /// Frees like `std::alloc::dealloc`.
+///
+/// # Safety
+///
+/// The block must come from [`alloc`] with this layout, and must not be used any more.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     let mut heap = HEAP.lock();
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.

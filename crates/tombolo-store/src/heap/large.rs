@@ -23,15 +23,25 @@ static HEAP: Mutex<Dlmalloc<Source>> = Mutex::new(
 );
 
 /// Allocates like `std::alloc::alloc`.
+///
+/// # Safety
+///
+/// `layout` must not have the size 0.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     // SAFETY: The caller keeps the contract of `std::alloc::alloc`.
     unsafe { HEAP.lock().malloc(layout.size(), layout.align()) }
 }
 
 /// Frees like `std::alloc::dealloc`.
+///
+/// # Safety
+///
+/// The block must come from [`alloc`] with this layout, and must not be used any more.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     // Discard the pages before taking the lock, because the system call can take a while.
-    discard(block, layout.size());
+    // SAFETY: The caller no longer uses the block. `dlmalloc` keeps nothing in a block until that
+    // block is freed below.
+    unsafe { discard(block, layout.size()) };
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
     unsafe { HEAP.lock().free(block, layout.size(), layout.align()) }
 }
@@ -51,11 +61,16 @@ unsafe impl Allocator for Source {
     }
 
     fn free_part(&self, start: *mut u8, size: usize, kept: usize) -> bool {
-        unmap(start.wrapping_add(kept), size - kept)
+        // SAFETY: Only `dlmalloc` has the `Source`, and it passes the unused end of memory that it
+        // got from `alloc`, in multiples of `MAPPING`. The trait does not let this method be
+        // `unsafe`.
+        unsafe { unmap(start.wrapping_add(kept), size - kept) }
     }
 
     fn free(&self, start: *mut u8, size: usize) -> bool {
-        unmap(start, size)
+        // SAFETY: Only `dlmalloc` has the `Source`, and it passes memory that it got from `alloc`
+        // and in which no block is left.
+        unsafe { unmap(start, size) }
     }
 
     fn can_release_part(&self, _: u32) -> bool {

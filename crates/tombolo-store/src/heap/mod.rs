@@ -16,7 +16,7 @@
 //! (`plain.rs`). The feature is optional because the heap starts a thread and keeps memory in
 //! reserve, which an application with small tables does not expect.
 
-#![allow(unsafe_code, reason = "memory of any length is had from an allocator alone")]
+#![allow(unsafe_code, reason = "an allocator works with raw blocks of memory")]
 
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod arena;

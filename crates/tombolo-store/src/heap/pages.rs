@@ -63,8 +63,11 @@ pub(super) fn map_huge(size: usize) -> Option<NonNull<u8>> {
     let start = map(size + HUGE_PAGE)?.as_ptr();
     let before = start.align_offset(HUGE_PAGE);
     let begin = start.wrapping_add(before);
-    unmap(start, before);
-    unmap(begin.wrapping_add(size), HUGE_PAGE - before);
+    // SAFETY: Both ranges lie in the new mapping, and outside of the part that is returned.
+    unsafe {
+        unmap(start, before);
+        unmap(begin.wrapping_add(size), HUGE_PAGE - before);
+    }
     // SAFETY: The advice concerns pages of this mapping only. A system without huge pages refuses
     // it, and the memory consists of small pages.
     unsafe { libc::madvise(begin.cast(), size, libc::MADV_HUGEPAGE) };
@@ -91,25 +94,41 @@ pub(super) fn split_huge(start: *mut u8, size: usize) {
     }
 }
 
-/// Returns the whole pages within a block to the system. The block's content is lost.
-pub(super) fn discard(block: *mut u8, size: usize) {
+/// Returns the physical memory of the pages that lie entirely within a block to the system. The
+/// addresses stay mapped, and read as zeros afterwards.
+///
+/// # Safety
+///
+/// The `size` bytes at `block` must lie in a mapping from [`map`] or [`map_huge`]. The caller must
+/// own them as if it were overwriting them: nothing may refer to them, or rely on their content.
+pub(super) unsafe fn discard(block: *mut u8, size: usize) {
     let before = block.align_offset(PAGE);
     let pages = size.saturating_sub(before) / PAGE * PAGE;
-    // SAFETY: These pages lie within the block. The heap only writes to free blocks, or reads what
-    // it wrote there.
+    // SAFETY: These pages lie within the block, which the caller may overwrite.
     unsafe { libc::madvise(block.wrapping_add(before).cast(), pages, libc::MADV_DONTNEED) };
 }
 
-/// Returns pages to the system. Returns false if the system did not take them.
-pub(super) fn unmap(start: *mut u8, size: usize) -> bool {
-    // SAFETY: All callers pass pages of a mapping of this heap that hold nothing.
+/// Unmaps pages. Returns false if the system refuses.
+///
+/// # Safety
+///
+/// The `size` bytes at `start` must be entire pages of mappings from [`map`] or [`map_huge`], and
+/// must never be accessed again.
+pub(super) unsafe fn unmap(start: *mut u8, size: usize) -> bool {
+    // SAFETY: The caller guarantees that nothing uses these pages any more.
     size == 0 || unsafe { libc::munmap(start.cast(), size) == 0 }
 }
 
-/// Returns a mapping of [`map_huge`] to the system.
-pub(super) fn unmap_huge(start: *mut u8, size: usize) {
+/// Unmaps a mapping from [`map_huge`], and cancels a request to touch one of its pages.
+///
+/// # Safety
+///
+/// `start` and `size` must describe one entire mapping from [`map_huge`], which must never be
+/// accessed again.
+pub(super) unsafe fn unmap_huge(start: *mut u8, size: usize) {
     NEXT_PAGE.lock().take_if(|page| (start.addr()..start.addr() + size).contains(page));
-    unmap(start, size);
+    // SAFETY: The caller guarantees that nothing uses the mapping any more.
+    unsafe { unmap(start, size) };
 }
 
 /// Makes the system allocator return its free pages to the system. This concerns all memory of the
@@ -184,7 +203,8 @@ pub(super) mod tests {
         unsafe { start.write_bytes(7, 4 * HUGE_PAGE) };
         split_huge(start, 4 * HUGE_PAGE);
         assert!(property(start.addr(), "AnonHugePages:").ends_with(" 0 kB"));
-        unmap_huge(start, 4 * HUGE_PAGE);
+        // SAFETY: This is the entire mapping, and its last use.
+        unsafe { unmap_huge(start, 4 * HUGE_PAGE) };
     }
 
     #[test]
@@ -205,6 +225,7 @@ pub(super) mod tests {
             touch_ahead(page.addr());
             std::thread::sleep(Duration::from_millis(1));
         }
-        unmap_huge(page, HUGE_PAGE);
+        // SAFETY: This is the entire mapping, and its last use.
+        unsafe { unmap_huge(page, HUGE_PAGE) };
     }
 }

@@ -5,6 +5,10 @@ use std::alloc::{GlobalAlloc, Layout, System};
 
 /// Allocates like `std::alloc::alloc`, but bypasses the application's global allocator. That may be
 /// `CountedSystem`, which would count the block a second time.
+///
+/// # Safety
+///
+/// `layout` must not have the size 0.
 pub(super) unsafe fn alloc(layout: Layout) -> *mut u8 {
     // SAFETY: The caller keeps the contract of `std::alloc::alloc`.
     unsafe { System.alloc(layout) }
@@ -44,6 +48,10 @@ impl Compaction {
 }
 
 /// Frees like `std::alloc::dealloc`.
+///
+/// # Safety
+///
+/// The block must come from [`alloc`] with this layout, and must not be used any more.
 pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     // SAFETY: The caller keeps the contract of `std::alloc::dealloc`.
     unsafe { System.dealloc(block, layout) }

@@ -27,7 +27,7 @@
 //!
 //! `tests/interleavings.rs` runs this module under loom.
 
-#![allow(unsafe_code, reason = "see above; everything unsafe stays behind `Pin` and `Writer`")]
+#![allow(unsafe_code, reason = "see above; everything unsafe stays inside of this module")]
 
 mod array;
 mod order;
@@ -59,7 +59,8 @@ const PREFETCH_BATCH: usize = 64;
 ///
 /// `from_raw` must return the item that was passed to `into_raw`, and must not access its memory.
 /// The map makes several copies from one pointer and forgets all but one; these must be usable at
-/// the same time.
+/// the same time. The result of `shown` must stay valid until the item is dropped, even if `shown`
+/// was called on such a copy.
 pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     /// The type that the pointer refers to.
     type Target: 'static;
@@ -89,7 +90,8 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     ///
     /// # Safety
     ///
-    /// The pointer must come from `into_raw`, and must not have been converted back before.
+    /// The pointer must come from `into_raw`, and its item must not have been dropped. Of all the
+    /// results for one pointer, at most one may be dropped, after the last use of the others.
     unsafe fn from_raw(raw: NonNull<Self::Target>) -> Self;
 
     /// Returns true if `into_raw` has marked this pointer. [`PinnedMap::step_among`] selects items
@@ -109,7 +111,8 @@ pub(crate) struct ItemRef<'a, T> {
 impl<T: MapItem> ItemRef<'_, T> {
     /// # Safety
     ///
-    /// The map's pointer must be valid for the lifetime `'a`.
+    /// `raw` must come from [`MapItem::into_raw`], and its item must not be dropped during the
+    /// lifetime of the result. The caller chooses that lifetime.
     #[inline]
     unsafe fn new(raw: NonNull<T::Target>) -> Self {
         // SAFETY: The pointer comes from `into_raw`. `ManuallyDrop` keeps this copy from being
@@ -512,7 +515,10 @@ impl<T: MapItem> MapWriter<T> {
     pub(crate) fn slot_hashed<'w>(&'w mut self, hash: u64, key: &[u8]) -> WriteSlot<'w, T> {
         // SAFETY: The item is still in the map; see `last`.
         let matches = |last: &FoundItem<T>| unsafe { ItemRef::<T>::new(last.item) }.has_key(key);
-        let found = self.last.take().filter(matches).or_else(|| self.find(hash, key));
+        // `WriteSlot` selects the shard by `hash`, so a slot that was found under another hash
+        // would be changed in the wrong array.
+        let last = self.last.take().filter(|last| last.hash == hash && matches(last));
+        let found = last.or_else(|| self.find(hash, key));
         WriteSlot { found, writer: self, hash }
     }
 

@@ -41,7 +41,7 @@
 //! Invariant: until `try_share` has succeeded, a reader uses only the key, the LFU counter and the
 //! string of a collection in the map. These never change in place, or are atomic.
 
-#![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
+#![allow(unsafe_code, reason = "see above; only `Record::lend` is unsafe for callers")]
 
 mod page_values;
 
@@ -347,11 +347,16 @@ impl Record {
         key_at + key + self.header().value_length()
     }
 
+    /// Borrows `length` bytes at the offset `at`.
+    ///
+    /// # Safety
+    ///
+    /// These must be the offset and the length of the record's key, or of its value.
     #[inline]
-    fn bytes(&self, at: usize, length: usize) -> &[u8] {
-        // SAFETY: Callers pass only the span of the key or of the value, which `allocate` has
-        // initialised. The key never changes. The value changes only through `&mut self` of the one
-        // reference that may read it, so not while this borrow lasts.
+    unsafe fn bytes(&self, at: usize, length: usize) -> &[u8] {
+        // SAFETY: The key and the value are always initialised, and the key never changes. The
+        // value changes only through `&mut` of the sole owner, or of a lent handle. The contract of
+        // `lend` rules out the second case while this borrow lasts.
         unsafe { slice::from_raw_parts(self.0.cast::<u8>().add(at).as_ptr(), length) }
     }
 
@@ -361,7 +366,9 @@ impl Record {
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
         if header.flags & (EXPIRES | INDIRECT | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
-            return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
+            let length = usize::from(header.key);
+            // SAFETY: Without optional fields, a short key follows the header directly.
+            return length == key.len() && unsafe { self.bytes(HEADER, length) } == key;
         }
         self.key() == key
     }
@@ -381,7 +388,8 @@ impl Record {
     #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         let (at, length) = self.key_span();
-        self.bytes(at, length)
+        // SAFETY: This is the span of the key.
+        unsafe { self.bytes(at, length) }
     }
 
     /// Returns the record's version. A record with [`Indirect`] content has none, and returns an
@@ -411,7 +419,8 @@ impl Record {
             meta: WriteMeta { config_version, is_resolution, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
-            value: value.then(|| self.bytes(key_at + key, header.value_length())),
+            // SAFETY: The value follows the key, and the header has its length.
+            value: value.then(|| unsafe { self.bytes(key_at + key, header.value_length()) }),
         }
     }
 
@@ -433,9 +442,11 @@ impl Record {
     }
 
     /// Copies the LFU counter from `old`, which this record overwrites, and raises it to at least
-    /// one use. `self` must be new, and have no other owner.
+    /// one use. Panics if `self` has another owner.
     #[inline]
-    pub(crate) fn inherit_usage(&self, old: &Record) {
+    pub(crate) fn inherit_usage(&mut self, old: &Record) {
+        let references = self.header().count.load(Ordering::Acquire) & REFERENCES;
+        assert!(references == 1, "only a new record inherits an LFU counter");
         let usage = old.change_usage(|usage| usage).max(LfuCounter::ONCE);
         // Nobody else has this record yet, so a plain store cannot lose a reference.
         self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
@@ -576,9 +587,18 @@ impl Record {
     /// another owner than the map.
     ///
     /// The writer must pass the result to [`Record::end_loan`], or else replace the map's entry.
-    /// It must not clone the result, and must read the value only through the result.
+    /// Otherwise readers of the key wait for ever.
+    ///
+    /// # Safety
+    ///
+    /// The result can edit the value and the anchor, although `self` still points to them. So:
+    ///
+    /// - `self` must be a collection.
+    /// - While the record is busy, neither `self` nor the result may be cloned.
+    /// - No borrow of the value or the anchor through `self` may overlap an edit through the
+    ///   result. This includes the map's readers, which must use [`Record::try_share`] first.
     #[inline]
-    pub(crate) fn lend(&self) -> Option<Record> {
+    pub(crate) unsafe fn lend(&self) -> Option<Record> {
         let lend = |count: u32| (count & (BUSY | REFERENCES) == 1).then_some(count + 1 + BUSY);
         // `Acquire` makes the reads of all former owners happen before the writer's edits.
         let lent = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, lend);
@@ -618,6 +638,12 @@ unsafe impl Send for Record {}
 
 // SAFETY: As above.
 unsafe impl Sync for Record {}
+
+// The compiler cannot see the `Indirect` behind the raw pointer, so check that part of the argument.
+const _: () = {
+    const fn is_send_and_sync<T: Send + Sync>() {}
+    is_send_and_sync::<Indirect>();
+};
 
 impl Clone for Record {
     #[inline]
@@ -661,8 +687,9 @@ impl Drop for Record {
     }
 }
 
-// SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
-// count.
+// SAFETY: `into_raw` forgets the record without decreasing its count, and `from_raw` takes over that
+// count. A `Record` is a shared pointer, so several copies can be used at once. `shown` returns
+// `self`, or a record that the pending entry owns for as long as the entry exists.
 unsafe impl MapItem for Record {
     type Target = Header;
 

@@ -141,8 +141,8 @@ impl Record {
         gone: &mut Removal<'_>,
         new: Option<EntryRef<'_>>,
     ) -> Option<Record> {
-        let new = new.map(|new| Record::new(key, new));
-        if let (Some(old), Some(new)) = (old, &new) {
+        let mut new = new.map(|new| Record::new(key, new));
+        if let (Some(old), Some(new)) = (old, &mut new) {
             // Without this, every write would reset the LFU counter, and eviction would prefer the
             // keys that are written most often.
             new.inherit_usage(old);

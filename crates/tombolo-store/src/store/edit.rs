@@ -162,7 +162,10 @@ impl ConcurrentStore {
         let edits_clone = self.batch == Some(BatchKind::Long) || self.records.bag.is_some();
         match entry.collection() {
             Some(collection) if edits_clone => open.collection.open_clone(collection),
-            Some(collection) => open.collection.open(collection),
+            // SAFETY: Readers reach a collection only through `try_share` (see `table_memory.rs`).
+            // The writer's own lookups borrow the store, so they cannot overlap an edit.
+            #[expect(unsafe_code, reason = "the edits of a lent record bypass the borrow checker")]
+            Some(collection) => unsafe { open.collection.open(collection) },
             None => {}
         }
         number

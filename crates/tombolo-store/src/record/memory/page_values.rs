@@ -115,8 +115,8 @@ impl Record {
     /// The anchor of the record's pages.
     #[inline]
     pub(crate) fn anchor(&self) -> &Anchor {
-        // SAFETY: Only `set_anchor` writes the anchor. It needs `&mut self` of the only reference
-        // that may read the anchor, so it cannot run while this borrow lasts.
+        // SAFETY: Only `set_anchor` writes the anchor, through `&mut` of the sole owner or of a
+        // lent handle. The contract of `lend` rules out the second case while this borrow lasts.
         unsafe { &*self.header().version.get() }
     }
 
@@ -131,7 +131,8 @@ impl Record {
     /// The value. It is empty if there is none.
     #[inline(always)]
     pub(crate) fn value(&self) -> &[u8] {
-        self.bytes(self.value_at(), self.header().value_length())
+        // SAFETY: This is the span of the value.
+        unsafe { self.bytes(self.value_at(), self.header().value_length()) }
     }
 
     /// Returns the offset of the value. The fast path is for a collection without optional fields.
@@ -216,7 +217,7 @@ impl Record {
         let header =
             Header { version: (*self.anchor()).into(), config_version_or_slack, ..Header::empty() };
         let extra = OptionalFields::Collection { indirect: None, string: None };
-        let copy = Record::allocate(header, extra, self.key(), length, |to| {
+        let mut copy = Record::allocate(header, extra, self.key(), length, |to| {
             to.put(kept);
             std::mem::take(&mut to.0).fill(MaybeUninit::new(0));
         });
