@@ -9,7 +9,7 @@ use std::ptr::{NonNull, null_mut, without_provenance_mut};
 use std::sync::Once;
 use std::thread;
 
-/// Size of an ordinary page.
+/// The smallest size of an ordinary page. Some systems have larger ones.
 pub(super) const PAGE: usize = 4096;
 
 /// Size of a huge page. On the few platforms with larger ones, the heap gets ordinary pages.
@@ -102,10 +102,20 @@ pub(super) fn split_huge(start: *mut u8, size: usize) {
 /// The `size` bytes at `block` must lie in a mapping from [`map`] or [`map_huge`]. The caller must
 /// own them as if it were overwriting them: nothing may refer to them, or rely on their content.
 pub(super) unsafe fn discard(block: *mut u8, size: usize) {
-    let before = block.align_offset(PAGE);
-    let pages = size.saturating_sub(before) / PAGE * PAGE;
+    // The kernel rounds the length up to its own page size, which is 16 or 64 KiB on some ARM
+    // systems. With `PAGE`, the advice could then erase the blocks behind this block.
+    let page = system_page_size();
+    let before = block.align_offset(page);
+    let pages = size.saturating_sub(before) / page * page;
     // SAFETY: These pages lie within the block, which the caller may overwrite.
     unsafe { libc::madvise(block.wrapping_add(before).cast(), pages, libc::MADV_DONTNEED) };
+}
+
+/// Returns the size of the system's ordinary pages. The C library knows it without a system call.
+fn system_page_size() -> usize {
+    // SAFETY: `sysconf` has no preconditions.
+    let size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(size).expect("Linux reports its page size")
 }
 
 /// Unmaps pages. Returns false if the system refuses.
