@@ -592,7 +592,7 @@ impl fmt::Display for Message {
                 write!(f, "report: `seen` moved for {} origins", seen.iter().count())
             }
             Message::MergeBlocked { nodes, lowest, .. } => {
-                write!(f, "held apart by the island of {lowest}, {nodes} nodes")
+                write!(f, "merge blocked by the side of {lowest}, {nodes} nodes")
             }
             Message::Atomic { body, .. } => write!(f, "atomic operations: {body}"),
             Message::Join(state) => f.write_str(match state {
@@ -603,7 +603,7 @@ impl fmt::Display for Message {
             Message::Membership(nodes) => {
                 let names: alloc::vec::Vec<String> =
                     nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
-                write!(f, "members: {}", names.join(", "))
+                write!(f, "membership: {}", names.join(", "))
             }
             Message::Released => f.write_str("my requests do not need you any more"),
             Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
@@ -618,8 +618,8 @@ impl fmt::Display for SyncBody {
             SyncBody::Request(request) => {
                 let origins = request.seen.iter().count();
                 let purpose = match request.purpose {
-                    SyncPurpose::Merge => "join",
-                    SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
+                    SyncPurpose::Merge => "merge",
+                    SyncPurpose::InitialSync { .. } => "initial sync",
                     SyncPurpose::Preview => "preview",
                 };
                 write!(f, "request ({purpose}), `seen` names {origins} origins")
@@ -640,8 +640,8 @@ impl fmt::Display for SyncBody {
             SyncBody::Cancel => f.write_str("stop the response"),
             SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
             SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
-                let ahead: u64 = pending_removals.values().map(|dots| dots.len()).sum();
-                write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
+                let pending: u64 = pending_removals.values().map(|dots| dots.len()).sum();
+                write!(f, "end, live dots of {} origins, {pending} pending removals", live.len())
             }
         }
     }

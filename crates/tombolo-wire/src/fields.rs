@@ -280,7 +280,7 @@ pub(crate) fn write_entry(out: &mut Vec<u8>, entry: &Entry) {
 
 pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     let dot = read_dot(reader, "entry's dot")?;
-    let timestamp = Timestamp(reader.u64("entry's stamp")?);
+    let timestamp = Timestamp(reader.u64("entry's timestamp")?);
     let flags = reader.u8("entry's flags")?;
     // An unknown flag may announce a field, and all that follows would be misread.
     if flags & !(HAS_VALUE | EXPIRES | RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL) != 0 {
@@ -288,9 +288,9 @@ pub(crate) fn read_entry(reader: &mut FieldReader<'_>) -> DecodeResult<Entry> {
     }
     let config_version = match flags & CONFIG_VERSION {
         0 => 0,
-        _ => match reader.u8("entry's epoch")? {
+        _ => match reader.u8("entry's config version")? {
             // The flag is only set for versions above 0, so that every entry has a single encoding.
-            0 => return Err(reader.unknown("entry's epoch", 0_u8)),
+            0 => return Err(reader.unknown("entry's config version", 0_u8)),
             config_version => config_version,
         },
     };
@@ -344,19 +344,19 @@ pub(crate) fn write_names(out: &mut Vec<u8>, names: &[String]) {
 }
 
 fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeInfo> {
-    let name = read_name(reader, "member's name")?;
-    let id = NodeId { name, started: read_start(reader, "member's start")? };
-    let address = read_name(reader, "member's address")?;
-    let flags = reader.u8("member's flags")?;
+    let name = read_name(reader, "node's name")?;
+    let id = NodeId { name, started: read_start(reader, "node's start")? };
+    let address = read_name(reader, "node's address")?;
+    let flags = reader.u8("node's flags")?;
     if flags & !(LEFT | FORGOTTEN) != 0 {
-        return Err(reader.unknown("member's flags", flags));
+        return Err(reader.unknown("node's flags", flags));
     }
     let forgotten = match flags & FORGOTTEN {
         0 => 0,
         // A count of 0 is encoded by omitting the flag, so an explicit 0 is invalid.
-        _ => match reader.varint("member's forgotten")? {
+        _ => match reader.varint("node's forgotten")? {
             number @ 1..=MAX_FORGOTTEN => number as u32,
-            other => return Err(reader.unknown("member's forgotten", other)),
+            other => return Err(reader.unknown("node's forgotten", other)),
         },
     };
     // Struct fields are evaluated in source order, and the encoding has the version before the
@@ -366,9 +366,9 @@ fn read_node(reader: &mut FieldReader<'_>) -> DecodeResult<NodeInfo> {
         address,
         left: flags & LEFT != 0,
         forgotten,
-        links_version: reader.varint("member's links version")?,
+        links_version: reader.varint("node's links version")?,
         linked_to: reader
-            .list("member's links", 8, |reader| reader.u64("member's links").map(Incarnation))?,
+            .list("node's links", 8, |reader| reader.u64("node's links").map(Incarnation))?,
     })
 }
 
@@ -377,8 +377,8 @@ pub(crate) fn write_nodes(out: &mut Vec<u8>, nodes: &[NodeInfo]) {
 }
 
 pub(crate) fn read_nodes(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<NodeInfo>> {
-    let nodes = reader.list("members", MIN_NODE_BYTES, read_node)?;
-    reader.check_count("members", nodes.len(), MAX_NODES).map(|()| nodes)
+    let nodes = reader.list("nodes", MIN_NODE_BYTES, read_node)?;
+    reader.check_count("nodes", nodes.len(), MAX_NODES).map(|()| nodes)
 }
 
 pub(crate) fn write_node_id(out: &mut Vec<u8>, node: &NodeId) {

@@ -92,8 +92,8 @@ pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
 }
 
 pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMessage> {
-    reader.name_frame("serial");
-    match reader.u8("what")? {
+    reader.name_frame("atomic");
+    match reader.u8("subtype")? {
         READY => Ok(AtomicMessage::Ready),
         DEFER => Ok(AtomicMessage::Defer { defers: reader.flag("defers")? }),
         CAUGHT_UP => Ok(AtomicMessage::CaughtUp { wants_reply: reader.flag("wants reply")? }),
@@ -101,7 +101,7 @@ pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMe
         RELAYED => {
             let path = read_path(reader)?;
             let serial = reader.varint("route")?;
-            let tag = reader.u8("what")?;
+            let tag = reader.u8("subtype")?;
             Ok(AtomicMessage::Relayed { path, serial, body: read_relayable(reader, tag)?.into() })
         }
         tag => read_relayable(reader, tag),
@@ -126,7 +126,7 @@ fn read_relayable(reader: &mut FieldReader<'_>, tag: u8) -> DecodeResult<AtomicM
             let attempt = reader.narrow_varint("attempt")?;
             Ok(AtomicMessage::Reply { id, attempt, reply: read_reply(reader)? })
         }
-        other => Err(reader.unknown("what", other)),
+        other => Err(reader.unknown("subtype", other)),
     }
 }
 
@@ -136,7 +136,7 @@ fn write_id(out: &mut Vec<u8>, id: RequestId) {
 }
 
 fn read_id(reader: &mut FieldReader<'_>) -> DecodeResult<RequestId> {
-    let origin = Incarnation(reader.u64("asker")?);
+    let origin = Incarnation(reader.u64("requester")?);
     Ok(RequestId { origin, number: reader.varint("number")? })
 }
 
@@ -155,11 +155,11 @@ fn read_request(reader: &mut FieldReader<'_>) -> DecodeResult<Request> {
     let id = read_id(reader)?;
     let floor = reader.varint("floor")?;
     let attempt = reader.narrow_varint("attempt")?;
-    let is_lookup_only = reader.flag("recall")?;
+    let is_lookup_only = reader.flag("lookup only")?;
     let after = reader.varint("after")?;
     let call = reader.bytes("call")?.into();
     let copies = read_option(reader, "copies", |reader| reader.u32("copies"))?;
-    let ack_timeout = reader.u32("patience")?;
+    let ack_timeout = reader.u32("ack timeout")?;
     Ok(Request { id, floor, attempt, is_lookup_only, after, call, copies, ack_timeout })
 }
 
@@ -181,12 +181,14 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
 }
 
 fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
-    match reader.u8("answer")? {
+    match reader.u8("result")? {
         EXECUTED => Ok(Reply::Executed(ExecutedReply {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
             read: read_option(reader, "read", |reader| read_dot(reader, "read"))?,
-            payload: read_option(reader, "told", |reader| reader.bytes("told").map(Arc::from))?,
-            is_payload_lost: reader.flag("lost")?,
+            payload: read_option(reader, "reply payload", |reader| {
+                reader.bytes("reply payload").map(Arc::from)
+            })?,
+            is_payload_lost: reader.flag("payload is lost")?,
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
         })),
@@ -197,7 +199,7 @@ fn read_reply(reader: &mut FieldReader<'_>) -> DecodeResult<Reply> {
         }
         RETRY => Ok(Reply::Retry),
         UNCERTAIN => Ok(Reply::Uncertain),
-        other => Err(reader.unknown("answer", other)),
+        other => Err(reader.unknown("result", other)),
     }
 }
 
@@ -252,7 +254,7 @@ fn write_route(out: &mut Vec<u8>, route: &Route) {
 fn read_route(reader: &mut FieldReader<'_>) -> DecodeResult<Route> {
     let name = read_name(reader, "leader's name")?;
     let leader = NodeId { name, started: read_start(reader, "leader's start")? };
-    let priority = reader.tag("standing", LEADER_PRIORITIES)?;
+    let priority = reader.tag("leader priority", LEADER_PRIORITIES)?;
     let term = reader.varint("term")?;
     let path = read_path(reader)?;
     Ok(Route { leader, priority, term, path, cost: reader.u32("cost")? })
@@ -300,19 +302,19 @@ pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>
 pub(crate) fn read_executed_request<'a>(
     reader: &mut FieldReader<'a>,
 ) -> DecodeResult<RequestRef<'a>> {
-    let origin = Incarnation(reader.u64("asker")?);
+    let origin = Incarnation(reader.u64("requester")?);
     let id = RequestId { origin, number: reader.u64("number")? };
     let floor = reader.u64("floor")?;
-    let length = reader.u16("told")?;
+    let length = reader.u16("reply payload")?;
     let (payload, is_payload_lost) = match length {
         ExecutedRequestCodec::NO_PAYLOAD => (None, false),
         ExecutedRequestCodec::LOST => (None, true),
         length if usize::from(length) > MAX_REMEMBERED_PAYLOAD => {
             let length = length.into();
             let limit = MAX_REMEMBERED_PAYLOAD;
-            return Err(reader.error("told", DecodeProblem::Length { length, limit }));
+            return Err(reader.error("reply payload", DecodeProblem::Length { length, limit }));
         }
-        length => (Some(reader.take("told", length.into())?), false),
+        length => (Some(reader.take("reply payload", length.into())?), false),
     };
     Ok(RequestRef { id, floor, payload, is_payload_lost })
 }

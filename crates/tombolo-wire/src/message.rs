@@ -157,7 +157,9 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
         FUNCTIONS => {
             Frame::Functions(reader.name_frame("functions").list("tables", 8, read_table)?)
         }
-        SYNC_PROCESSED => Frame::SyncProcessed { bytes: reader.name_frame("taken").u64("bytes")? },
+        SYNC_PROCESSED => {
+            Frame::SyncProcessed { bytes: reader.name_frame("sync processed").u64("bytes")? }
+        }
         DUMP_REQUEST => read_dump_request(&mut reader)?,
         DUMP_PART => read_dump_part(&mut reader)?,
         STRICT => Frame::Strict(reader.remainder()),
@@ -194,7 +196,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             body: read_sync_body(reader)?,
         },
         ATOMIC => Message::Atomic {
-            table: read_table(reader.name_frame("serial"))?,
+            table: read_table(reader.name_frame("atomic"))?,
             body: read_atomic(reader)?,
         },
         REPORT => Message::Report {
@@ -204,10 +206,10 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             fingerprint: reader.u64("fingerprint")?,
         },
         MERGE_BLOCKED => Message::MergeBlocked {
-            table: read_table(reader.name_frame("apart"))?,
-            nodes: reader.u32("members")?,
+            table: read_table(reader.name_frame("merge blocked"))?,
+            nodes: reader.u32("nodes")?,
             lowest: read_name(reader, "lowest name")?,
-            must_block: reader.flag("must_hold")?,
+            must_block: reader.flag("must block")?,
         },
         JOIN => Message::Join(reader.name_frame("join").tag("state", JOIN_STATES)?),
         DROPPED => Message::Dropped(reader.name_frame("dropped").list(
@@ -216,12 +218,12 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             read_dropped,
         )?),
         RELEASED => Message::Released,
-        MEMBERSHIP => Message::Membership(read_nodes(reader.name_frame("members"))?),
-        CLOCK_REQUEST => {
-            Message::ClockRequest { sent_at: Millis(reader.name_frame("ask clock").u64("asked")?) }
-        }
+        MEMBERSHIP => Message::Membership(read_nodes(reader.name_frame("membership"))?),
+        CLOCK_REQUEST => Message::ClockRequest {
+            sent_at: Millis(reader.name_frame("clock request").u64("sent at")?),
+        },
         CLOCK => Message::ClockReply {
-            sent_at: Millis(reader.name_frame("clock").u64("asked")?),
+            sent_at: Millis(reader.name_frame("clock").u64("sent at")?),
             wall: Millis(reader.u64("wall")?),
         },
         other => return Err(reader.unknown("kind", other)),
@@ -426,7 +428,7 @@ pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
 }
 
 fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
-    reader.name_frame("dump ask");
+    reader.name_frame("dump request");
     Ok(Frame::DumpRequest(DumpRequest {
         table: read_table(reader)?,
         call: reader.varint("call")?,
@@ -493,7 +495,7 @@ pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
 }
 
 fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
-    reader.name_frame("used");
+    reader.name_frame("key usage");
     let table = read_table(reader)?;
     let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
     Ok(Frame::KeyUsage { table, uses })
@@ -548,7 +550,7 @@ pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
 }
 
 fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
-    let protocol = reader.name_frame("releases").u16("level")?;
+    let protocol = reader.name_frame("releases").u16("protocol version")?;
     let processes = reader.list("processes", MIN_RELEASE_BYTES, |reader| {
         let process = Incarnation(reader.u64("process")?);
         let name = read_name(reader, "release")?;

@@ -137,7 +137,7 @@ fn read_lease_notes(reader: &mut FieldReader<'_>) -> DecodeResult<LeaseNotes> {
 fn read_end(reader: &mut FieldReader<'_>) -> DecodeResult<SyncEnd> {
     Ok(SyncEnd {
         live: reader.list("live", 8 + MIN_SET_BYTES, read_live)?,
-        pending_removals: read_sets(reader, "removed ahead")?,
+        pending_removals: read_sets(reader, "pending removals")?,
         reclaimed: read_sets(reader, "reclaimed")?,
         leases: LeaseNotes::default(),
     })
@@ -152,11 +152,11 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         // Name the frame more precisely, so that an error mentions the sync message and not only
         // the frame's kind.
         REQUEST => {
-            let reclaimed = read_sets(reader.name_frame("sync ask"), "reclaimed")?;
+            let reclaimed = read_sets(reader.name_frame("sync request"), "reclaimed")?;
             read_request(reader, reclaimed).map(SyncBody::Request)
         }
         NEED_ORIGINS => {
-            Ok(SyncBody::NeedOrigins { parts: read_parts(reader.name_frame("sync ask more"))? })
+            Ok(SyncBody::NeedOrigins { parts: read_parts(reader.name_frame("sync need origins"))? })
         }
         BEGIN => {
             reader.name_frame("sync begin");
@@ -177,12 +177,12 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
         }
         OFFER => Ok(SyncBody::Offer),
         CANCEL => Ok(SyncBody::Cancel),
-        OUT_OF_MEMORY => {
-            Ok(SyncBody::OutOfMemory { missing: reader.name_frame("sync full").u64("missing")? })
-        }
-        END => read_end(reader.name_frame("sync done")).map(SyncBody::End),
+        OUT_OF_MEMORY => Ok(SyncBody::OutOfMemory {
+            missing: reader.name_frame("sync out of memory").u64("missing")?,
+        }),
+        END => read_end(reader.name_frame("sync end")).map(SyncBody::End),
         END_WITH_LEASES => {
-            let end = read_end(reader.name_frame("sync done"))?;
+            let end = read_end(reader.name_frame("sync end"))?;
             Ok(SyncBody::End(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
         }
         other => Err(reader.unknown("step", other)),
@@ -213,7 +213,7 @@ fn write_origin_digest(out: &mut Vec<u8>, rest: &OriginDigest) {
 
 fn read_origin_digest(reader: &mut FieldReader<'_>) -> DecodeResult<OriginDigest> {
     let named_parts = read_parts(reader)?;
-    let checksums = (0..DIGEST_PARTS).map(|_| reader.u64("sums of the rest"));
+    let checksums = (0..DIGEST_PARTS).map(|_| reader.u64("digest checksums"));
     Ok(OriginDigest { named_parts, checksums: checksums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
@@ -229,9 +229,9 @@ fn read_request(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<S
     Ok(SyncRequest {
         reclaimed,
         seen: read_vector(reader, "seen")?,
-        rest: read_option(reader, "rest", read_origin_digest)?,
+        rest: read_option(reader, "origin digest", read_origin_digest)?,
         live_beyond: read_sets(reader, "live beyond")?,
-        checksums: read_map(reader, "sums", 16, |reader| reader.u64("sums"))?,
+        checksums: read_map(reader, "checksums", 16, |reader| reader.u64("checksums"))?,
         purpose: read_purpose(reader)?,
     })
 }

@@ -190,14 +190,17 @@ fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
 }
 
 fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<ConfigHistory> {
-    let past = reader.list("epochs", PAST_CONFIG_BYTES, |reader| {
-        Ok(PastConfig { config: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
+    let past = reader.list("config history", PAST_CONFIG_BYTES, |reader| {
+        Ok(PastConfig {
+            config: reader.u64("config history")?,
+            last_writer_wins: reader.flag("config history")?,
+        })
     })?;
     let count = past.len();
     let limit = ConfigHistory::MAX_ALTERATIONS;
     let settled = reader.flag("in use")?;
     // A configuration version must fit into one byte.
-    let many = || reader.error("epochs", DecodeProblem::TooManyItems { count, limit });
+    let many = || reader.error("config history", DecodeProblem::TooManyItems { count, limit });
     ConfigHistory::from_past(past, settled).ok_or_else(many)
 }
 

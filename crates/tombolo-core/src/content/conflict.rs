@@ -581,7 +581,7 @@ mod tests {
         conflict_log.note(conflict(100, 99, 10_000));
         assert!(
             conflict_log.is_empty() && conflict_log.bytes().0 == 0,
-            "larger than all there is room for"
+            "larger than the entire log"
         );
     }
 

@@ -145,7 +145,7 @@ impl ExecutedRequests {
     /// Returns the remembered requests starting at position `after`, up to about `limit` bytes, and
     /// the position at which to continue.
     pub fn after(&self, after: u64, limit: usize) -> (Vec<ExecutedRequest>, u64) {
-        assert!(after <= self.next, "a response continues where it was told to");
+        assert!(after <= self.next, "a response continues at the given cursor");
         let mut later = Vec::new();
         for (&origin, requester) in &self.requesters {
             for (&number, execution) in

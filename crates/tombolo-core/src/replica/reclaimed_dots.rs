@@ -211,7 +211,7 @@ mod tests {
             assert_eq!(age(&mut reclaimed, 5, 5, 0), 0, "no client has written");
         }
         reclaimed.insert(dot(6));
-        assert_eq!(age(&mut reclaimed, 7, 5, 0), 0, "a member is away");
+        assert_eq!(age(&mut reclaimed, 7, 5, 0), 0, "a node is down");
         reclaimed.insert(dot(7));
         assert_eq!(age(&mut reclaimed, 7, 7, 0), 1);
         assert!(!reclaimed.contains(dot(1)) && reclaimed.contains(dot(2)));

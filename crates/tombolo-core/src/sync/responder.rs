@@ -696,7 +696,7 @@ mod tests {
                 match responses.step(&mut content, peer, 1) {
                     ResponseStep::Send(_, SyncBody::End(end)) => break DOT.is_in(&end.reclaimed),
                     ResponseStep::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
-                    other => panic!("no chunk has the member: {other:?}"),
+                    other => panic!("no chunk has the element: {other:?}"),
                 }
             }
         })

@@ -46,7 +46,7 @@ impl RecordedResponses {
             let (session, body) =
                 requester.table.request_sync(responder.id, goal, entire, Millis(0));
             let SyncBody::Request(sync_request) = body else {
-                panic!("a question is an Ask, not {body:?}")
+                panic!("a sync starts with a request, not {body:?}")
             };
             match responder.table.begin_response(requester.id, session, sync_request) {
                 SyncBody::NeedOrigins { parts } => entire = parts,
@@ -54,7 +54,7 @@ impl RecordedResponses {
             }
             self.repeated_requests += 1;
         }
-        panic!("whoever names what the answerer wants named is answered");
+        panic!("a request that lists the missing origins gets a response");
     }
 
     /// Does one step of the response. Returns false if there is nothing to do.

@@ -63,7 +63,7 @@ fn sync_beside(
     write: impl FnOnce(&mut Table<BTreeStore>),
 ) -> Vec<Chunk> {
     let (session, body) = requester.request_sync(WRITER, SyncGoal::Merge, Vec::new(), NOW);
-    let SyncBody::Request(sync_request) = body else { panic!("a question is an Ask") };
+    let SyncBody::Request(sync_request) = body else { panic!("a sync starts with a request") };
     let SyncBody::Begin(begin) = responder.begin_response(OTHER, session, sync_request) else {
         panic!("Begin")
     };

@@ -56,7 +56,7 @@ fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
     let mut entire = Vec::new();
     loop {
         let (session, body) = requester.request_sync(peer, SyncGoal::Merge, entire, NOW);
-        let SyncBody::Request(sync_request) = body else { panic!("a question is an Ask") };
+        let SyncBody::Request(sync_request) = body else { panic!("a sync starts with a request") };
         match responder.begin_response(me, session, sync_request) {
             SyncBody::Begin(begin) => break requester.on_begin(peer, session, &begin, NOW),
             SyncBody::NeedOrigins { parts } => entire = parts,

@@ -244,7 +244,7 @@ fn a_node_is_ready_as_soon_as_its_tables_are_synced() {
     links(&mut node, &peer());
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
     let effects = node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-    let session = session(effects, &peer()).expect("the node asks to be filled");
+    let session = session(effects, &peer()).expect("the node requests its initial sync");
     let done = SyncBody::End(Default::default());
     for body in [SyncBody::Begin(SyncBegin::default()), done] {
         assert_eq!(node.unready(NOW), [UnreadyReason::InitialSync(table)]);

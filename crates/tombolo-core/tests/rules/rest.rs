@@ -70,7 +70,7 @@ fn ticks_visit_only_tables_that_something_happened_to() {
     for number in 0..1_000 {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
-        declared.expect("there is room");
+        declared.expect("the limit of tables is not reached");
     }
     second(&mut node, 0);
     assert_eq!(second(&mut node, 1_000), 0);
@@ -87,7 +87,7 @@ fn the_number_of_tables_is_limited() {
     for number in 0..CreateTableError::MAX_TABLES {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
-        declared.expect("there is room");
+        declared.expect("the limit of tables is not reached");
     }
     let refused = node.create(Millis(0), "one more", TableConfig::last_writer_wins());
     assert_eq!(refused.map(drop), Err(CreateTableError::TooMany("one more".into())));
@@ -117,7 +117,8 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
         Millis(1_000),
         Event::Linked { peer: peer.clone(), site: String::new(), nodes: Vec::new() },
     );
-    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins())
+        .expect("the limit of tables is not reached");
     assert!(!node.is_at_rest(), "the table is filled first");
     let declared = Message::Join(tombolo_core::JoinState::Searching);
     node.handle(Millis(1_000), Event::Received { from: peer.incarnation(), message: declared });
@@ -186,7 +187,8 @@ fn an_idle_node_probes_as_often_with_80_peers_as_with_12_and_all_get_their_turn(
 #[test]
 fn a_node_probes_all_of_its_many_peers_as_soon_as_a_table_is_awake() {
     let mut node = linked_to(80);
-    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins())
+        .expect("the limit of tables is not reached");
     assert_eq!(distinct(probed(&mut node, 1_000..1_050, |_, now| Some(now))), 80);
 }
 

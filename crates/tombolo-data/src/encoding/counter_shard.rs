@@ -394,7 +394,7 @@ impl CounterShard {
     #[must_use]
     #[inline(always)]
     pub fn increased(self, by: CounterTotal, version: u64, cluster_size: u16) -> CounterShard {
-        debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
+        debug_assert!(version > self.latest.version, "a merge keeps the later version of a shard");
         let total = self.latest.total + by;
         CounterShard { latest: VersionedTotal { version, total }, cluster_size, ..self }
     }
@@ -414,7 +414,11 @@ impl CounterShard {
     /// `total` comes, in the same transaction.
     #[must_use]
     pub fn compacted(self, total: CounterTotal) -> CounterShard {
-        debug_assert_eq!(self.compacted.version, self.version(), "only sealed sums are folded");
+        debug_assert_eq!(
+            self.compacted.version,
+            self.version(),
+            "only frozen shards are compacted"
+        );
         let compacted = VersionedTotal { total: total + self.compacted.total, ..self.compacted };
         CounterShard { compacted, compactions: self.compactions.saturating_add(1), ..self }
     }

@@ -294,7 +294,7 @@ impl Increment {
         (writer, cluster_size): (Incarnation, u16),
         unique: &mut u64,
     ) {
-        debug_assert!(shard.total().is_some(), "a sum that was reset is never extended");
+        debug_assert!(shard.total().is_some(), "a shard that was reset is never extended");
         self.before = Some(self.before.unwrap_or_default() + shard.total().unwrap_or_default());
         if self.own.is_none() && CounterShard::writer(name) == writer {
             shard = shard.increased(self.by, unique_above(unique, shard.version()), cluster_size);

@@ -140,7 +140,7 @@ impl ListMut<'_, '_> {
             ListPosition::between(&before, after.as_deref(), transaction.start.writer, unique);
         debug_assert!(
             *before < *name && after.is_none_or(|after| *name < *after),
-            "places have the order of the list"
+            "positions have the order of the list"
         );
         self.0.put(&name, value, None)
     }

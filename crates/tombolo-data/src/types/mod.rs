@@ -203,7 +203,7 @@ fn show_counter<R>(
         let entry = shard.version();
         newest = newest.filter(|newest| newest.recency() > entry.recency()).or(Some(entry));
     });
-    let newest = newest.expect("a counter has a sum");
+    let newest = newest.expect("a counter has a shard");
     let digits = total.added_to(base.and_then(|base| base.value));
     let deadline = || found.ttl_record()?.expires().filter(|at| now < *at);
     let expires = base.map_or_else(deadline, |base| base.expires);

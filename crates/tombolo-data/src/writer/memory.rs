@@ -113,7 +113,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let noted = self.keyspace.collector.noted_bytes();
         let stored = self.records.bytes();
         let done = self.commit_for(read_write_set, None);
-        debug_assert!(done.is_ok(), "an eviction needs no room");
+        debug_assert!(done.is_ok(), "an eviction needs no memory");
         if self.keyspace.collector.noted_bytes() > noted {
             self.keyspace.collector.evictions.add(first, self.table.last_written());
         }
@@ -268,7 +268,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let needs_leader = !self.leads() && transaction.written() > 0;
         if leads && has_more.is_ok() {
             let done = self.commit(transaction.finish(), Order::Leader);
-            debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");
+            debug_assert!(done.is_ok(), "a compaction needs no memory, and the node leads");
         }
         GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
     }
@@ -326,7 +326,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         self.table.note_overrun(Budget::Garbage, collector.take_freed_early());
         let done = self.commit(transaction.finish(), Order::Table);
-        debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
+        debug_assert!(done.is_ok(), "garbage collection needs no memory, and the node may write");
         for (record, entry) in losers {
             let key = Subject::of(&record).key;
             if self.keyspace.conflicts.last().is_none_or(|last| **last != *key) {

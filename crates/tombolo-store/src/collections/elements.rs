@@ -364,7 +364,10 @@ pub(super) struct ElementRecords<'s, 'a>(&'s [CollectionRecord<'a>]);
 impl<'s, 'a> ElementRecords<'s, 'a> {
     /// The record that was written last.
     fn newest(self) -> &'s CollectionRecord<'a> {
-        self.0.iter().max_by_key(|record| record.entry().recency()).expect("a member has a record")
+        self.0
+            .iter()
+            .max_by_key(|record| record.entry().recency())
+            .expect("an element has a record")
     }
 
     /// Returns the records that make up the element's value.

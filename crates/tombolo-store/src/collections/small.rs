@@ -349,7 +349,7 @@ impl<'a> SmallCollection<'a> {
         if self.irregular() == 0 && is_in_time && (hides_none || is_few && adds_visible) {
             return Ok(true);
         }
-        let [oldest, newest] = self.written().expect("the collection has members");
+        let [oldest, newest] = self.written().expect("the collection has elements");
         match self.irregular() {
             // Elements that were written after the deadline form a new collection under the same
             // key. The key must then still count after the deadline, and only the statistics of a

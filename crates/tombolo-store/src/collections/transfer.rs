@@ -209,7 +209,7 @@ pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
     let mut open: Option<PageBuilder> = None;
     for ((name, value), number) in elements.zip(0..) {
         let address = RecordAddress::of(Subkey::element(of, key, name));
-        debug_assert_eq!(address.sort_key.order, of.page_order(name), "the members are in order");
+        debug_assert_eq!(address.sort_key.order, of.page_order(name), "the elements are in order");
         let dot = Dot { origin, seq: number };
         let version =
             EntryRef { dot, timestamp: Timestamp(number), meta, expires: None, value: Some(value) };

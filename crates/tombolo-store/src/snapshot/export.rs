@@ -97,7 +97,7 @@ impl CowSnapshot {
     pub fn into_export(self, now: Millis, offset: ClockOffset) -> ExportReader {
         let bag = self.settings.objects();
         let mut state = lock(&self.state);
-        debug_assert_eq!(state.passed, 0, "an export reads all of its capture");
+        debug_assert_eq!(state.passed, 0, "an export reads all of its snapshot");
         state.reader_keeps_records = bag.is_some();
         drop(state);
         ExportReader {

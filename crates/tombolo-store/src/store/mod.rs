@@ -121,7 +121,7 @@ impl ConcurrentStore {
     ///
     /// If a batch is open.
     pub fn cow_snapshot(&mut self, unit: SnapshotUnit, memory_limit: usize) -> CowSnapshot {
-        assert!(self.batch.is_none(), "a capture holds whole batches");
+        assert!(self.batch.is_none(), "a snapshot contains only complete batches");
         self.snapshots.begin(&self.records, unit, memory_limit)
     }
 

@@ -229,7 +229,7 @@ fn a_rollback_leaves_a_snapshot_and_the_ordered_index_as_they_were() {
     writer.remove(b"a");
     writer.remove(&field(b"hash", 0));
     writer.put(b"b", b"new");
-    assert_eq!(snapshot.map(Result::unwrap).count(), 2, "a capture does not wait for open keys");
+    assert_eq!(snapshot.map(Result::unwrap).count(), 2, "a snapshot does not wait for open keys");
     writer.store.roll_back(0);
     writer.store.commit();
     assert_eq!(in_order(&reader), before);

@@ -30,7 +30,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
             let name = format!("{number:03}").into_bytes();
             writer.put(&field(b"key", &name), &CollectionType::Hash.stored(1, &name));
             names.insert(name);
-            let found = reader.collections().get(b"key", NOW).expect("it has members");
+            let found = reader.collections().get(b"key", NOW).expect("it has elements");
             assert_eq!(found.count(), names.len());
             let shown: BTreeSet<_> =
                 found.range(0..names.len()).map(|element| element.name().to_vec()).collect();
@@ -54,7 +54,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
 fn the_elements_keep_their_order_when_the_collection_outgrows_its_page() {
     let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
     let names = || {
-        let found = reader.collections().get(b"key", NOW).expect("it has members");
+        let found = reader.collections().get(b"key", NOW).expect("it has elements");
         let elements = found.range(0..found.count());
         let names = elements.map(|element| element.name().to_vec());
         names.filter(|name| name != b"long").collect::<Vec<_>>()
@@ -231,6 +231,6 @@ fn the_growth_by_several_elements_is_known_before_they_come() {
         let count = reader.collections().get(b"key", NOW).map_or(0, |found| found.count());
         assert_eq!(count, usize::from(before));
         changes.iter().for_each(|it| writer.store.replace(it.key, &[], Some(it.new[0])));
-        assert_eq!(reader.bytes() as i64, expected, "after {before} members");
+        assert_eq!(reader.bytes() as i64, expected, "after {before} elements");
     }
 }

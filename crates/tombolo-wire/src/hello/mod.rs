@@ -445,7 +445,7 @@ fn read_hello(
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
-        connection: reader.tag("lane", CONNECTION_KINDS)?,
+        connection: reader.tag("connection kind", CONNECTION_KINDS)?,
         link: reader.u64("link")?,
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,

@@ -340,9 +340,9 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     #[inline]
     fn read_timestamp(&mut self, flags: u8) -> DecodeResult<Timestamp> {
         let usual = self.last_timestamp.0.wrapping_add(1);
-        let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("stamp"))?;
+        let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("timestamp"))?;
         if sent == Some(usual) {
-            return Err(self.reader.error("stamp", DecodeProblem::Redundant));
+            return Err(self.reader.error("timestamp", DecodeProblem::Redundant));
         }
         self.last_timestamp = Timestamp(sent.unwrap_or(usual));
         Ok(self.last_timestamp)
@@ -351,10 +351,10 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     #[inline]
     fn read_meta(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
         if let Some(config_version) =
-            self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
+            self.optional(rare & CONFIG_VERSION, |reader| reader.u8("config version"))?
             && config_version == std::mem::replace(&mut self.last_config_version, config_version)
         {
-            return Err(self.reader.error("epoch", DecodeProblem::Redundant));
+            return Err(self.reader.error("config version", DecodeProblem::Redundant));
         }
         let owner = self.optional(rare & OWNER, |reader| reader.u64("owner").map(Incarnation))?;
         let original =

@@ -187,7 +187,7 @@ fn sets_with_empty_or_duplicate_parts_are_refused() {
     assert!(decode_frame(&good).is_ok());
     let problem = |frame: &[u8]| {
         let error = refusal_of(frame);
-        assert_eq!((error.frame, error.field), ("sync done", "live"));
+        assert_eq!((error.frame, error.field), ("sync end", "live"));
         error.problem
     };
     assert_eq!(problem(&set(&[part(0, empty)])), DecodeProblem::Set);
@@ -274,10 +274,10 @@ fn a_table_with_too_many_alterations_is_refused() {
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
     assert!(decode_frame(&most).is_ok());
     let problem = DecodeProblem::TooManyItems { count: 256, limit: 255 };
-    assert_eq!(config_refused(&altered(256)), ("epochs", problem));
+    assert_eq!(config_refused(&altered(256)), ("config history", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
     let past = b"\x01\x01\x01\x01\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
-    assert_eq!(config_refused(past), ("epochs", DecodeProblem::Unknown(2)));
+    assert_eq!(config_refused(past), ("config history", DecodeProblem::Unknown(2)));
 }
 
 #[test]
@@ -298,10 +298,10 @@ fn an_invalid_part_of_a_sync_is_refused() {
     ];
     for (frame, field, value) in cases {
         let error = refusal_of(&frame);
-        assert_eq!((error.frame, error.field), ("sync ask", field));
+        assert_eq!((error.frame, error.field), ("sync request", field));
         assert_eq!(error.problem, DecodeProblem::Unknown(value));
     }
-    assert_eq!(refusal_of(b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\x02").field, "rest");
+    assert_eq!(refusal_of(b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\x02").field, "origin digest");
 }
 
 #[test]
@@ -334,8 +334,8 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_config_version_is_refused() 
         (error.field, error.problem)
     };
     assert_eq!(refused(&[64]), ("entry's flags", DecodeProblem::Unknown(64)));
-    assert_eq!(refused(&[8, 0]), ("entry's epoch", DecodeProblem::Unknown(0)));
-    assert_eq!(refused(&[8]), ("entry's epoch", DecodeProblem::Unknown(0)));
+    assert_eq!(refused(&[8, 0]), ("entry's config version", DecodeProblem::Unknown(0)));
+    assert_eq!(refused(&[8]), ("entry's config version", DecodeProblem::Unknown(0)));
 }
 
 #[test]
@@ -365,6 +365,6 @@ fn a_name_above_the_limit_is_refused_in_merge_blocked() {
     };
     assert!(decode_frame(&merge_blocked(512)).is_ok());
     let error = refusal_of(&merge_blocked(513));
-    assert_eq!((error.frame, error.field), ("apart", "lowest name"));
+    assert_eq!((error.frame, error.field), ("merge blocked", "lowest name"));
     assert_eq!(error.problem, DecodeProblem::Length { length: 513, limit: 512 });
 }

@@ -287,7 +287,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     fn block(&mut self, peer: Incarnation, id: TableId) {
-        assert!(!self.replication[id].has_peer(peer), "a held peer does not replicate");
+        assert!(!self.replication[id].has_peer(peer), "a blocked peer does not replicate");
         self.adopt_from_side(id);
         let blocked = BlockedPeer::new(
             self.now,

@@ -462,7 +462,10 @@ mod tests {
         dials.ended("b:1", DialResult::Closed, false, Millis(50));
         assert!(!free(&dials, 99) && free(&dials, 100));
         dials.ended("b:1", DialResult::NoResponse, false, Millis(200));
-        assert!(!free(&dials, 999) && free(&dials, 1_000), "a silent one takes the whole time");
+        assert!(
+            !free(&dials, 999) && free(&dials, 1_000),
+            "an unresponsive address takes the entire timeout"
+        );
         dials.ended("b:1", DialResult::Process, false, Millis(2_000));
         assert!(!free(&dials, 2_999), "somebody answered");
         dials.ended("b:1", DialResult::Closed, false, Millis(2_050));

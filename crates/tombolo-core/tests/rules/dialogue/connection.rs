@@ -33,14 +33,14 @@ pub fn number(word: &str) -> u64 {
 pub fn parse_config(words: &[&str]) -> TableConfig {
     let mut config = TableConfig::last_writer_wins();
     for word in words {
-        let known = "a word of a declaration";
+        let known = "a setting of a table";
         match word.split_once('=').unwrap_or_else(|| panic!("`{word}` is no NAME=VALUE")) {
             ("kind", kind) => config.kind = kind.parse().expect(known),
             ("policy", policy) => config.policy = policy.parse().expect(known),
             ("owner_down", choice) => config.owner_down = choice.parse().expect(known),
             ("merge", choice) => config.merge = choice.parse().expect(known),
             ("ttl", span) => config.ttl = Some(Duration::from_millis(number(span))),
-            _ => panic!("`{word}` is no word of a declaration"),
+            _ => panic!("`{word}` is not a setting of a table"),
         }
     }
     config

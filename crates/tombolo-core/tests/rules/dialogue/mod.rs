@@ -16,7 +16,7 @@
 //! - `write a color blue [for 500]`, `delete a color`: an application writes, a value for some
 //!   time.
 //! - `deliver a->b [n]`: the messages in flight arrive, or the first n of them.
-//! - `answer a->b [n]`: `a` responds to a sync of `b`, or does as much of it as makes n messages.
+//! - `respond a->b [n]`: `a` responds to a sync of `b`, or does as much of it as makes n messages.
 //! - `finish a`: `a` applies the ends of its syncs.
 //! - `arriving a b`: a part of a large message of `b` has come to `a`.
 //! - `settle`: all of the last three, until nothing is left to do.
@@ -60,7 +60,7 @@ pub fn check(name: &str) {
     let played = play(&written);
     // Clippy forbids the core to read the environment. This test only reads a switch for updating
     // the transcripts.
-    #[expect(clippy::disallowed_methods, reason = "asks whoever runs the tests, not the core")]
+    #[expect(clippy::disallowed_methods, reason = "a switch of the test, not of the core")]
     let update = std::env::var("UPDATE").is_ok_and(|update| update == "1");
     if update {
         std::fs::write(&path, played).expect("the script can be written");

@@ -107,9 +107,9 @@ impl Names {
         let until = entry.expires.map_or(String::new(), |at| format!(" until {}", at.0));
         let config_version = match entry.meta.config_version {
             0 => String::new(),
-            config_version => format!(" in epoch {config_version}"),
+            config_version => format!(" in config version {config_version}"),
         };
-        let how = if entry.meta.is_resolution { ", an outcome" } else { "" };
+        let how = if entry.meta.is_resolution { ", a resolution" } else { "" };
         let dot = self.dot(entry.dot);
         let at = timestamp(entry.timestamp);
         format!("{what} ({dot} at {at}{config_version}{until}{how})")
@@ -150,15 +150,15 @@ impl Names {
                 format!("report {table}: {about} has newly seen {seen}, holds values {values}")
             }
             Message::MergeBlocked { table, nodes, lowest, .. } => format!(
-                "{} is kept apart; this island has {nodes} nodes, the lowest is {lowest}",
+                "{} has a blocked merge; this side has {nodes} nodes, the lowest is {lowest}",
                 self.table(*table)
             ),
             Message::Atomic { table, body } => {
-                format!("serial {}: {body}", self.table(*table))
+                format!("atomic {}: {body}", self.table(*table))
             }
             Message::Join(state) => format!("join: I am {state:?}").to_lowercase(),
             Message::Membership(nodes) => {
-                format!("members: {}", list(nodes.iter().map(|node| self.node_info(node))))
+                format!("membership: {}", list(nodes.iter().map(|node| self.node_info(node))))
             }
             Message::Dropped(_)
             | Message::Released
@@ -179,7 +179,7 @@ impl Names {
     fn sync(&self, body: &SyncBody) -> String {
         match body {
             SyncBody::Request(sync_request) => self.sync_request(sync_request),
-            SyncBody::NeedOrigins { parts } => format!("ask with more origins: parts {parts:?}"),
+            SyncBody::NeedOrigins { parts } => format!("need more origins: parts {parts:?}"),
             SyncBody::Begin(begin) => {
                 let seen = begin.seen.iter();
                 let seen = list(seen.map(|(o, seq)| self.dot(Dot { origin: *o, seq: *seq })));
@@ -194,18 +194,20 @@ impl Names {
                 };
                 let live = list(live.iter().map(set));
                 let removed = self.dots(&Vec::from_iter(Dot::each(pending_removals)));
-                format!("done, live where we differ {live}, removed ahead {removed}")
+                format!("end, live where we differ {live}, pending removals {removed}")
             }
         }
     }
 
     fn sync_request(&self, sync_request: &SyncRequest) -> String {
         let purpose = match sync_request.purpose {
-            SyncPurpose::Merge => "ask".to_string(),
-            SyncPurpose::InitialSync { index, of } => format!("ask for part {} of {of}", index + 1),
-            SyncPurpose::Preview => "ask for a look".to_string(),
+            SyncPurpose::Merge => "request".to_string(),
+            SyncPurpose::InitialSync { index, of } => {
+                format!("request for part {} of {of}", index + 1)
+            }
+            SyncPurpose::Preview => "request for a preview".to_string(),
         };
-        let rest = if sync_request.rest.is_some() { " and a sum of others" } else { "" };
+        let rest = if sync_request.rest.is_some() { " and a digest of other origins" } else { "" };
         format!(
             "{purpose}, seen {}{rest}, live beyond that {}, values {}",
             self.vector(&sync_request.seen),
@@ -240,7 +242,7 @@ impl Names {
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         Some(match notice {
             Notice::Syncing { .. } | Notice::PartReceived { .. } => return None,
-            Notice::Joined { begun: true } => "begins a cluster".to_string(),
+            Notice::Joined { begun: true } => "bootstraps a cluster".to_string(),
             Notice::Joined { begun: false } => "has joined the cluster".to_string(),
             Notice::SiteRestarted => "restarts its site".to_string(),
             Notice::OtherCluster { peer } => format!("warns: {} is of another cluster", peer.name),
@@ -269,26 +271,32 @@ impl Names {
                 match (report.brought, report.removed) {
                     (0, 0) => format!("has synced {table} with {peer}"),
                     (brought, removed) => {
-                        format!("has synced {table} with {peer}: {brought} came, {removed} went")
+                        format!(
+                            "has synced {table} with {peer}: {brought} added, {removed} removed"
+                        )
                     }
                 }
             }
-            Notice::Up { node } => format!("hears {}", label(node)),
+            Notice::Up { node } => format!("sees that {} is up", label(node)),
             Notice::Down { node, cause: DownCause::Left } => {
                 format!("knows that {} has left", label(node))
             }
-            Notice::Down { node, .. } => format!("hears {} no more", label(node)),
+            Notice::Down { node, .. } => format!("sees that {} is down", label(node)),
             Notice::Forgotten { node, .. } => format!("forgets {}", label(node)),
             Notice::Dropped { table } => format!("has dropped {table}"),
             Notice::Altered { table, config } => {
                 format!("knows that {} is altered: {config}", self.table(*table))
             }
             Notice::MergeBlocked { table, peer } => {
-                format!("warns: {} is kept apart from {}'s", self.table(*table), self.node(*peer))
+                format!(
+                    "warns: {} has a blocked merge with {}",
+                    self.table(*table),
+                    self.node(*peer)
+                )
             }
             Notice::NotEnoughMemory { .. } => unreachable!("no script limits the memory"),
             Notice::MergeUnblocked { table, peer } => {
-                format!("joins {} with {}'s", self.table(*table), self.node(*peer))
+                format!("unblocks the merge of {} with {}", self.table(*table), self.node(*peer))
             }
         })
     }
@@ -321,7 +329,7 @@ impl Names {
             )
             .to_lowercase()
         }));
-        let mut lines = vec![format!("linked to {links}; members {known}")];
+        let mut lines = vec![format!("linked to {links}; peers {known}")];
         for id in process.tables() {
             let open = if process.writable.contains(&id) { "writable" } else { "not yet writable" };
             let (seen, removed) =
@@ -329,7 +337,7 @@ impl Names {
             let seen = self.vector(&seen);
             let removed = self.dots(&Vec::from_iter(Dot::each(&removed)));
             let name = self.table(id);
-            lines.push(format!("{name}: {open}, seen {seen}, removed ahead {removed}"));
+            lines.push(format!("{name}: {open}, seen {seen}, pending removals {removed}"));
             let mut all: Vec<(Vec<u8>, Entry)> = Vec::new();
             self.each_entry(process, id, |key, entry| all.push((key.to_vec(), entry.clone())));
             for (key, entry) in &all {
@@ -354,12 +362,13 @@ impl Names {
         for blocked in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
             let preview = blocked.preview.as_ref();
             let would = preview.map_or(String::new(), |(p, _)| format!(": {}", self.preview(p)));
-            let state = if blocked.is_diverged { "is apart from" } else { "may be apart from" };
+            let state =
+                if blocked.is_diverged { "has diverged from" } else { "may have diverged from" };
             lines.push(format!("  {state} {}{would}", self.node(blocked.peer)));
         }
         process.with(id, |table| {
             for waits in table.unresolved(b"", 100) {
-                lines.push(format!("  {} waits for somebody: {}", text(&waits.key), waits.cause));
+                lines.push(format!("  {} is unresolved: {}", text(&waits.key), waits.cause));
             }
             let conflicts = table.conflict_log().iter();
             lines.extend(conflicts.map(|conflict| format!("  noted {}", self.conflict(conflict))));

@@ -65,8 +65,8 @@ impl World {
             ["deliver", direction, limit] => {
                 self.deliver(&parse_direction(direction), number(limit) as usize)
             }
-            ["answer", direction] => drop(self.respond(&parse_direction(direction), usize::MAX)),
-            ["answer", direction, limit] => {
+            ["respond", direction] => drop(self.respond(&parse_direction(direction), usize::MAX)),
+            ["respond", direction, limit] => {
                 self.respond(&parse_direction(direction), number(limit) as usize);
             }
             ["finish", name] => drop(self.finish(name)),
@@ -277,7 +277,7 @@ impl World {
                     self.node(name).with(table, |table| table.adopt(&config, history));
                     self.add_line_about(
                         name,
-                        &format!("writes {known} in epoch {config_version} from now on"),
+                        &format!("writes {known} in config version {config_version} from now on"),
                     );
                 }
                 Effect::ResolveConflicts { table, rank } => {
@@ -506,7 +506,7 @@ impl World {
                 if was.acked != is.acked {
                     let acked = format!("{name}.{}", is.acked);
                     self.transcript
-                        .push(format!("{name} waits for nobody any more up to {acked} of {table}"));
+                        .push(format!("{name} has all acknowledgements up to {acked} of {table}"));
                 }
                 if was.tombstones != is.tombstones {
                     let was = was.tombstones;

@@ -133,8 +133,8 @@ fn frames_that_are_too_large_or_cannot_be_read() {
          same release of Tombolo on both nodes",
     );
     says(
-        Refusal::Garbled { what: "hello: lane".to_owned() },
-        "the handshake could not be read (hello: lane): run the same release of Tombolo on \
+        Refusal::Garbled { what: "hello: name".to_owned() },
+        "the handshake could not be read (hello: name): run the same release of Tombolo on \
          both nodes",
     );
 }
