@@ -273,7 +273,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const DRIFT: u64 = 1_000;
 
-    /// Clocks that the test can set, as one node measures them.
+    /// One node's clock, with the wall clocks that the node measures. The test can set each clock.
     struct TestClocks {
         clock: ClusterClock,
         monotonic: Millis,

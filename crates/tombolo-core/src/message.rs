@@ -92,8 +92,8 @@ pub enum Message {
         /// The sequence number before the first op that follows.
         seq: u64,
     },
-    /// The sender has applied the receiver's ops of the table up to `seq`, as far as they were sent
-    /// on this link (rule "Stability").
+    /// The sender has applied all ops of the table that the receiver sent on this link, up to `seq`
+    /// (rule "Stability").
     Ack {
         /// The table.
         table: TableId,
@@ -473,12 +473,12 @@ impl Chunk {
 }
 
 impl ChunkKey {
-    /// Returns a record that says nothing about the other records of its key.
+    /// Creates the item for one record, with [`ChunkKey::rest_of_key`] set to `None`.
     pub fn new(key: Box<[u8]>, others: Vec<Dot>, entries: Vec<Entry>) -> ChunkKey {
         ChunkKey { key, others, entries, rest_of_key: None }
     }
 
-    /// Returns the keys that mean the same as `page`, which has these `records`.
+    /// Converts `page`, whose unpacked content is `records`, into one [`ChunkKey`] for each record.
     pub(crate) fn all_of_page(page: &ChunkPage, records: &PageRecords) -> Vec<ChunkKey> {
         let keys = records
             .iter()
@@ -490,7 +490,7 @@ impl ChunkKey {
         keys
     }
 
-    /// The bytes of the key and its values, and an estimate for the rest.
+    /// Returns the bytes of the key and its values, plus an estimate for the metadata.
     pub fn size(&self) -> usize {
         let values = self.entries.iter().filter_map(|entry| entry.value.as_deref());
         self.key.len() + RECORD_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
@@ -527,7 +527,7 @@ pub struct Route {
     pub term: u64,
     /// The nodes of the chain: the leader first, and last the node that has this route.
     pub path: Vec<Incarnation>,
-    /// The number of links, where a flapping link counts as very many.
+    /// The number of links on the path, plus a large penalty for each flapping link.
     pub cost: u32,
 }
 

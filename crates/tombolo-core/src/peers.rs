@@ -208,8 +208,8 @@ impl PeerSet {
 /// Invariant: `acked` is at least `base` and `reported`, and never decreases while the link is up.
 #[derive(Clone, Default, Debug)]
 pub struct PeerProgress {
-    /// This node's last op before the peer was attached. The peer need not acknowledge ops up to
-    /// this one.
+    /// This node's last op before the peer was attached. The peer need not acknowledge this op or
+    /// earlier ops.
     base: u64,
     /// The last op of this node that the peer has acknowledged (rule "Stability").
     acked: u64,

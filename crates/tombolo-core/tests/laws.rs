@@ -1,4 +1,4 @@
-//! The laws of the algebra and of the replicas, on random histories.
+//! Property tests of version vectors, ops, syncs and merges, on random histories.
 
 mod law;
 mod replica;

@@ -44,7 +44,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// for each victim; Redis uses five.
 const SAMPLE_KEYS: usize = 128;
 
-/// Number of samples after which a search makes do with [`MIN_CANDIDATES`] candidates. Eligible
+/// Number of samples after which a search is satisfied with [`MIN_CANDIDATES`] candidates. Eligible
 /// keys may be rare if the policy evicts only keys with an expiry.
 const USUAL_SAMPLES: usize = 32;
 
@@ -58,8 +58,8 @@ const MAX_SAMPLES: usize = 256;
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MAX_CANDIDATES_PER_TRANSACTION: usize = 10_000;
 
-/// The most elements of a collection that is evicted by an early expiry. That takes a write for
-/// each element, whereas one range tombstone deletes a collection of any size.
+/// The maximum number of elements of a collection that is evicted by an early expiry. That takes a
+/// write for each element, whereas one range tombstone deletes a collection of any size.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
 /// Bytes that a record takes beside its key and value.
@@ -159,7 +159,7 @@ impl Evictor {
     /// Samples the next keys of all tables, and stores the best victims in `chosen`. Returns the
     /// number of slots searched.
     ///
-    /// Each sweep ages every key once, so the usage levels of different tables can be compared.
+    /// Each sweep ages every key once, so the LFU counters of different tables can be compared.
     fn search(
         &mut self,
         transaction: &Transaction<'_>,
@@ -220,7 +220,7 @@ impl Evictor {
         SAMPLE_SLOTS - left
     }
 
-    /// Returns the usage level that a key has after the hand has passed it.
+    /// Returns the LFU counter that a key has after the hand has passed the key.
     fn aged(&self, policy: Evict, usage: LfuCounter) -> LfuCounter {
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         match goes_by_number {
@@ -292,7 +292,7 @@ fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
     let mut chosen = Vec::new();
     while let Some(policy) = found.first().map(|first| first.policy) {
         let mut rivals: Vec<_> = found.extract_if(.., |it| it.policy == policy).collect();
-        // Among equals the hash of the key decides, so that no table is preferred.
+        // Between equal ranks the hash of the key decides, so that no table is preferred.
         rivals.sort_by_cached_key(|it| (it.rank, xxh3_64(&it.victim.key)));
         rivals.truncate(rivals.len().div_ceil(4));
         chosen.append(&mut rivals);
@@ -304,8 +304,8 @@ fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
 #[derive(Debug)]
 pub struct Victim {
     key: Box<[u8]>,
-    /// The usage level when the key was chosen. A higher level later means that the key was used
-    /// since.
+    /// The key's LFU counter when the key was chosen. If the counter is higher later, the key was
+    /// used in between.
     usage: LfuCounter,
     /// True if the key had a TTL then.
     expires: bool,

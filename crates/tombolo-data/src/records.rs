@@ -30,8 +30,8 @@ use tombolo_core::{
     ChunkPage, Entry, EntryRef, Incarnation, Millis, Store, VisibleOwners, WriteMeta,
 };
 
-/// The most elements for which Redis lists a hash in insertion order, and a set of integers in
-/// ascending order.
+/// The maximum number of elements for which Redis lists a hash in insertion order, and a set of
+/// integers in ascending order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
 /// The number of slots over which [`Records::sample`] spreads the keys.
@@ -49,7 +49,7 @@ pub type DueCollection = (Millis, Box<[u8]>);
 pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
-    /// The usage level before this sample has aged it.
+    /// The key's LFU counter before this sample has lowered it.
     pub usage: LfuCounter,
     /// The time of the latest write.
     pub written: Millis,
@@ -179,10 +179,10 @@ pub trait Records {
     /// `after`, only those that follow it.
     fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
-    /// Returns the usage level of `key`, if the key exists.
+    /// Returns the LFU counter of `key`, if the key exists.
     fn usage(&self, key: &[u8]) -> Option<LfuCounter>;
 
-    /// Passes the keys in `slots` to `visit`, and replaces the usage level of each by the result of
+    /// Passes the keys in `slots` to `visit`, and replaces the LFU counter of each by the result of
     /// `age`. Keys of all types are spread evenly over the slots below [`SAMPLE_SLOTS`].
     ///
     /// Returns the end of the visited slots. That is before `slots.end` if they have very many
@@ -416,7 +416,7 @@ pub trait Collection: Any + Send + Sync {
     /// TTL record and its resets would release.
     fn garbage_bytes(&self) -> usize;
 
-    /// Raises the collection's usage level: see [`Records::note_use`].
+    /// Raises the collection's LFU counter: see [`Records::note_use`].
     fn note_use(&self);
 
     /// Returns a view that later edits of the table do not change.
@@ -661,8 +661,9 @@ pub struct KeyView<'a> {
     pub collection: Option<&'a dyn Collection>,
 }
 
-/// How recently or how often a key was used, in four bits. LRU and LFU evict the keys with the
-/// lowest levels. Uses raise the level, and each sweep of the eviction search may lower it.
+/// How recently or how often a key was used, in four bits. The counter's value is called its
+/// *level*. The policies LRU and LFU both evict the keys with the lowest levels. Uses raise the
+/// level, and each sweep of the eviction search may lower it.
 ///
 /// The scale is logarithmic, like the LFU counter of Redis. Above [`LfuCounter::ONCE`], each level
 /// stands for twice as many uses as the level below. Below [`LfuCounter::NEW`], each level stands

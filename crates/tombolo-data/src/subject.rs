@@ -120,7 +120,7 @@ impl<'a> Subject<'a> {
         self.stream_record() == Some(StreamRecord::Run) && Run::parse(value).is_set
     }
 
-    /// Returns the part of a stream that the record holds, if it belongs to one.
+    /// Returns the kind of stream record, or `None` if the record does not belong to a stream.
     #[inline]
     pub fn stream_record(self) -> Option<StreamRecord<'a>> {
         let Aspect::Element(CollectionType::Stream, name) = self.aspect else { return None };

@@ -59,7 +59,7 @@ impl WatchedKeys {
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
     }
 
-    /// Returns true if the keys hold what they held when the watch began.
+    /// Returns true if the keys have the same values as when the watch began.
     pub fn is_unchanged(&self, records: &dyn Records, now: Millis) -> bool {
         self.reads.is_valid(records, now)
     }
@@ -189,7 +189,7 @@ impl RecentArrivals {
     pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
         let hash = xxh3_64(key);
-        // A later arrival under the same key stands for the earlier one.
+        // A later arrival under the same key makes the earlier arrival redundant.
         if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {
             last.0 = seq;
             return;

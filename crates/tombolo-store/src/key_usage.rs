@@ -1,9 +1,8 @@
 //! Records which keys were used recently, so that this node can report them to its peers.
 //!
 //! LRU and LFU eviction need to know how much each key is used. Every record has a small counter
-//! for that, its *LFU counter* ([`LfuCounter`]). But each node sees only the reads of its own
-//! clients. If clients read `x` only on node B, the leader A would consider `x` unused and evict
-//! it.
+//! for that, its [`LfuCounter`]. But each node sees only the reads of its own clients. If clients
+//! read `x` only on node B, the leader A would consider `x` unused and evict it.
 //!
 //! So readers also note each use in [`RecentUses`], a fixed-size table of key hashes. The node
 //! periodically takes the table's content and sends it to its peers, which add the uses to their

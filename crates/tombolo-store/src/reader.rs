@@ -425,7 +425,7 @@ impl Reader {
     }
 
     /// Returns and forgets the uses since the last call, for at most 8,192 keys. Each number is the
-    /// hash of a key, whose lowest bits are replaced by a [`LfuCounter`] that counts the uses.
+    /// hash of a key, whose lowest bits are replaced by an [`LfuCounter`] that counts the uses.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }

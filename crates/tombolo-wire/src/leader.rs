@@ -268,8 +268,8 @@ fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
     reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
 }
 
-/// The constants for encoding an executed request with its reply payload. Ops and the chunks of a
-/// sync both carry that.
+/// The constants for encoding an executed request with its reply payload. Both ops and the chunks
+/// of a sync carry executed requests.
 pub(crate) struct ExecutedRequestCodec;
 
 impl ExecutedRequestCodec {

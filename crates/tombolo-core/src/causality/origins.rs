@@ -345,9 +345,9 @@ impl Origins {
         checksums.filter(|(_, checksum)| *checksum != 0).collect()
     }
 
-    /// Computes the digest of the origins for which `named` is false: one checksum for each part.
-    /// If two nodes have equal checksums, those origins have equal `seen` and equal live values on
-    /// both.
+    /// Computes the digest of the origins for which `named` is false. The origins are divided into
+    /// [`DIGEST_PARTS`] parts by their ids, and the digest has one checksum for each part. If two
+    /// nodes have equal checksums, those origins have equal `seen` and equal live values on both.
     pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
         let mut parts = alloc::vec![0u64; DIGEST_PARTS];
         let mut add = |origin: Incarnation, seen: u64, checksum: u64| {

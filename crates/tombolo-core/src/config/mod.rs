@@ -435,7 +435,8 @@ words!(Evict, "eviction policy",
     Evict::VolatileLru => "volatile-lru", Evict::VolatileLfu => "volatile-lfu",
     Evict::VolatileRandom => "volatile-random", Evict::VolatileTtl => "volatile-ttl");
 
-/// The earlier configs of a table. The config version is their number.
+/// The earlier configs of a table. The current config version is the number of these earlier
+/// configs.
 ///
 /// Every write carries its config version, and is subject to the policy of that config. So all
 /// nodes switch policies at the same point of the table's history, although they learn of an

@@ -33,7 +33,7 @@ pub struct ExecutedRequests {
     /// The position of the next request, in the order in which this node learns of requests. A sync
     /// response uses it as a cursor.
     next: u64,
-    /// The clock's time at the last tick, divided by [`REQUEST_MEMORY_SPAN`].
+    /// The time of the last tick, divided by [`REQUEST_MEMORY_SPAN`].
     period: u64,
     /// The number of times that `period` has changed.
     span: u64,

@@ -78,8 +78,9 @@ pub enum RestoreSyncs {
     /// This node has a record that its peers may have freed, so it offers them a sync.
     Offer,
     /// This node offers a sync and also requests a sync from its peers, because it cannot tell
-    /// alone whether the record is alive. It has kept the record although an op reclaimed the
-    /// record, or has reclaimed a dot whose version it never had.
+    /// alone whether the record is alive. There are two cases: this node has kept the record
+    /// although an op reclaimed the record, or this node has marked a dot as reclaimed without ever
+    /// having its version.
     OfferAndRequest,
 }
 
@@ -443,8 +444,8 @@ impl<S: Store> TableContent<S> {
         true
     }
 
-    /// Handles the news that another node, `by`, has reclaimed the version `dot` of `key`. This
-    /// node reclaims the version too, unless it is still alive here at `time`.
+    /// Called when this node learns that another node, `by`, has reclaimed the version `dot` of
+    /// `key`. This node reclaims the version too, unless it is still alive here at `time`.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
         if let Some(id) = self.replica.lease_of_version(key, dot) {
             return self.follow_lease_reclaim(id, key, dot);

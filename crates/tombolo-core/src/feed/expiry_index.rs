@@ -43,7 +43,7 @@ pub struct ExpiryIndex {
     bytes: usize,
     /// The earliest expiry that is missing from the index.
     left_out: Option<Millis>,
-    /// Where the refilling walk continues, while one is under way.
+    /// The position at which the refilling walk continues. `None` unless a walk is under way.
     walk: Option<WalkCursor>,
 }
 

@@ -1,6 +1,6 @@
 //! Failure detection: the one state machine that decides whether another node is alive.
 //!
-//! A node that stops answering may have crashed, may be suspended, or may run on the other side of
+//! A node that stops replying may have crashed, may be suspended, or may run on the other side of
 //! a network partition. The parts of Tombolo must react at different speeds. A writer should stop
 //! waiting for the node within a second, but the node's records should be hidden only once no other
 //! node reaches it either. If each part decided for itself, the parts could disagree. [`Liveness`]

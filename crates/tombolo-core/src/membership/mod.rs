@@ -516,7 +516,7 @@ struct FormerNodes {
     announced: u64,
 }
 
-/// How the newest process of a name dropped out of the membership list.
+/// The newest process of a name that has left or was forgotten.
 #[derive(Clone, Copy, Debug)]
 struct FormerNode {
     started: u64,

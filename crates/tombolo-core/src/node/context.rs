@@ -32,8 +32,8 @@ use crate::time::Millis;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// The most tables that one tick visits. A new link wakes all tables. If each tick visited
-/// thousands of them, no time would be left for their syncs.
+/// The maximum number of tables that one tick visits. A new link wakes all tables. If each tick
+/// visited thousands of them, no time would be left for their syncs.
 const MAX_TABLES_PER_TICK: usize = 512;
 
 /// The shared state of a node, and the effects of the current step.

@@ -46,8 +46,8 @@ pub enum Event {
         /// The message that arrived.
         message: Message,
     },
-    /// Messages of a peer are late but not lost, because one is large or one of the two nodes is
-    /// busy. Open syncs with the peer must not time out.
+    /// The messages of a peer are late but not lost, because a large message is in transit or one
+    /// of the two nodes is busy. Open syncs with the peer must not time out.
     Arriving {
         /// The peer.
         from: Incarnation,
@@ -405,7 +405,7 @@ pub enum Notice {
         /// The effect of the sync on the table.
         report: SyncReport,
     },
-    /// A node is up.
+    /// A node has come up, or has become reachable again.
     Up {
         /// The process that is up.
         node: NodeId,

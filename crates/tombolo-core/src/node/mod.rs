@@ -1112,8 +1112,8 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Dials the lost peers until they are linked, whatever
-    /// [`Settings::reconnect`](crate::Settings::reconnect) says.
+    /// Dials the lost peers until they are linked, regardless of
+    /// [`Settings::reconnect`](crate::Settings::reconnect).
     pub fn reconnect(&mut self, now: Millis) -> Vec<Effect> {
         self.membership.reconnect(&mut self.cx, now);
         self.cx.effects.take()

@@ -51,7 +51,8 @@ impl HighWaterMark {
         !self.ahead.is_empty()
     }
 
-    /// Returns true once `expects_more` has been false for `idle_timeout` milliseconds of catching up.
+    /// Returns true if the table is catching up, and no missing write could arrive during the last
+    /// `idle_timeout` milliseconds. `expects_more` is true if a missing write can arrive now.
     pub(super) fn is_idle_for(
         &mut self,
         expects_more: bool,

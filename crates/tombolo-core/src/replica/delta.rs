@@ -22,7 +22,7 @@ use alloc::vec::Vec;
 
 /// The effect of the last change of a key.
 ///
-/// The replica reuses one delta, because a new one would cost each write an allocation.
+/// The replica reuses one delta, because a new delta would cost each write an allocation.
 #[derive(Default, Debug)]
 pub struct Delta {
     /// The dots that were removed. After a resolution, all dots that it replaces, even those that

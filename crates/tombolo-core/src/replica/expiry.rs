@@ -217,7 +217,7 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Ends what [`Replica::begin_change`] has begun.
+    /// Resets the time that [`Replica::begin_change`] has set, after the write was applied.
     #[inline]
     pub fn end_change(&mut self) {
         if let Some(deferral) = &mut self.deferral {
@@ -225,8 +225,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns the time up to which `op` proves that its key's TTL was not extended. Outside of a
-    /// deferral, that is the time of the op.
+    /// Returns the time up to which `op` proves that its key's TTL was not extended. For example,
+    /// if `op` was written at second 6 and all earlier writes have arrived, then a deadline at
+    /// second 5 has really passed. Outside of a deferral, the result is the time of the op.
     #[inline]
     pub fn time_proved_by(&self, op: &OpRef<'_>) -> Millis {
         match self.deferral {

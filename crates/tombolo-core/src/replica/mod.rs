@@ -334,8 +334,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Ends catching up if the missing writes seem lost for good: `expects_more`, which says that
-    /// they may still arrive, has been false for `idle_timeout` milliseconds. Returns true if this call has
-    /// ended catching up.
+    /// they may still arrive, has been false for `idle_timeout` milliseconds. Returns true if this
+    /// call has ended catching up.
     pub fn drop_high_water_mark_when_idle(
         &mut self,
         expects_more: bool,
@@ -465,7 +465,7 @@ impl<S: Store> Replica<S> {
         self.admit(key, replaces, new.filter(|version| !self.origins.refuses(version.dot)), exact);
     }
 
-    /// Does the same as [`Replica::merge`], without checking whether the dot of `new` is dead.
+    /// Does the same as [`Replica::merge`], but does not check whether the dot of `new` is dead.
     fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
         // Refuse the values of a superseded owner, but accept its tombstones, which must still beat
@@ -603,8 +603,8 @@ impl<S: Store> Replica<S> {
         self.owners.count_change(removed, new);
         let mut before = kept;
         for &RemovedVersion { dot, fingerprint, .. } in removed {
-            // Dots of this process are exempt: a hostile peer can forge one, so that two versions
-            // have the same dot.
+            // The assertion skips the dots of this process: a hostile peer can forge such a dot, so
+            // that two versions have the same dot.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
             if fingerprint.is_none() {

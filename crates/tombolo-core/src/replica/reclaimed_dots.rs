@@ -137,8 +137,9 @@ impl ReclaimedDots {
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
-            // Keep the shared dots, and those beyond `seen`: they came with a sync that broke off,
-            // so their sender has lost its link.
+            // Keep the dots that `shared` covers. Also keep the dots beyond `seen`: they came with
+            // a sync that broke off, so their sender has lost its link and may still have the
+            // records.
             let shared = self.shared.seq_of(origin);
             let seen = seen.seq_of(origin);
             if shared < seen {

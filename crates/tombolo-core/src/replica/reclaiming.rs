@@ -25,7 +25,7 @@ use crate::time::Millis;
 /// The node that has reclaimed a dot, with what is known about the writes that it has seen.
 #[derive(Clone, Copy)]
 pub enum Reclaimer<'a> {
-    /// Nothing is known, because the reclaim came as an op.
+    /// The reclaim came as an op, which does not say what its writer had seen.
     Unknown,
     /// This node has reclaimed the dot, and a sync brings the record back. Every write in its
     /// current `seen` counts as known, even one that a client has made since the sync began.

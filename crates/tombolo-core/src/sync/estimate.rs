@@ -285,7 +285,7 @@ impl SizeEstimate {
         self.pass != EstimatePass::Counting
     }
 
-    /// Makes the further steps remove the dead records.
+    /// Switches from counting the dead records to removing them, from the next step on.
     pub(super) fn prune<S: Store>(
         &mut self,
         content: &mut TableContent<S>,

@@ -65,8 +65,8 @@ pub(super) struct MergeSink {
     /// True if the responder sent an element that is reclaimed here, and this node did not restore
     /// the element.
     pub(super) has_refused: bool,
-    /// True if the response has brought a new version. Versions that are refused here do not count,
-    /// because every response brings those again.
+    /// True if the response has brought a new version. A version that this node refuses does not
+    /// count, because every later response brings that version again.
     has_merged: bool,
     report: SyncReport,
     pub(super) growth: Growth,
@@ -473,8 +473,8 @@ impl MergeSink {
     }
 }
 
-/// Completes a merge: applies the responder's sets of removed dots, and advances `seen` to that of
-/// the responder.
+/// Completes a merge: applies the responder's sets of removed dots, and advances `seen` to the
+/// responder's `seen`.
 pub(super) fn claim<S: Store>(
     content: &mut TableContent<S>,
     peers: &mut PeerSet,
@@ -536,8 +536,8 @@ impl DamagedOrigins {
     /// Records the origins that have the same live dots on `peer` as here, although their checksums
     /// differ.
     ///
-    /// `requested_seen` is this node's `seen` in the request, and `seen` is that of the peer at the
-    /// start of its response.
+    /// `requested_seen` is this node's `seen` in the request, and `seen` is the peer's version
+    /// vector at the start of its response.
     pub(super) fn search<S: Store>(
         &mut self,
         peer: Incarnation,

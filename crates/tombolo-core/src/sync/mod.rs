@@ -16,7 +16,7 @@
 //!    lacks: here `color`. B adds A.2, and removes the older value in the same step.
 //! 4. **End.** A sends the live dots of step 2. A has seen A.1, but A.1 is not live, so B removes
 //!    `size`. No tombstone is needed.
-//! 5. Last of all, B advances its `seen` to that of step 2.
+//! 5. Last of all, B advances its `seen` to the `seen` that A sent in step 2.
 //!
 //! Invariant: `seen` advances only after all versions were added and all dead ones removed. So a
 //! sync can break off at any point: the requester keeps what it has got, and requests again.

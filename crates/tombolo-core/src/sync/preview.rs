@@ -114,8 +114,8 @@ impl PreviewSink {
         });
         let new: Vec<Option<&[u8]>> = accepted.map(|entry| entry.value.as_deref()).collect();
         let agree = |mine: &[u8]| new.iter().all(|value| *value == Some(mine));
-        // If a value stays here beside a new one that differs, the key is in conflict. If none
-        // stays, the key takes over the peer's content.
+        // If a value stays here beside a new one that differs, the key is in conflict. If no local
+        // value stays, the key simply gets the peer's value.
         let preview = &mut self.preview;
         if !stays.is_empty() {
             if !stays.iter().all(|mine| agree(mine)) {

@@ -297,7 +297,8 @@ fn find_dead<S: Store>(
 pub(super) struct KeyRemovals {
     /// The values that the responder has seen, and does not list. TTL records come last.
     dead: Vec<DeadVersion>,
-    /// Says for each value whether it is dead or reclaimed, as the end of the response will.
+    /// Says for each value in `dead` whether it is dead or only reclaimed on the responder. The
+    /// real end of the response has not arrived yet, so this is built from the chunk.
     end: SyncEnd,
 }
 

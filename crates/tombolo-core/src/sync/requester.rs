@@ -108,7 +108,7 @@ pub enum FinishStep {
     /// The response partly reflects writes whose ops are still in flight. Call again later
     /// (rule "Catching up").
     Waits,
-    /// The merge is complete: `seen` includes that of the peer at the start of its response.
+    /// The merge is complete: `seen` covers all that the peer had seen when its response began.
     Complete(SyncReport),
     /// One part of the peer's table has arrived.
     PartReceived(SyncReport),

@@ -462,8 +462,8 @@ impl Response {
         }
     }
 
-    /// Keeps only the first version of a record, to be sent alone. The next read of the record
-    /// leaves that version out.
+    /// Keeps only the first version of a record, so that the version is sent in a chunk of its own.
+    /// The version then counts as sent, and the next read of the record returns the other siblings.
     fn first_of(&mut self, mut chunk_key: ChunkKey) -> ChunkKey {
         let later = chunk_key.entries.split_off(1);
         // List the remaining siblings as live, so that the requester keeps any that arrive from

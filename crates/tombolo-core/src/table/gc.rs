@@ -264,9 +264,10 @@ impl<S: Store> Table<S> {
     /// Does one step of publishing the values that have expired by `time`, which watchers would
     /// otherwise get only from the sweep. Returns true if there is more to do.
     ///
-    /// A transaction with keyspace notifications begins with a put of the record `bracket`, and
-    /// ends with its delete. Between the two, only the expiries of the written keys are published,
-    /// each right after a [`Shown`](crate::ChangeKind::Shown) change of `bracket`.
+    /// `bracket` is the key of a marker record. A transaction with keyspace notifications begins by
+    /// writing the marker, and ends by deleting it. Between those two changes, only the expiries of
+    /// the keys that the transaction writes are published. Each such expiry directly follows a
+    /// [`Shown`](crate::ChangeKind::Shown) change of the marker.
     pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.publish_expiries(bracket)

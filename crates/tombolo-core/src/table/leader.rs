@@ -113,7 +113,8 @@ impl<S: Store> Table<S> {
         !self.is_remote(peer) || self.role.remote_leaders.contains(&peer)
     }
 
-    /// Returns the leader through which the writes of `peer` come, if that is in another site.
+    /// If `peer` is in another site, returns the leader through which this node gets the writes of
+    /// `peer`.
     pub fn gateway_to(&self, peer: Incarnation) -> Option<Incarnation> {
         self.role.relay.as_ref().filter(|_| self.is_remote(peer)).map(|relay| relay.leader)
     }

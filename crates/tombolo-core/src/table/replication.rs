@@ -298,7 +298,8 @@ impl<S: Store> Table<S> {
         self.content.replica().is_consistent()
     }
 
-    /// Returns true while the table is not consistent, and for a moment afterwards.
+    /// Returns true while the table is not [consistent](Table::is_consistent), and afterwards until
+    /// [`Table::end_catching_up`] has dropped the high-water mark.
     pub fn is_catching_up(&self) -> bool {
         self.content.replica().high_water_mark().is_catching_up()
     }
@@ -308,8 +309,8 @@ impl<S: Store> Table<S> {
         self.content.replica().ahead()
     }
 
-    /// Ends catching up once none of the missing writes could arrive for `idle_timeout` milliseconds.
-    /// `may_arrive` is called with the first missing write of each origin.
+    /// Ends catching up once none of the missing writes could arrive for `idle_timeout`
+    /// milliseconds. `may_arrive` is called with the first missing write of each origin.
     ///
     /// If catching up ends now, returns the writes that are still missing. Usually there are none.
     pub fn end_catching_up(
@@ -601,7 +602,7 @@ impl<S: Store> Table<S> {
         self.stability.behind(peer, now)
     }
 
-    /// Returns true if the other node is known to have a write that this node lacks.
+    /// Returns true if the given node is known to have a write that this node lacks.
     pub fn is_behind(&self, peer: Incarnation) -> bool {
         self.stability.is_behind(peer)
     }

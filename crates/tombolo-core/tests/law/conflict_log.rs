@@ -49,7 +49,7 @@ proptest! {
             value && winner.dot != op.entry.dot && !seen.contains(&op.entry.dot)
         };
         for op in history.ops.iter().flatten().filter(lost) {
-            // A version with the same value as the winner is not lost.
+            // A version with the same value as the winner does not count as lost.
             let same = |other: &&Op| {
                 other.key == op.key
                     && other.entry.dot != op.entry.dot

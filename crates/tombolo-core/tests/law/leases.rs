@@ -486,7 +486,7 @@ fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     let [mut live, mut full] = [0, 1].map(replica);
     let id = fill(&mut live.table, None);
     exchange(&mut full, &mut live, SyncGoal::Merge);
-    // This lease ends first, and its records use up the Records that name a record.
+    // This lease ends first, and its records use up the loss notes that can name a record.
     let large = LeaseId::new(8);
     grant(&mut full.table, START, large, START.plus(100));
     (100..40_000).for_each(|it| _ = full.table.write(START, &key(it), put(Some(large), None)));
@@ -504,8 +504,8 @@ fn a_lease_gets_one_loss_note_beyond_the_limit_and_ends_if_it_returns() {
     assert_eq!(live.table.take_lease_with_lost_record(), Some(id));
 }
 
-/// Frees `leases` leases of one unstable record each, under memory pressure and beside a node that
-/// has been absent since `absent_since`.
+/// Frees `leases` leases of one unstable record each, under memory pressure while a node has been
+/// absent since `absent_since`.
 fn free_many_leases(leases: usize, absent_since: Millis) -> Table<BTreeStore> {
     let mut table = replica(0).table;
     for number in 0..leases {

@@ -29,12 +29,12 @@ const RIGHT: Incarnation = Incarnation(12);
 /// The origin of the next op, and whether that op is dropped.
 type Turn = (usize, bool);
 
-/// Ops arrive, in the order of each origin.
+/// Generates a random interleaving of the origins, in which every op arrives.
 fn turns() -> impl Strategy<Value = Vec<Turn>> {
     vec((0usize..3, Just(false)), 0..60)
 }
 
-/// Ops arrive, and some are dropped on the way.
+/// Generates a random interleaving of the origins, in which some ops are dropped.
 fn gaps() -> impl Strategy<Value = Vec<Turn>> {
     vec((0usize..3, proptest::bool::weighted(0.2)), 0..60)
 }

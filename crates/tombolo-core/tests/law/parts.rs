@@ -11,11 +11,11 @@ use tombolo_core::{Dot, Entry, Incarnation, SyncGoal, Timestamp, WriteMeta, part
 
 const THIRD: Incarnation = Incarnation(13);
 
-/// More origins than a request lists one by one.
+/// A number of origins that is so large that a sync request uses a digest.
 const CROWD: u64 = 280;
 
-/// Origins that each wrote once, and some twice. Every write has seen the previous write of its
-/// key.
+/// Returns the ops of [`CROWD`] origins, which each wrote once or twice. Every write has seen the
+/// previous write of its key.
 fn crowd_ops(setup: &Setup) -> Vec<Op> {
     let mut ops: Vec<Op> = Vec::new();
     let mut last: [Option<Dot>; 16] = [None; 16];

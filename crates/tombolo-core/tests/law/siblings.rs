@@ -149,8 +149,8 @@ proptest! {
         }
     }
 
-    /// A version that is not stable may turn out to be overwritten, and a resolution is decided
-    /// already.
+    /// Unstable siblings are not resolvable, because they may turn out to be overwritten. Nor are
+    /// siblings that are all resolutions.
     #[test]
     fn resolvable_are_all_siblings_that_every_node_has_and_nobody_resolved(
         history in history(prop_oneof![siblings(), altered()]),

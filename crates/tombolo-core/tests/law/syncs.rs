@@ -170,7 +170,8 @@ impl Pair {
                 replica.table.on_report(about, &seen, 0, now);
             }
             Act::Break => self.part(),
-            // Clocks differ by 1,000 ms at most: this is when the swept values have expired.
+            // Clocks differ by at most 1,000 ms, so the swept values have expired on every clock by
+            // this time.
             Act::SweepScope { left } => {
                 let table = &mut self.sides(*left).0.table;
                 while table.sweep(now.plus(1_000), SweepScope::All) {}
@@ -197,7 +198,7 @@ impl Pair {
         self.right.check_nothing_older_shown();
     }
 
-    /// Breaks the link, whatever is in flight on it.
+    /// Breaks the link, and loses the messages that are in flight.
     fn part(&mut self) {
         self.left.table.detach(RIGHT);
         self.right.table.detach(LEFT);
@@ -297,7 +298,7 @@ proptest! {
         check_pair(&history, &acts);
     }
 
-    /// With values that expire.
+    /// The histories of this test include values that expire.
     #[test]
     fn the_counts_agree_with_the_store_after_every_step(
         history in history(any_setup()),

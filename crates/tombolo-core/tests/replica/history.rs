@@ -1,4 +1,5 @@
-//! The writes of some origins, before their ops are passed around.
+//! Generates random histories: the writes of three origins, whose ops the tests then deliver to
+//! replicas.
 
 use super::setup::Setup;
 use super::{ORIGINS, Op, Replica};

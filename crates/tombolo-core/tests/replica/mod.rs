@@ -143,7 +143,7 @@ impl Replica {
         self.table.apply_op(op.entry.dot.origin, &op)
     }
 
-    /// The next op of an origin arrives. False if there is none.
+    /// Delivers the next op of an origin. Returns false if there is none.
     pub fn deliver(&mut self, ops: &[Vec<Op>], origin: usize) -> bool {
         let Some(op) = ops[origin].get(self.passed[origin]) else { return false };
         self.passed[origin] += 1;
@@ -161,7 +161,7 @@ impl Replica {
         }
     }
 
-    /// The next op of an origin is dropped from a full queue, and the origin attaches again.
+    /// Drops the next op of an origin, as a full queue would, and lets the origin attach again.
     pub fn drop_next(&mut self, ops: &[Vec<Op>], origin: usize) {
         if let Some(op) = ops[origin].get(self.passed[origin]) {
             self.passed[origin] += 1;

@@ -17,7 +17,7 @@ pub fn winners<'a>(events: impl IntoIterator<Item = &'a Op>) -> Contents {
     best.into_iter().map(|(key, entry)| (key.to_vec(), vec![entry.clone()])).collect()
 }
 
-/// Keeps the values that no later writer had seen, except those of some owners.
+/// Keeps the values that no later writer had seen, except the values of the given owners.
 pub fn unseen<'a>(
     events: impl IntoIterator<Item = &'a Op> + Clone,
     superseded: &[Incarnation],

@@ -64,12 +64,12 @@ impl Setup {
         self.last_writer_wins.len() as u8 - 1
     }
 
-    /// Returns true if one version stays of each key, in all config versions.
+    /// Returns true if every config version has the policy `last_writer_wins`.
     pub fn is_last_writer_wins(&self) -> bool {
         self.last_writer_wins.iter().all(|wins| *wins)
     }
 
-    /// Returns true if everything stays that no writer saw, in all config versions.
+    /// Returns true if every config version keeps concurrent values as siblings.
     pub fn keeps_siblings(&self) -> bool {
         !self.last_writer_wins.contains(&true)
     }

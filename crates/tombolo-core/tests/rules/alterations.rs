@@ -103,7 +103,8 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     assert_eq!(values, [Some(b"after".as_slice().into())]);
 }
 
-/// The value that the delete removed would have won over the older one, and is gone now.
+/// The deleted value would have beaten the older write. That value is gone now, so the delete must
+/// beat the older write in its place.
 #[test]
 fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_that_time() {
     let mut table = table(ME);

@@ -160,7 +160,8 @@ fn a_peer_cannot_declare_tables_without_end() {
     assert_eq!((node.tables().made.len(), refused), (32_768, 8));
 }
 
-/// A table that opened before would not wait for that peer at its first write.
+/// If the table opened before the peer has adopted its config, the first write would not wait for
+/// that peer.
 #[test]
 fn a_table_stays_closed_while_the_config_of_a_peer_gives_way() {
     let opens = |in_use| {

@@ -23,7 +23,7 @@ fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
     table
 }
 
-/// Two tables that took in the same write, which `change` altered on its way to the second.
+/// Returns two tables with the same write. `change` damages the op on its way to the second table.
 fn pair(change: impl Fn(&mut Vec<u8>, &mut Entry)) -> [Table<BTreeStore>; 2] {
     let mut pair = [table(WRITER, OTHER), table(OTHER, WRITER)];
     write(&mut pair, KEY, change);
@@ -123,7 +123,8 @@ fn two_contents_of_one_write_become_the_same_on_both_nodes() {
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let [writer, other] = &mut pair(change);
-        // The first sync of each finds the origin, the second reads its records again.
+        // Each table needs two syncs: the first finds the damaged origin, and the second fetches
+        // that origin's records again.
         for _ in 0..2 {
             sync(other, writer);
             sync(writer, other);

@@ -20,7 +20,8 @@ fn atomic(body: AtomicMessage) -> Message {
     Message::Atomic { table: table(), body }
 }
 
-/// The announcement of the last node of `path`, which follows the first.
+/// Returns the message by which the last node of `path` announces that the first node is its
+/// leader.
 fn follows(path: &[&NodeId], lease: bool) -> Message {
     let route = Route {
         leader: path[0].clone(),
@@ -81,7 +82,7 @@ fn submit_request(node: &mut Node<Memory>) -> Vec<Effect> {
     node.request(NOW, table(), new_request).1
 }
 
-/// The request that `leader` is sent.
+/// Returns the request that the effects send to `leader`.
 fn sent_at(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
     bodies(effects, leader).into_iter().find_map(|body| match body {
         AtomicMessage::Request(request) => Some(request),
@@ -96,7 +97,7 @@ fn begin_response(effects: Vec<Effect>) -> Option<Reply> {
     })
 }
 
-/// A node whose request is at `leader`.
+/// Returns a node that has sent a request to `leader`, and waits for the reply.
 fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     let mut node = bootstrapped();
     links_leader(&mut node, leader);
@@ -298,7 +299,7 @@ fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     assert_eq!([2, 1, 2].map(&mut is_served), [true, false, true]);
 }
 
-/// A path that drops large packets lets a link come up again and again, and no sync complete.
+/// On a network that drops large packets, a link comes up again and again, but no sync completes.
 #[test]
 fn a_leader_goes_on_without_the_stalled_sync_of_a_flapping_peer() {
     let mut node = bootstrapped();
@@ -335,7 +336,7 @@ fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
     assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }
 
-/// The first leader may still execute it.
+/// The first leader may still execute the request.
 #[test]
 fn a_leader_does_not_execute_a_lookup_only_request_that_it_does_not_know() {
     let (_, request) = waiting_for(&named("a"));

@@ -1,5 +1,5 @@
-//! Tests of single rules, on tables and nodes of the core. They are one application, which builds
-//! faster than many. The random tests are in `laws.rs`.
+//! Tests of single rules, on tables and nodes of the core. They form one test binary, which builds
+//! faster than many binaries. The random tests are in `laws.rs`.
 
 mod alterations;
 mod batches;

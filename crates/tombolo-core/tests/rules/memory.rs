@@ -1,4 +1,4 @@
-//! A `Node` with its tables in ordinary maps. `fuzz/` uses it, too.
+//! A `Node` with its tables in ordinary maps. The fuzz targets use this file too.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Messages to one peer when another comes, goes, or is forgotten.
+//! The messages that a node sends to one peer when another peer links, leaves, or is forgotten.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
@@ -212,8 +212,8 @@ fn a_process_that_has_not_joined_is_no_sync_source() {
     assert!(session(effects, &peer()).is_some());
 }
 
-/// The first script creates a table. If that made the nodes unready, a load balancer would drop all
-/// clients.
+/// Clients create tables at run time, for example with their first Lua script. If that made the
+/// nodes unready, a load balancer would drop all clients.
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     let mut node = bootstrapped();

@@ -283,7 +283,7 @@ fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     assert_eq!(node.liveness().flapping_nodes(), []);
 }
 
-/// Lets the peer `n0` report nodes. Returns true if the node cuts it off for that.
+/// Lets the peer `n0` report nodes. Returns true if the node reports that gossip as a flood.
 fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
     let info = |id| tombolo_core::NodeInfo {
         id,

@@ -14,8 +14,8 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-/// The most bytes that are stored inline: enough for a list position, the digits of an integer, or
-/// a plain counter shard.
+/// The maximum number of bytes that are stored inline: enough for a list position, the digits of an
+/// integer, or a plain counter shard.
 const INLINE_BYTES: usize = 38;
 
 /// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.

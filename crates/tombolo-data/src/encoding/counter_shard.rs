@@ -264,7 +264,8 @@ impl CounterShard {
             packed.push_number(distance(version, near));
             packed.push_number(integer.checked_mul(2)? | u64::from(has_float));
             if has_float {
-                // The low bytes of a float are usually 0, so the swapped number is short.
+                // The low bytes of a float are usually 0. Swapping the bytes turns them into
+                // leading zeros, which LEB128 leaves out.
                 packed.push_number(total.float.to_bits().swap_bytes());
             }
         }

@@ -1,4 +1,4 @@
-//! How a collection is laid out as records. Only this crate and the store need to know.
+//! How a collection is laid out as records. Only this crate and the store know this layout.
 //!
 //! If a hash were one record, one of two concurrent `HSET`s would be lost, and each would send the
 //! entire hash. So every element is a record of its own, which the core replicates like a string.
@@ -231,8 +231,9 @@ pub enum MergedSiblings {
     Value(Vec<u8>),
 }
 
-/// The parsed key of a record that is a *part* of a collection. The [module](self) shows the
-/// encoding.
+/// The parsed key of a record that belongs to a collection: the collection's key, plus the record's
+/// role and name. For example, the field `f` of the hash `h` has the subkey (`h`, element of a
+/// hash, `f`). The [module](self) shows the encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subkey<'a> {
     /// The role of the record in its collection.

@@ -98,7 +98,7 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The kinds of a stream's records, in their order.
+/// The kinds of a stream's records, in the order in which they are sorted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Section {
     Runs,

@@ -14,7 +14,8 @@
 use super::{Bytes, RecordRole, Subkey, at_distance, distance, take_number, try_take_number};
 use tombolo_core::{Dot, Millis, OriginalWrite, Store};
 
-/// The most milliseconds by which [`TtlRecord::version`] may be ahead of its command's time.
+/// The maximum number of milliseconds by which [`TtlRecord::version`] may be ahead of its command's
+/// time.
 const MAX_VERSION_LEAD_MS: u64 = 16;
 
 /// The expiry of a collection, and the end of earlier collections under its key.

@@ -71,7 +71,8 @@ impl Contacts {
         ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery }
     }
 
-    /// Finds the recipients, and takes the next checkpoint if they have all confirmed the last one.
+    /// Finds the recipients, and takes the next checkpoint if all recipients have confirmed the
+    /// last checkpoint.
     fn delivery<S: Store>(
         &mut self,
         table: &Table<S>,
@@ -153,7 +154,7 @@ pub(crate) struct Absence {
     pub(crate) present: BTreeSet<Incarnation>,
 }
 
-/// This node's version vector at some time.
+/// This node's version vector at an earlier round, with the time of that round.
 #[derive(Clone, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) writes: VersionVector,

@@ -51,7 +51,8 @@ use std::mem;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Millis, Store, Table, TableLimits, VersionVector};
 
-/// The most expired keys that one round visits. Each round also scans this many collections.
+/// The maximum number of expired keys that one round visits. Each round also scans this many
+/// collections.
 const KEYS_PER_ROUND: usize = 4_096;
 
 /// If a round has changed this many keys, the next round begins without waiting for its interval.
@@ -61,7 +62,7 @@ const BUSY_ROUND_CHANGES: usize = KEYS_PER_ROUND / 2;
 /// protected keys, such as the keys of the write itself.
 const MAX_SKIPPED_PROTECTED_KEYS: usize = 256;
 
-/// The most keys in a [`NotedKeys`]. The scan finds further ones later.
+/// The maximum number of keys in a [`NotedKeys`]. The scan finds any further keys later.
 const MAX_NOTED_KEYS: usize = 100_000;
 
 /// The approximate memory of a garbage record besides its key and value, in bytes. Most of it is
@@ -486,8 +487,8 @@ struct RacingKeys {
     resets: NotedKeys,
     /// The keys of which only the TTL record waits.
     ttl_records: NotedKeys,
-    /// The end of the leading stretch of expired keys that are all racing. That stretch can have
-    /// thousands of keys, so a write that needs memory starts its search after it.
+    /// All expired keys up to this key, in the order of their deadlines, are racing. There can be
+    /// thousands of them, so a write that needs memory starts its search after this key.
     last_due: Option<DueCollection>,
 }
 
@@ -688,7 +689,7 @@ impl KeyVisit<'_, '_, '_> {
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
         let are_many = || found.garbage().nth(cluster.limits.step).is_some();
         // The first garbage records may have to wait for hours, and must not block the others. So
-        // also try from a random rank on.
+        // make a second attempt that starts at a random rank.
         if self.transaction.written() == before && are_many() {
             let rank = self.transaction.random() as usize;
             self.free_elements(rank, bytes.is_some())?;
@@ -793,8 +794,8 @@ impl KeyVisit<'_, '_, '_> {
         cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
     }
 
-    /// Returns true if `subkey` has a reset that must stay even beyond the waiting budget, because an
-    /// increment may be on its way. Without the reset, that increment would bring the shard's
+    /// Returns true if `subkey` has a reset that must stay even beyond the waiting budget, because
+    /// an increment may be on its way. Without the reset, that increment would bring the shard's
     /// entire total back. There are two cases:
     ///
     /// - An increment that the reset cancels may not have reached every

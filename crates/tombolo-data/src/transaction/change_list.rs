@@ -48,8 +48,8 @@ const STAGED: Incarnation = Incarnation(0);
 
 const UNINDEXED: &str = "the run is indexed before its changes are read";
 
-/// The fewest elements for which [`PutRun::build_pages`] builds pages. So many elements never fit
-/// into the store's format for small collections.
+/// The fewest elements for which [`PutRun::build_pages`] builds pages. A collection of that size
+/// never fits into the store's format for small collections.
 const MIN_PAGED_ELEMENTS: usize = 2_048;
 
 /// The longest value that a [`PutRun`] takes, in bytes. Copying a longer value twice costs more
@@ -450,7 +450,7 @@ impl ChangeList {
     }
 
     /// Returns the string that the last change of `record` has put, so that the caller can change
-    /// the bytes `subkey` in place. The string is filled with zeros up to the end of `subkey`.
+    /// the bytes in `range` in place. The string is filled with zeros up to the end of `range`.
     ///
     /// Without this, each `SETBIT` of a script would copy the entire string.
     pub(crate) fn patch(&mut self, record: &[u8], range: Range<usize>) -> Option<&mut [u8]> {

@@ -66,7 +66,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// become a long transaction, but never exceeds that allowance.
 const FUNCTION_CALL: u64 = 256;
 
-/// The most bytes of announcements that one write of [`Announcement::RECORD`] carries.
+/// The maximum number of bytes of announcements that one write of [`Announcement::RECORD`] carries.
 const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
 
 /// Reads and writes of several keys of one table that take effect together, or not at all.
@@ -157,7 +157,8 @@ pub struct TransactionContext {
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
     pub(crate) memory_limit: Option<usize>,
-    /// The most elements that `DEL` deletes one by one. A larger collection gets a range tombstone.
+    /// The maximum number of elements that `DEL` deletes one by one. A larger collection gets a
+    /// range tombstone.
     pub(crate) max_single_deletes: usize,
     /// The state from which the next random number follows.
     pub(crate) seed: u64,
@@ -500,7 +501,8 @@ impl<'a> Transaction<'a> {
         key.starts_with(&RESERVED_PREFIX) && self.takes_collections()
     }
 
-    /// Returns a random number, which is not fit for secrets (SplitMix64: Steele, Lea and Flood).
+    /// Returns a random number, which is not cryptographically secure (SplitMix64: Steele, Lea and
+    /// Flood).
     pub fn random(&mut self) -> u64 {
         self.start.seed = self.start.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.start.seed;
@@ -1472,7 +1474,7 @@ pub(crate) fn announcement_pieces(announced: &[u8]) -> impl Iterator<Item = &[u8
     announced.chunks(ANNOUNCEMENT_PIECE_BYTES).chain(announced.is_empty().then_some(announced))
 }
 
-/// Returns `changes` between the puts and the delete of the record with their announcements.
+/// Returns `changes`, preceded by the puts of [`Announcement::RECORD`] and followed by its delete.
 pub(crate) fn with_announcements<'c>(
     announced: &'c [u8],
     changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,

@@ -264,8 +264,8 @@ fn elements_fingerprint(found: Option<&dyn Collection>) -> u64 {
     found.map_or(0, Collection::fingerprint)
 }
 
-/// As [`elements_fingerprint`], but without the groups of a stream, which Redis does not count for
-/// WATCH. Each new entry changes a run, and each removal the number of entries.
+/// Like [`elements_fingerprint`], but without the groups of a stream, which Redis does not count
+/// for WATCH. Each new entry changes a run, and each removal the number of entries.
 fn watched_fingerprint(found: Option<&dyn Collection>) -> u64 {
     let Some(stream) = found.filter(|it| it.of() == Some(CollectionType::Stream)) else {
         return elements_fingerprint(found);

@@ -113,7 +113,7 @@ impl Staged {
         let cloned = &mut clones[index];
         let mut lacking = changes.of_collection(key, cloned.next_serial);
         if let Some(last) = lacking.next() {
-            // Usually only the last change is lacking, and then this allocates nothing.
+            // Usually the clone lacks only the last change, and then this allocates nothing.
             let earlier: Vec<_> = lacking.collect();
             for (subkey, change) in earlier.into_iter().rev().chain([last]) {
                 cloned.clone.edit(subkey, changes.version(change));

@@ -3,7 +3,7 @@
 //! In a bag, each object is a record with its own expiry and owner. In a table that hides records,
 //! an object has one *copy* for each owner that has added it. For example, if the leases A and B
 //! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone. A
-//! removal inside [`Transaction::with_lease`] *withdraws* the copy of that lease only.
+//! removal inside [`Transaction::with_lease`] removes only the copy of that lease.
 //!
 //! An operation on one element reads its record. All other operations read a [`BagSnapshot`], the
 //! store's index of the objects. A transaction takes that snapshot when it first needs one, and
@@ -221,7 +221,7 @@ impl Transaction<'_> {
         !self.bag_elements(key).is_empty()
     }
 
-    /// Returns the objects of a key as a set that expires with the last of them.
+    /// Returns the objects of a key as a set. The set's expiry is the latest expiry of any object.
     pub(crate) fn bag_elements(&mut self, key: &[u8]) -> Elements {
         let now = self.start.now;
         let _ = self.charge(INDEX_SEARCH, key.len());
@@ -260,7 +260,8 @@ impl Transaction<'_> {
     /// Calls `inspect` with the value that readers see in the record of an object.
     fn shown_value<R>(&mut self, record: &[u8], inspect: impl FnOnce(Option<&[u8]>) -> R) -> R {
         let written = self.changes().and_then(|changes| changes.last(record));
-        // After a withdrawal or a revocation, the copies of other owners are still there.
+        // After the removal of one owner's copy, or the revocation of one lease, the copies of
+        // other owners are still there.
         let removes_owner_copy =
             |change: &StagedChange| matches!(change.kind, ChangeKind::RemoveOwnerCopy(_));
         if written.is_some_and(|it| removes_owner_copy(it) || !self.revoked_leases().is_empty()) {
@@ -288,7 +289,7 @@ impl Transaction<'_> {
         self.write_copy(record, ChangeKind::Put(owner), value, expires)
     }
 
-    /// Makes a put, a TTL update or a withdrawal of one owner's copy of an object.
+    /// Puts or removes one owner's copy of an object, or updates the TTL of that copy.
     fn write_copy(
         &mut self,
         record: &[u8],
@@ -301,7 +302,7 @@ impl Transaction<'_> {
     }
 
     /// Gives one copy another expiry. A stored copy gets a TTL update, and not a put, so that a
-    /// concurrent withdrawal of that copy wins (rule "Expiry and clocks").
+    /// concurrent removal of that copy wins (rule "Expiry and clocks").
     fn set_copy_expiry(
         &mut self,
         record: &[u8],
@@ -331,7 +332,7 @@ impl Transaction<'_> {
         self.write_copy(record, ChangeKind::RemoveOwnerCopy(owner), &[], None)
     }
 
-    /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy
+    /// Removes an object, and returns true if it was there. With a lease, removes only the copy
     /// of that lease, and returns true if the lease had one.
     pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         let is_there = self.has_object(key, object)?;
@@ -357,7 +358,7 @@ impl Transaction<'_> {
         Ok(!records.is_empty())
     }
 
-    /// Withdraws all copies that `owner` has under a key. Returns true if there were any. The work
+    /// Removes all copies that `owner` has under a key. Returns true if there were any. The work
     /// is in proportion to these copies, and to the earlier writes of the transaction.
     pub(crate) fn remove_owner_copies(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
         self.update_snapshot();

@@ -1,4 +1,5 @@
-//! Changes the elements of one collection. The files of the types build on this.
+//! Changes the elements of one collection. The operations of each data type, such as those in
+//! `hash.rs`, build on this module.
 //!
 //! One change of an element can take several records. For example, `HSET h f 1` after
 //! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first
@@ -17,8 +18,8 @@ use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
 use tombolo_core::Millis;
 
-/// The most members for which Redis lists a set in insertion order. This limit applies to sets with
-/// a member that is not an integer.
+/// The maximum number of members for which Redis lists a set in insertion order. This limit applies
+/// to sets with a member that is not an integer.
 const MAX_ORDERED_TEXTS: usize = 128;
 
 /// A collection that a transaction has opened for changes. `last_read` caches facts about it, and
@@ -33,7 +34,7 @@ pub(crate) struct Editor<'t, 'a> {
     state: EditorState,
 }
 
-/// What a read has found out about a collection.
+/// The facts about a collection that the editor caches from its last read.
 #[derive(Default)]
 struct CollectionSummary {
     /// The number of elements, including hash fields that have expired.
@@ -193,7 +194,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     /// Does [`Editor::get`], but also returns an element that has expired.
-    // Inlined, because a `Element` is large, and most callers need only one of its fields.
+    // Inlined, because an `Element` is large, and most callers need only one of its fields.
     #[inline(always)]
     fn find<'e>(&'e mut self, name: &'e [u8]) -> TxResult<Option<Element<'e>>> {
         self.read_if(EditorState::Stale)?;

@@ -38,15 +38,15 @@ use tombolo_core::{EntryRef, Evict, LeaseId, Millis};
 /// The longest value that is copied without first reserving its memory with the meter, in bytes.
 const MAX_UNCHARGED_COPY_BYTES: usize = 4_096;
 
-/// Number of keys that one step of a walk over all keys asks for.
+/// Number of keys in one step of a walk over all keys.
 const SCAN_STEP_KEYS: usize = 1_024;
 
-/// The most keys that are counted exactly, by a scan. Beyond that, the store's counter is used,
-/// which includes expired keys.
+/// The maximum number of keys that are counted exactly, by a scan. Beyond that, the store's counter
+/// is used, which includes expired keys.
 const MAX_EXACT_COUNT: usize = 4 * SCAN_STEP_KEYS;
 
-/// The most scan steps of an exact count. More are needed only if there is much garbage, and the
-/// store's counter is used then.
+/// The maximum number of scan steps of an exact count. More are needed only if there is much
+/// garbage, and the store's counter is used then.
 const MAX_COUNTING_STEPS: usize = 8;
 
 /// Units of work for a scan step that ended early, because it had skipped the maximum number of
@@ -57,7 +57,7 @@ const HIDDEN_STEP_UNITS: u64 = 4_096 * VISIT;
 /// key.
 const MAX_RANDOM_DRAWS: usize = 16;
 
-/// The keys that a scan passes.
+/// Selects which keys a scan returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScanView {
     /// The keys that exist for readers.

@@ -322,9 +322,9 @@ impl Transaction<'_> {
         })
     }
 
-    /// Calls `inspect` with the elements under `key`. That is faster than [`Transaction::elements`],
-    /// because it takes no snapshot. `inspect` must not block, because the table cannot free memory
-    /// meanwhile.
+    /// Calls `inspect` with the elements under `key`. That is faster than
+    /// [`Transaction::elements`], because it takes no snapshot. `inspect` must not block, because
+    /// the table cannot free memory meanwhile.
     ///
     /// # Errors
     ///
@@ -427,7 +427,7 @@ fn members_of(
 /// has halted, lookups find nothing and iterators end early.
 ///
 /// The type parameters say how the collection and the meter are held. By default both are shared,
-/// which costs an allocation and several atomic operations. A [`ElementsRef`] borrows them.
+/// which costs an allocation and several atomic operations. An [`ElementsRef`] borrows them.
 #[derive(Clone, Copy)]
 pub struct Elements<C = Arc<dyn Collection>, M = Meter> {
     of: CollectionType,

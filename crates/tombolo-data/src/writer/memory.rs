@@ -32,10 +32,10 @@ const MAX_EVICTION_STEPS: usize = 1_024;
 /// Between two transactions that evict, a write looks for at most this many bytes of garbage.
 const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
 
-/// The most garbage records that one transaction frees under memory pressure.
+/// The maximum number of garbage records that one transaction frees under memory pressure.
 const MAX_FREED_RECORDS: usize = 4_096;
 
-/// The most steps that a search for garbage makes without freeing anything.
+/// The maximum number of steps that a search for garbage makes without freeing anything.
 const MAX_GARBAGE_SEARCH_STEPS: usize = 1_024;
 
 /// The number of expired collections that one step reports to watchers.
@@ -44,7 +44,8 @@ const EXPIRIES_PER_STEP: usize = 256;
 impl<S: OpenKeys> Writer<'_, '_, S> {
     // ---- Eviction ----
 
-    /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
+    /// Frees garbage and evicts keys, so that a write of `bytes` bytes fits. Keys for which
+    /// `is_protected` returns true stay. Returns false if the write must still be refused.
     pub(crate) fn evict_for(&mut self, bytes: usize, is_protected: &dyn Fn(&[u8]) -> bool) -> bool {
         if bytes > self.keyspace.rules.max_bytes {
             return false;
@@ -57,8 +58,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.memory().allows(bytes, has_evicted)
     }
 
-    /// Frees about `bytes` bytes, in this table or its neighbours, if this node may write. The node
-    /// calls this if the evictions of its own writes do not free enough.
+    /// Frees about `bytes` bytes, in this table or in the node's other tables, if this node may
+    /// write. The node calls this if the evictions of its own writes do not free enough.
     pub fn evict(&mut self, bytes: usize) {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);
@@ -83,8 +84,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.keyspace.rules.is_ordered = is_ordered;
     }
 
-    /// Evicts the keys that a write to another table has chosen in this one, if this node may
-    /// write. If the table has enough garbage, that is freed instead.
+    /// Evicts `victims`, which a write to another table has chosen among the keys of this table.
+    /// Does nothing unless this node may write. If the table has enough garbage, that garbage is
+    /// freed instead.
     pub fn evict_victims(&mut self, victims: &[Victim]) {
         if self.may_write(Order::Table).is_err() {
             return;
@@ -130,8 +132,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             || self.free_collection_garbage(bytes, is_protected)
     }
 
-    /// Frees memory until `wanted` bytes are freed, and `bytes` more fit within the table's limit.
-    /// Garbage goes before any key. Returns false if there was nothing to free.
+    /// Frees memory until two goals are met: `wanted` bytes were freed, for the node's limit, and a
+    /// write of `bytes` bytes fits within the table's own limit. Garbage is freed before any key is
+    /// evicted. Returns false if there was nothing to free.
     fn evict_until(
         &mut self,
         wanted: usize,
@@ -210,8 +213,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Call this at least once a second while the table has collections or leases, and again at
     /// once while [`GcProgress::has_more`] is true.
     pub fn collect_garbage(&mut self) -> GcProgress {
-        // This node has been paused, and may lack TTL updates. What seems to have expired may still
-        // be alive.
+        // This process has been paused, and may lack TTL updates. So a key that seems to have
+        // expired may still be alive.
         if self.table.defers_expiries() {
             return GcProgress::default();
         }
@@ -281,8 +284,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let usual = self.table.limits();
-        // If there are other writers, their elements from just before the deadline may be on their
-        // way. The only writer need not wait for `max_drift`.
+        // Other writers may have added elements just before the deadline, and those may still be in
+        // transit. If this node is the only writer, it need not wait for `max_drift`.
         let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_remote_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // Free only as much as this write needs. The node measures its memory only now and then, so
@@ -430,9 +433,9 @@ impl TableMemory {
     }
 }
 
-/// Returns true for a run's record in a stream that exists. A full node must allow that write,
-/// because `XDEL` and `XTRIM` make it too. It is bounded: a stream has only one run for each
-/// writer.
+/// Returns true if `record` describes a run (the entries of one writer) in a stream that exists. A
+/// full node must allow that write, because `XDEL` and `XTRIM` make it too. The memory is bounded,
+/// because a stream has only one run for each writer.
 fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
     let subject = Subject::of(record);
     subject.stream_record() == Some(StreamRecord::Run)

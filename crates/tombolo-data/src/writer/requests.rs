@@ -121,7 +121,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.served(request, call, written.map(|last| (payload, last)))
     }
 
-    /// Converts the outcome of a commit into the result of its request. Returns `None` if a read
+    /// Converts the result of a commit into the result of its request. Returns `None` if a read
     /// key has changed, so that the request must run again.
     fn served(
         &mut self,

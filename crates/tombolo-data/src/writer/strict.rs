@@ -48,7 +48,8 @@ struct EntryStep<'a> {
 }
 
 impl<'a> EntryStep<'a> {
-    /// Wraps the step's writes in the puts and the delete of the record that carries `announced`.
+    /// Adds the keyspace events `announced` to the step: the record that carries them is put before
+    /// the step's writes, and deleted after them.
     fn announce(&mut self, announced: &'a [u8]) {
         let record = transaction::Announcement::RECORD;
         let write = |value, effect| EncodedChange::new(record, value, effect);

@@ -189,8 +189,8 @@ impl LargeCollection {
         }
     }
 
-    /// Removes the versions `gone` of the record `subkey`, and adds the `new` ones. If the record is
-    /// a range tombstone, or is covered by one, `range_deletes` gets the work that remains.
+    /// Removes the versions `gone` of the record `subkey`, and adds the `new` ones. If the record
+    /// is a range tombstone, or is covered by one, `range_deletes` gets the work that remains.
     pub(super) fn replace(
         &mut self,
         subkey: Subkey<'_>,

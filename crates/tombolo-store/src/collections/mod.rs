@@ -6,8 +6,7 @@
 //!
 //! # The records of a collection
 //!
-//! `tombolo_data::encoding` defines them. The code calls one of them a *part*, and its key a
-//! `Subkey`.
+//! `tombolo_data::encoding` defines them. The key of such a record is a `Subkey`.
 //!
 //! - An *element* is a field, a member, a list item or a stream entry.
 //! - A *counter shard* contains the increments of one writer. For example, if two sides of a

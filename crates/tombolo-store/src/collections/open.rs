@@ -213,8 +213,8 @@ impl OpenCollection {
         self.is_settled = false;
     }
 
-    /// Removes the versions `gone` of the record `subkey`, and adds `new`. Creates the collection, or
-    /// converts it to a large one, if necessary.
+    /// Removes the versions `gone` of the record `subkey`, and adds `new`. Creates the collection,
+    /// or converts it to a large one, if necessary.
     #[inline]
     pub(crate) fn edit(
         &mut self,

@@ -187,7 +187,7 @@ impl<'a> IncomingPage<'a> {
     }
 }
 
-/// Returns the unpacked `records` of a page, with their keys split into parts.
+/// Returns the unpacked `records` of a page, with their keys parsed as subkeys.
 #[inline]
 pub(super) fn subkeys_of(
     records: &PageRecords,

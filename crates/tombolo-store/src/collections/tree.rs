@@ -566,7 +566,7 @@ impl TreeEdit<'_, '_> {
         self.split = Some(Box::new(Child::new(low, Node::Leaf(new))));
     }
 
-    /// Merges the child `at` with a neighbour, if both together leave room for growth.
+    /// Merges the child `at` with a neighbour, if the merged node has enough free space to grow.
     fn merge(&mut self, children: &mut Vec<Child>, at: usize) {
         let kind = self.change.address.kind;
         let fits = |left: &usize| {

@@ -36,7 +36,7 @@ const MAX_NODE_BYTES: usize = 960;
 /// Inner nodes with fewer children are never split, however long their keys are.
 const MIN_CHILDREN_TO_SPLIT: usize = 4;
 
-/// Size in bytes below which a node is merged with a neighbour that has room.
+/// Size in bytes below which a node is merged with a neighbour that has enough free space.
 const MERGE_BELOW_BYTES: usize = MAX_NODE_BYTES / 4;
 
 /// Granularity of block sizes. Blocks are 8 bytes shorter than a multiple of this, which matches
@@ -380,8 +380,8 @@ fn remove(slot: &ArcSwap<Node>, key: &[u8]) {
     }
 }
 
-/// Merges the child `first` with the next one, if one of them is empty or if both together leave
-/// room for growth. Returns true if it did.
+/// Merges the child `first` with the next one, if one of them is empty or if the merged node has
+/// enough free space to grow. Returns true if it did.
 fn merge_children(slot: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
     let left = inner.children[first].load_full();
     let right = inner.children[first + 1].load_full();
@@ -402,8 +402,8 @@ fn merge_children(slot: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
     true
 }
 
-/// Merges two neighbours of the same height, if the result leaves room for growth. `low` is the
-/// lower bound of the second.
+/// Merges two neighbours of the same height, if the result has enough free space to grow. `low` is
+/// the lower bound of the second.
 fn merged(left: &Node, low: KeyRun<'_>, right: &Node) -> Option<Node> {
     let fits = |size| size <= MAX_NODE_BYTES / 2;
     match (left, right) {

@@ -639,7 +639,8 @@ unsafe impl Send for Record {}
 // SAFETY: As above.
 unsafe impl Sync for Record {}
 
-// The compiler cannot see the `Indirect` behind the raw pointer, so check that part of the argument.
+// The compiler cannot see the `Indirect` behind the raw pointer, so check that part of the
+// argument.
 const _: () = {
     const fn is_send_and_sync<T: Send + Sync>() {}
     is_send_and_sync::<Indirect>();
@@ -687,9 +688,9 @@ impl Drop for Record {
     }
 }
 
-// SAFETY: `into_raw` forgets the record without decreasing its count, and `from_raw` takes over that
-// count. A `Record` is a shared pointer, so several copies can be used at once. `shown` returns
-// `self`, or a record that the pending entry owns for as long as the entry exists.
+// SAFETY: `into_raw` forgets the record without decreasing its count, and `from_raw` takes over
+// that count. A `Record` is a shared pointer, so several copies can be used at once. `shown`
+// returns `self`, or a record that the pending entry owns for as long as the entry exists.
 unsafe impl MapItem for Record {
     type Target = Header;
 

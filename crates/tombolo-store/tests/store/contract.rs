@@ -313,7 +313,8 @@ fn an_open_batch_returns_its_own_changes<S: Store + Default>() {
 #[derive(Clone, Debug)]
 struct Step {
     key: u8,
-    /// The dots to remove, counted from the newest one ever used. The key need not hold them.
+    /// The dots to remove, counted from the newest one ever used. The key need not have versions
+    /// with these dots.
     gone: Vec<usize>,
     /// The new entry, if there is one: a value or a tombstone.
     new: Option<bool>,

@@ -49,7 +49,7 @@ impl Cache {
         Cache { table, reader, keyspace, now: Millis(1_800_000_000_000) }
     }
 
-    /// Calls `step` a millisecond after the last one.
+    /// Advances the clock by a millisecond, and calls `step`.
     fn with<R>(
         &mut self,
         pressure: MemoryPressure,

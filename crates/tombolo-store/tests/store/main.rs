@@ -1,4 +1,4 @@
-//! The record map through its public interface.
+//! Tests of the store through its public interface.
 
 mod bags;
 mod batches;

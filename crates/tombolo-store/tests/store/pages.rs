@@ -52,8 +52,8 @@ fn element(of: CollectionType, number: u64, writer: u64, random: u16) -> (Vec<u8
     (Subkey::element(of, KEY, &name).to_bytes(), value)
 }
 
-/// Returns elements with these numbers. The random number beside each gives some of them other
-/// writers and marks.
+/// Returns elements with these numbers. The random number beside each gives some of them another
+/// writer, or other metadata.
 fn elements(of: CollectionType, numbers: &[(u64, u16)]) -> Entries {
     let entries = numbers.iter().zip(1..).map(|(&(number, random), seq)| {
         let sometimes = |divisor: u16| random % divisor == 1;

@@ -32,7 +32,7 @@ fn walk(reader: &Reader) -> BTreeMap<Vec<u8>, usize> {
     shown
 }
 
-/// Checks that each staying key was passed once, and each other key at most once.
+/// Checks that each key that existed throughout was passed once, and each other key at most once.
 fn assert_complete(shown: &BTreeMap<Vec<u8>, usize>, count: usize) {
     for number in 0..count {
         let key = staying(number);

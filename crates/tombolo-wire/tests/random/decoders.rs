@@ -96,7 +96,7 @@ fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
     assert_eq!(&encoder.finish()[PACKET_HEAD + 4..], frame);
 }
 
-/// Checks what the core relies on in every message.
+/// Checks the invariants that the core relies on in every decoded message.
 fn assert_sense(message: &Message) {
     match message {
         Message::Declare { config: TableConfig { policy, .. }, history, .. } => {

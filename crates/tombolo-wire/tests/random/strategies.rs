@@ -470,7 +470,7 @@ fn config_versions() -> impl Strategy<Value = ConfigHistory> {
 pub fn message() -> impl Strategy<Value = Message> {
     let table = || number().prop_map(TableId);
     let report = (table(), incarnation(), vector(), any::<u64>());
-    // The end is the number of a generation.
+    // The suffix of the name is the table's generation.
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
         2 => (table_name, table_config(), config_versions()).prop_map(|(name, config, versions)| {

@@ -254,8 +254,8 @@ impl Replication {
         {
             return;
         }
-        // A single sync with an open copy is enough, because that has the content of the entire
-        // cluster.
+        // A single sync with an open copy is enough, because such a copy has the content of the
+        // entire cluster.
         let (open, closed) = self.initial_sources(cx, id, is_open);
         if let Some(peer) = open.first().or(closed.first()) {
             self.request_sync(cx, now, *peer, id);

@@ -6,9 +6,9 @@
 //! sides behind the operator's back. Two such nodes that replicate with each other would do the
 //! same.
 //!
-//! So C takes a side. When C unblocks a peer, or a sync brings it writes of another side second
-//! hand, C *adopts* those writes. From then on, C unblocks only peers that have the adopted writes.
-//! If C has adopted A's writes, B stays blocked.
+//! So C takes a side. When C unblocks a peer, or a sync with a peer of C's own side brings writes
+//! of another side, C *adopts* those writes: it commits itself to having them. From then on, C
+//! unblocks only peers that have the adopted writes. If C has adopted A's writes, B stays blocked.
 //!
 //! A peer that already replicates the table is a *rival* if it lacks adopted writes, and has other
 //! writes from outside this side. No sync is accepted from a rival. Two nodes that are rivals of

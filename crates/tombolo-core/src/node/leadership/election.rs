@@ -103,8 +103,8 @@ struct RequesterRoute {
     serial: u64,
     /// The path from this node back to the requester, as taken by its last forwarded request.
     return_path: Vec<Incarnation>,
-    /// The serial of the node's route for which this leader has completed the newcomer handling, in
-    /// the current term. On that route, the node is no longer a newcomer.
+    /// The serial of the route on which the node has stopped being a newcomer in the current term,
+    /// because this leader has its lease or has waited too long for that lease.
     welcomed: Option<u64>,
     /// While the node is a newcomer: the serial of its route, and the time since which this leader
     /// has waited for its lease. Both are kept if the link breaks.
@@ -409,8 +409,8 @@ impl Election {
         take_uninformed(&mut self.informed, peers)
     }
 
-    /// Returns true if a message that was forwarded along `path` may be handled, and stores the way
-    /// back.
+    /// Returns true if a message that was forwarded along `path` may be handled, and stores the
+    /// return path for the reply.
     ///
     /// An attempt on an older route must not be executed, because a later attempt may already have
     /// told the requester that nothing was done.

@@ -212,7 +212,7 @@ impl PendingRequest {
         leader_path.send(table, AtomicMessage::Request(self.request.clone()))
     }
 
-    /// Returns true if the request has waited for longer than it may.
+    /// Returns true if the request has timed out.
     fn is_over(&self, now: Millis) -> bool {
         let limit = match self.stage {
             RequestStage::Unsent => self.timeout,

@@ -270,8 +270,8 @@ struct Encounter {
 }
 
 impl ClusterEncounters {
-    /// Begins an encounter if the peer may belong to another cluster. Call this before `nodes` are
-    /// added to the membership list.
+    /// Starts tracking the link as an [`Encounter`] if the peer may belong to another cluster. Call
+    /// this before `nodes` are added to the membership list.
     pub(super) fn begin(
         &mut self,
         cx: &Context<impl TableHost>,

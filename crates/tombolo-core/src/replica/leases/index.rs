@@ -190,8 +190,8 @@ impl LeaseIndex {
         self.reclaiming.begin_generation();
     }
 
-    /// Puts a lease into the queue of `phase`. Returns true if the lease has turned: it has become
-    /// live, or has stopped being live.
+    /// Puts a lease into the queue of `phase`. Returns true if the lease has *turned*, which means
+    /// that it has become live or has stopped being live.
     pub(super) fn move_to(&mut self, id: LeaseId, phase: LeasePhase, order: u64) -> bool {
         let Some(state) = self.leases.get_mut(&id) else { return false };
         self.queues.remove(&(state.phase, state.order, id));

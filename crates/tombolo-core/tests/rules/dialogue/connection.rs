@@ -11,7 +11,7 @@ pub enum Packet {
     Message(Message),
 }
 
-/// From one node to another.
+/// The names of the sender and the receiver.
 pub type Direction = (String, String);
 
 /// Returns true if a packet counts against the bound of a queue and is dropped from a full one.

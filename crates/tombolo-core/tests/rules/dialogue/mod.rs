@@ -1,33 +1,36 @@
-//! Dialogues between nodes as text: a script of commands, each followed by what it led to.
+//! Plays dialogues between nodes: scripts in which each command is followed by the messages and
+//! notices that it causes.
 //!
 //! A script is a file of `scripts/`. A line that starts with `>` is a command, `#` begins a
-//! comment, and everything else is the transcript, which `UPDATE=1` writes anew. The commands:
+//! comment, and everything else is the transcript, which the environment variable `UPDATE=1`
+//! regenerates. The commands:
 //!
-//! - `start a [knows b c]`: a new process of that name; discovery tells it those addresses.
-//! - `stepwise a`: its later tables apply every difference as it comes, like a large one.
+//! - `start a [knows b c]`: starts a process named `a`, whose discovery finds `b` and `c`.
+//! - `stepwise a`: tables that `a` creates later apply each chunk of a sync as it arrives.
 //! - `declare a players [policy=newest ttl=500]`: an application creates the table on `a`.
-//! - `alter a players policy=newest`: an operator alters it there.
+//! - `alter a players policy=newest`: an operator alters the table on `a`.
 //! - `approve a players`, `choose a players`: an operator approves a blocked merge, or chooses
 //!   `a`'s side.
 //! - `clock a 5000`: the wall clock of `a` is that many milliseconds ahead.
-//! - `link a b`, `unlink a b`: the link comes up, its handshake done; it breaks.
+//! - `link a b`, `unlink a b`: the link between `a` and `b` comes up, or breaks.
 //! - `dial-fails a b`: `a` gets no response at that address.
 //! - `crash a`: the process ends without notice.
-//! - `write a color blue [for 500]`, `delete a color`: an application writes, a value for some
-//!   time.
+//! - `write a color blue [for 500]`, `delete a color`: an application writes or deletes a key on
+//!   `a`. The number is a TTL in milliseconds.
 //! - `deliver a->b [n]`: the messages in flight arrive, or the first n of them.
-//! - `respond a->b [n]`: `a` responds to a sync of `b`, or does as much of it as makes n messages.
-//! - `finish a`: `a` applies the ends of its syncs.
-//! - `arriving a b`: a part of a large message of `b` has come to `a`.
-//! - `settle`: all of the last three, until nothing is left to do.
-//! - `tick a b 100`: that many milliseconds later these nodes are told the time, in this order.
-//! - `drop-queue a->b`: the queue is full; its ops and acknowledgements are dropped, and new ones.
-//! - `resume a->b`: the rest of the queue has gone out, and ops flow again.
+//! - `respond a->b [n]`: `a` responds to a sync of `b`, with at most n messages.
+//! - `finish a`: `a` runs the final phase of the syncs whose responses are complete.
+//! - `arriving a b`: `a` has received a part of a large message from `b`.
+//! - `settle`: repeats `deliver`, `respond` and `finish` until nothing is left to do.
+//! - `tick a b 100`: 100 ms pass, and then `a` and `b` get a tick, in this order.
+//! - `drop-queue a->b`: the queue overflows. Its ops and acknowledgements are dropped, and so are
+//!   new ones until `resume`.
+//! - `resume a->b`: the rest of the queue was sent, and ops are queued again.
 //! - `show a`: the content and the state of `a`.
 //!
-//! `quietly` before a command leaves out what it led to. `a.3` is the third write of `a` in a
-//! table. A second process called `a` is `a2`. The driver's part is played by a policy that keeps
-//! the newest sibling, or raises the alarm if the table is `merge_only`.
+//! `quietly` before a command leaves its output out of the transcript. `a.3` is the third write of
+//! `a` in a table. A second process called `a` is `a2`. In place of a real conflict policy, the
+//! newest sibling wins. A table with the policy `merge_only` raises an alarm instead.
 
 mod connection;
 mod process;
@@ -42,7 +45,7 @@ fn path(script: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(script)
 }
 
-/// The names of the scripts that there are.
+/// Returns the names of all files in `scripts/`, sorted and without their extension.
 pub fn scripts() -> Vec<String> {
     let entries = std::fs::read_dir(path("")).expect("the scripts lie beside the tests");
     let files = entries.map(|entry| entry.expect("a readable directory").file_name());

@@ -7,7 +7,7 @@ use tombolo_core::{
     NodeId, OpRef, Resolution, ResolvableKey, Settings, Table, TableHost, TableId, TableLimits,
 };
 
-/// One op on its way.
+/// An owned copy of an op, for the queues between the nodes.
 #[derive(Clone, Debug)]
 pub struct Op {
     pub key: Vec<u8>,
@@ -80,7 +80,7 @@ pub struct Process {
     pub id: NodeId,
     pub node: Node<Memory>,
     pub writable: BTreeSet<TableId>,
-    /// To whom the ops of each table go.
+    /// The attached peers of each table, which get its ops.
     pub fan_out: BTreeSet<(TableId, Incarnation)>,
     /// The addresses that are being dialled.
     pub dialling: BTreeSet<String>,
@@ -109,12 +109,13 @@ impl Process {
         self.node.tables().with(id, step)
     }
 
-    /// Makes the tables that are created later treat every difference as a large one.
+    /// Makes the tables that are created later apply each chunk of a sync as it arrives, instead of
+    /// buffering the response.
     pub fn make_stepwise(&self) {
         self.node.tables().limits.set(TableLimits { one_step_bytes: 0, ..TableLimits::default() });
     }
 
-    /// The tables that it has.
+    /// Returns the ids of this process's tables.
     pub fn tables(&self) -> Vec<TableId> {
         self.node.tables().tables.borrow().keys().copied().collect()
     }
@@ -169,7 +170,7 @@ impl Process {
         self.node.clock().time(now)
     }
 
-    /// Tells every table the time.
+    /// Sets the cluster time of every table.
     pub fn set_wall(&self, now: Millis) {
         for id in self.tables() {
             self.with(id, |table| table.set_wall(self.time(now)));

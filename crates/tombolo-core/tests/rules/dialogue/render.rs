@@ -1,4 +1,4 @@
-//! Messages and effects of nodes in words, with names in the place of hashes.
+//! Renders the messages and effects of nodes as text, with readable names in place of hashes.
 
 use super::process::{Op, Process};
 use std::collections::BTreeMap;
@@ -49,7 +49,8 @@ impl Names {
         self.tables.entry(TableId::of(name)).or_insert_with(|| name.to_string());
     }
 
-    /// Learns what the present fingerprints of a process stand for.
+    /// Records which dots the current checksums of a process cover, so that a checksum can be
+    /// printed as a list of dots.
     pub fn add_checksums(&mut self, process: &Process) {
         for id in process.tables() {
             let (entire, parts) =
@@ -121,7 +122,7 @@ impl Names {
         format!("op {table}: {event}, replaces {}", self.dots(&op.replaces))
     }
 
-    /// A message from one node to another.
+    /// Returns the text of a message that `from` sends to `to`.
     pub fn message(&self, from: Incarnation, to: Incarnation, message: &Message) -> String {
         match message {
             Message::Declare { name, config, history } => match history.current() {
@@ -316,7 +317,7 @@ impl Names {
         )
     }
 
-    /// A process as its users and its operator see it.
+    /// Returns the output of the command `show`: the links, tables and records of a process.
     pub fn show(&self, process: &Process, now: Millis) -> Vec<String> {
         let links = process.node.link_views();
         let links = list(links.iter().map(|link| label(&link.peer)));
@@ -355,7 +356,7 @@ impl Names {
         lines
     }
 
-    /// The troubles of a table that an operator has to look at.
+    /// Returns the lines for a table's blocked merges, unresolved conflicts and conflict log.
     fn alarms(&self, process: &Process, id: TableId) -> Vec<String> {
         let mut lines = Vec::new();
         let views = process.node.table_views();

@@ -106,7 +106,7 @@ impl World {
         self.nodes.get_mut(name).unwrap_or_else(|| panic!("{name} does not run"))
     }
 
-    /// The running node of an incarnation.
+    /// Returns the name of the running node with this incarnation.
     fn name_of(&self, incarnation: Incarnation) -> String {
         let mut nodes = self.nodes.iter();
         let found = nodes.find(|(_, process)| process.id.incarnation() == incarnation);
@@ -157,8 +157,8 @@ impl World {
         }
     }
 
-    /// The link comes up on both sides; each side's handshake brought the nodes that the other knew
-    /// before.
+    /// Brings up the link at both ends. As in a handshake, each node gets the membership list that
+    /// the other had before the link.
     fn link(&mut self, a: &str, b: &str) {
         let ends = [(a, b), (b, a)];
         let handshakes = ends.map(|(_, peer)| {
@@ -229,7 +229,7 @@ impl World {
         self.spread(name, table, &op);
     }
 
-    /// Sends a write to whoever the table's ops go to.
+    /// Sends an op to the table's attached peers.
     fn spread(&mut self, name: &str, table: TableId, op: &Op) {
         let process = &self.nodes[name];
         let links = process.fan_out.iter().filter(|(of, _)| *of == table);
@@ -299,8 +299,8 @@ impl World {
         }
     }
 
-    /// Resolves siblings as a leader does: the newest takes the place of all, unless the policy
-    /// leaves them to a person.
+    /// Replaces siblings by the newest value if this node `leads`. With the policy `merge_only`,
+    /// raises an alarm instead if the values differ.
     fn resolve_conflicts(&mut self, name: &str, id: TableId, leads: bool) {
         let now = self.now;
         let views = self.nodes[name].node.table_views();
@@ -424,7 +424,8 @@ impl World {
         sent > 0
     }
 
-    /// Applies the ends of syncs. False if there was none.
+    /// Runs the final phase of the syncs whose responses are complete. Returns false if there were
+    /// none.
     fn finish(&mut self, name: &str) -> bool {
         let now = self.now;
         let mut worked = false;

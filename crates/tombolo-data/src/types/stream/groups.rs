@@ -39,11 +39,12 @@ const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 /// Redis.
 const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 
-/// The most gaps that a mark remembers. Beyond that, it keeps the first 16 and the latest 16.
+/// The maximum number of gaps that a mark remembers. Beyond that, it keeps the first 16 and the
+/// latest 16.
 const MAX_GAPS: usize = 32;
 
-/// The most entries that are examined to tell whether a late entry has arrived in a gap. Entries of
-/// other runs may lie in the gap, and every read of the group repeats the search.
+/// The maximum number of entries that are examined to tell whether a late entry has arrived in a
+/// gap. Entries of other runs may lie in the gap, and every read of the group repeats the search.
 const MAX_GAP_SEARCH: usize = 64;
 
 /// When a group is created or moved, gaps are noted only among this many of the last skipped
@@ -675,7 +676,8 @@ impl GroupMut<'_, '_, '_> {
         if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
     }
 
-    /// Returns true if the pending entry `id`, which the stream lacks, may be on its way here.
+    /// Returns true if the pending entry `id`, which the stream lacks, may still be in transit to
+    /// this node.
     fn may_arrive(&mut self, id: StreamId) -> bool {
         self.stream.may_arrive(id, &Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }

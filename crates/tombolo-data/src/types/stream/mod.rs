@@ -344,7 +344,7 @@ pub enum References {
     Keep,
     /// The entry is removed, and is no longer pending in any group.
     Delete,
-    /// The entry stays.
+    /// The entry is not removed.
     Respect,
 }
 
@@ -466,7 +466,7 @@ impl StreamMut<'_, '_> {
         Ok(id)
     }
 
-    /// Returns the batch that the next entry may join.
+    /// Returns the [`TrimBatch`] that the next entry may join.
     fn open_batch(&self) -> TrimBatch {
         let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
         // Two sides of a partition must not add to the same batch. The merged batch could be larger

@@ -116,7 +116,7 @@ pub fn with_concurrent_writer(order: KeyOrder, count: usize, mut inspect: impl F
     run_concurrently(write, || inspect(&reader));
 }
 
-/// A key that sorts directly after a staying one.
+/// Returns a temporary key, which sorts directly after one of the keys that stay.
 fn coming(pass: u64, number: usize) -> Vec<u8> {
     format!("stays {number} while {pass} comes").into_bytes()
 }
