@@ -135,7 +135,9 @@ fn note(pending: &PendingMerge, policy: &Policy) -> String {
         }
         _ if !pending.blocked => "checking whether a merge is needed".to_owned(),
         None => "computing the preview; try again shortly".to_owned(),
-        Some(preview) if preview.conflicts > 0 => format!("conflicts: {}", policy.facts().outcome),
+        Some(preview) if preview.conflicts > 0 => {
+            format!("conflicts: {}", policy.info().description)
+        }
         Some(_) => String::new(),
     }
 }

@@ -87,7 +87,7 @@ mod tests {
         let known: Vec<Policy> = (0..=u8::MAX).filter_map(Policy::numbered).collect();
         assert!(known.len() > 1);
         for policy in known {
-            let word = policy.facts().word;
+            let word = policy.info().word;
             let row = format!("| `{word}");
             assert!(policies.contains(&row), "docs/reference/tables.md has no row for {word}");
             assert!(protocol.contains(&row), "docs/internals/protocol.md has no row for {word}");

@@ -31,15 +31,15 @@ impl<'p> Matcher<'p> {
     }
 
     /// Returns true if the work limit was reached. No further text matches after that.
-    pub fn gave_up(&self) -> bool {
+    pub fn is_exhausted(&self) -> bool {
         self.work_left == 0
     }
 
     /// Refills the work budget, unless it was exhausted. Returns the number of comparisons since
     /// the last call.
-    pub fn go_on(&mut self) -> usize {
+    pub fn refill(&mut self) -> usize {
         let done = MAX_COMPARISONS - self.work_left;
-        if !self.gave_up() {
+        if !self.is_exhausted() {
             self.work_left = MAX_COMPARISONS;
         }
         done
@@ -57,7 +57,7 @@ impl<'p> Matcher<'p> {
         let mut retry: Option<(usize, usize)> = None;
         loop {
             self.work_left = self.work_left.saturating_sub(1);
-            if self.gave_up() {
+            if self.is_exhausted() {
                 return false;
             }
             if pattern.get(p) == Some(&b'*') {
@@ -190,7 +190,7 @@ mod tests {
     fn many_stars_do_not_explode() {
         let mut matcher = Matcher::new(b"a*a*a*a*a*a*a*a*a*a*a*a*a*a*b");
         assert!(!matcher.matches(&[b'a'; 20_000]));
-        assert!(!matcher.gave_up());
+        assert!(!matcher.is_exhausted());
     }
 
     #[test]
@@ -199,9 +199,9 @@ mod tests {
         let class = "*[".to_owned() + &"b".repeat(50_000) + "]";
         for pattern in [stars, class] {
             let mut matcher = Matcher::new(pattern.as_bytes());
-            matcher.go_on();
-            assert!(!matcher.matches(&[b'a'; 100_000]) && matcher.gave_up());
-            matcher.go_on();
+            matcher.refill();
+            assert!(!matcher.matches(&[b'a'; 100_000]) && matcher.is_exhausted());
+            matcher.refill();
             assert!(!matcher.matches(b"b"), "it gave up for good");
         }
     }

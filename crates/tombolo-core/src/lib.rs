@@ -107,7 +107,7 @@ pub use id::{
 pub use liveness::{
     DownCause, Evidence, LinkFailure, LinkSample, Liveness, NodeLiveness, NodeState, PeerState,
 };
-pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_believed_start};
+pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_accepted_start};
 pub use message::{
     AtomicMessage, Chunk, ChunkKey, Dropped, Following, JoinState, LeaderPriority, LiveSet,
     Message, OpRef, OriginDigest, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,

@@ -624,7 +624,7 @@ impl NodeBuilder {
         let settings = Settings {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
-            begin: self.bootstrap.clone(),
+            bootstrap: self.bootstrap.clone(),
             reconnect: self.reconnect,
             site: local.profile.site().to_owned(),
             clock_interval: self.timeouts.heartbeat_interval().as_millis() as u64,

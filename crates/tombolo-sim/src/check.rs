@@ -207,7 +207,7 @@ fn ask(resolver: &impl Resolver, key: &[u8], siblings: &[TestSibling]) -> Option
             value: &one.value,
             written: moment(Millis(one.stamp)),
             expires: None,
-            outcome: one.outcome,
+            is_resolution: one.outcome,
         })
         .collect();
     siblings.sort_by_key(|sibling| sibling.written);

@@ -371,7 +371,7 @@ impl Config {
             redial: (5, 60),
             startup_timeout: 40,
             flap_reset_after: 200,
-            begin: BootstrapRule {
+            bootstrap: BootstrapRule {
                 expect: self.expect,
                 after: Some(self.bootstrap_timeout),
                 after_closed: 20,

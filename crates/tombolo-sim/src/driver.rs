@@ -256,7 +256,7 @@ impl World {
     fn noticed(&mut self, process: usize, notice: Notice) {
         self.trace.say(self.now, &[self.procs[process].slot], || format!("notes {notice:?}"));
         match notice {
-            Notice::Joined { begun } => {
+            Notice::Joined { bootstrapped: begun } => {
                 self.procs[process].joined = true;
                 if begun && let Err(violation) = check_begin(self, process) {
                     self.found.get_or_insert(violation);
@@ -285,7 +285,7 @@ impl World {
                     self.found.get_or_insert(violation);
                 }
             }
-            Notice::Down { node, cause: DownCause::Silent } => {
+            Notice::Down { node, cause: DownCause::Unreachable } => {
                 let about = &self.procs[self.by_incarnation[&node.incarnation()]];
                 if about.alive {
                     self.fault(Fault::WrongSuspicion, &[self.procs[process].slot, about.slot]);
@@ -339,7 +339,7 @@ impl World {
         let tables = self.procs[process].node.tables();
         for (id, declaration, epochs) in tables.take_made() {
             self.oracle.logs.entry(id).or_default().declared(&declaration, &epochs);
-            self.procs[process].may_hold |= declaration.holds();
+            self.procs[process].may_hold |= declaration.blocks_merges();
             if !self.procs[process].joined {
                 self.procs[process].early_tables.insert(id);
             }

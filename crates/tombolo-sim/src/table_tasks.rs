@@ -108,7 +108,7 @@ impl World {
             self.cover(Situation::AlteredOnBothSides);
         }
         self.oracle.logs.entry(*table).or_default().declared(declaration, epochs);
-        self.procs[process].may_hold |= declaration.holds();
+        self.procs[process].may_hold |= declaration.blocks_merges();
     }
 
     /// Alters a table through one process. Returns true if the config changed.

@@ -17,7 +17,7 @@ pub struct Sibling<'a> {
     /// Expiry time of the value.
     pub expires: Option<SystemTime>,
     /// True if the sibling was itself written to resolve a conflict.
-    pub outcome: bool,
+    pub is_resolution: bool,
 }
 
 /// The result of a [`Resolver`] for one conflict.

@@ -92,7 +92,7 @@ fn sync(
                         requester.on_chunk(other, session, &chunk, NOW);
                     }
                     SyncBody::End(end) => {
-                        requester.on_done(other, session, end, NOW);
+                        requester.on_end(other, session, end, NOW);
                     }
                     _ => {}
                 }
@@ -128,7 +128,8 @@ fn main() {
     println!("memory of one table       {:>10} bytes", memory);
     let print_row = |what: &str, (request_bytes, response_bytes, millis): (usize, usize, f64)| {
         println!(
-            "{what:<26}{request_bytes:>10} bytes asked, {response_bytes:>10} answered, {millis:>8.2} ms"
+            "{what:<26}{request_bytes:>10} bytes sent, {response_bytes:>10} received, \
+             {millis:>8.2} ms"
         );
     };
     print_row("a fresh node's first sync", sync(&mut fresh, &mut old));

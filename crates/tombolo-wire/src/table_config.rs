@@ -156,7 +156,7 @@ fn read_table_config(
 }
 
 fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
-    out.push(policy.facts().number);
+    out.push(policy.info().number);
     let Arguments { first, per } = policy.arguments();
     if let Some(first) = first {
         write::string(out, &first);

@@ -266,10 +266,10 @@ pub enum TableConfigError {
     BagEvicts(Evict),
 
     /// A peer has more tables than a cluster allows.
-    #[error("a cluster can have at most {most} tables")]
+    #[error("a cluster can have at most {limit} tables")]
     TooManyTables {
         /// Maximum number of tables.
-        most: usize,
+        limit: usize,
     },
 }
 
@@ -354,7 +354,7 @@ impl TableConfig {
         if self.is_leased() && self.kind == Kind::Bag {
             return Err(TableConfigError::BagOrdered(self.consistency));
         }
-        if self.is_zonal() && self.holds() {
+        if self.is_zonal() && self.blocks_merges() {
             return Err(TableConfigError::ZonalManualMerge);
         }
         if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
@@ -389,7 +389,7 @@ impl TableConfig {
     /// Returns true if the table is not merged at once after both sides of a network partition
     /// wrote to it. With [`Merge::Manual`] and [`Policy::Ignore`], an operator decides. With
     /// [`Policy::LargerSideWins`], the nodes decide automatically.
-    pub fn holds(&self) -> bool {
+    pub fn blocks_merges(&self) -> bool {
         self.merge == Merge::Manual
             || matches!(self.policy, Policy::Ignore | Policy::LargerSideWins)
     }

@@ -76,7 +76,7 @@ pub struct PolicyInfo {
     /// Number of the policy on the wire. The number never changes.
     pub number: u8,
     /// Describes, for operators, what happens to a key that two sides wrote.
-    pub outcome: &'static str,
+    pub description: &'static str,
 }
 
 /// Arguments of a policy, each `None` if the policy has no such argument.
@@ -104,8 +104,8 @@ impl Policy {
 
     /// Returns the policy's name, its number in the protocol between nodes, and its description.
     #[rustfmt::skip]
-    pub fn facts(&self) -> PolicyInfo {
-        let (number, word, outcome) = match self {
+    pub fn info(&self) -> PolicyInfo {
+        let (number, word, description) = match self {
             Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete wins"),
             Policy::Newest => (2, "newest", "the newest value wins"),
             Policy::MergeOnly => (3, "merge_only", "all values are kept until the conflict is \
@@ -117,7 +117,7 @@ impl Policy {
             Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value wins"),
             Policy::Lua(_) => (9, "lua", "the function decides"),
         };
-        PolicyInfo { word, number, outcome }
+        PolicyInfo { word, number, description }
     }
 
     /// Arguments of the policy.
@@ -133,7 +133,7 @@ impl Policy {
 
     /// Finds a policy by its wire number. The policy's arguments are empty.
     pub fn numbered(number: u8) -> Option<Policy> {
-        Policy::ALL.into_iter().find(|policy| policy.facts().number == number)
+        Policy::ALL.into_iter().find(|policy| policy.info().number == number)
     }
 
     /// Replaces the arguments. Those that the policy does not have are ignored.
@@ -185,7 +185,7 @@ impl Policy {
 
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = self.facts().word;
+        let word = self.info().word;
         let Arguments { first, per } = self.arguments();
         match (first, per.flatten()) {
             (None, None) => f.write_str(word),
@@ -212,7 +212,7 @@ fn parse(text: &str) -> Option<Policy> {
     };
     // The name of this policy up to 0.3.0 is still accepted.
     let word = if word == "yield_island" { "larger_side_wins" } else { word };
-    let policy = Policy::ALL.into_iter().find(|policy| policy.facts().word == word)?;
+    let policy = Policy::ALL.into_iter().find(|policy| policy.info().word == word)?;
     let mut given = Arguments { first: None, per: None };
     for part in inside.into_iter().flat_map(|inside| inside.split(',')) {
         let (slot, word) = match part.trim_start().strip_prefix("per=") {
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn every_policy_is_found_by_its_number() {
         for policy in Policy::ALL {
-            assert_eq!(Policy::numbered(policy.facts().number), Some(policy));
+            assert_eq!(Policy::numbered(policy.info().number), Some(policy));
         }
         assert_eq!(Policy::numbered(0), None);
     }

@@ -24,7 +24,7 @@ use alloc::vec::Vec;
 /// A request must be remembered for one full period, even in the worst case. Two changes can come
 /// at once, because a table learns the time only at its next tick. And a request that a peer sends
 /// with the flag `old` counts as one period old already.
-const REMEMBERED_SPANS: u64 = 4;
+const REMEMBERED_PERIODS: u64 = 4;
 
 /// The executed requests of one table.
 #[derive(Default, Debug)]
@@ -123,7 +123,7 @@ impl ExecutedRequests {
         }
     }
 
-    /// Forgets the requests that were recorded [`REMEMBERED_SPANS`] periods ago.
+    /// Forgets the requests that were recorded [`REMEMBERED_PERIODS`] periods ago.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REQUEST_MEMORY_SPAN;
         if period == self.period {
@@ -137,7 +137,7 @@ impl ExecutedRequests {
             debug_assert!(requester.executions.keys().all(|number| *number >= requester.floor));
             requester
                 .executions
-                .retain(|_, execution| execution.span + REMEMBERED_SPANS > self.span);
+                .retain(|_, execution| execution.span + REMEMBERED_PERIODS > self.span);
             !requester.executions.is_empty()
         });
     }

@@ -388,17 +388,17 @@ impl Feed {
         }
     }
 
-    /// Publishes the expiry of a string before the record `part` creates a collection under the
+    /// Publishes the expiry of a string before a write of `record` creates a collection under the
     /// same key.
     fn publish_string_beside<S: Store>(
         &mut self,
-        part: &[u8],
+        record: &[u8],
         values: &[Entry],
         replica: &Replica<S>,
     ) {
         if let Some(Entry { value: Some(value), timestamp, .. }) = values.last()
             && let Some(key) =
-                replica.store().key_gaining_from(part, value).filter(|key| *key != part)
+                replica.store().key_gaining_from(record, value).filter(|key| *key != record)
         {
             // An increment that arrives late may have been made before the string expired, so use
             // the time of the write.

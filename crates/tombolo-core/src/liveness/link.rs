@@ -86,7 +86,7 @@ impl LinkSample {
         if self.silent_for >= node_timeout
             && self.heartbeat_age >= millis(timeouts.heartbeat_timeout())
         {
-            return Some(LinkFailure::Silent { millis: self.silent_for });
+            return Some(LinkFailure::TimedOut { millis: self.silent_for });
         }
         if self.is_busy {
             return None;
@@ -139,7 +139,7 @@ impl SkippedBacklog {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkFailure {
     /// Nothing has arrived for the node timeout, although a heartbeat was sent.
-    Silent {
+    TimedOut {
         /// Time since bytes last arrived.
         millis: u64,
     },
@@ -156,7 +156,7 @@ pub enum LinkFailure {
 impl fmt::Display for LinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LinkFailure::Silent { millis } => write!(f, "no reply for {millis} ms"),
+            LinkFailure::TimedOut { millis } => write!(f, "no reply for {millis} ms"),
             LinkFailure::DataConnectionTimeout => {
                 f.write_str("nothing readable arrives on the replication connection")
             }

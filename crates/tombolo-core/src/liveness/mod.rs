@@ -152,7 +152,7 @@ pub enum DownCause {
     /// The node shut down cleanly.
     Left,
     /// The link was lost, and no other node reaches the node either.
-    Silent,
+    Unreachable,
     /// A newer process of the same name took the node's place.
     Superseded,
 }
@@ -229,7 +229,7 @@ struct Peer {
     last_seen: Millis,
     /// True if the peer named another site than this node's when it last linked.
     is_in_other_site: bool,
-    /// The time at which the last link failed with [`LinkFailure::Silent`].
+    /// The time at which the last link failed with [`LinkFailure::TimedOut`].
     timed_out_at: Option<Millis>,
     /// In the state `Suspect`: the time at which the peer becomes `Unreachable`.
     suspect_until: Millis,
@@ -420,7 +420,7 @@ impl Liveness {
             _ => {}
         }
         let failure = sample.failure(&self.timeouts)?;
-        if matches!(failure, LinkFailure::Silent { .. }) {
+        if matches!(failure, LinkFailure::TimedOut { .. }) {
             peer.timed_out_at = Some(now);
         }
         Some(failure)

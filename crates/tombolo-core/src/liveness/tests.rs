@@ -54,7 +54,7 @@ impl Observer {
 
     fn time_out(&mut self, name: &str) {
         let silent = LinkSample { silent_for: 3_000, heartbeat_age: 2_000, ..Default::default() };
-        assert_eq!(self.sample(name, silent), Some(LinkFailure::Silent { millis: 3_000 }));
+        assert_eq!(self.sample(name, silent), Some(LinkFailure::TimedOut { millis: 3_000 }));
         self.liveness.link_down(process(name), false, self.now);
         self.update();
     }

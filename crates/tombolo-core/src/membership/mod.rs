@@ -81,7 +81,7 @@ impl NodeInfo {
 /// A new process that finds a later start time under its own name takes a start time just after
 /// that time, in order to supersede the other process. The limit moves with the clock, so that such
 /// a start time is always accepted.
-pub fn latest_believed_start(now: Millis) -> u64 {
+pub fn latest_accepted_start(now: Millis) -> u64 {
     const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
     now.plus(MILLENNIUM).0.saturating_mul(1_000)
 }

@@ -58,7 +58,7 @@ pub(super) struct Mismatch {
     pub(super) theirs: TableConfig,
     /// True if the peer's config is in use. Otherwise the peer is about to adopt this node's
     /// config.
-    pub(super) lasts: bool,
+    pub(super) is_in_use: bool,
 }
 
 impl CatalogEntry {

@@ -306,7 +306,7 @@ pub enum Notice {
     /// The node has joined the cluster, and its tables open.
     Joined {
         /// True if the node has bootstrapped the cluster, because it found none.
-        begun: bool,
+        bootstrapped: bool,
     },
     /// The node has reached no running node of its cluster for the bootstrap timeout, and has
     /// restarted its site from its snapshots. It now counts as joined, and its tables open.

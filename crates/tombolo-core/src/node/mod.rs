@@ -433,10 +433,10 @@ impl<T: TableHost> Node<T> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
             // A node that joined during its initial sync would serve reads that miss records.
-            return self.has_all_tables(now).then_some(Notice::Joined { begun: false });
+            return self.has_all_tables(now).then_some(Notice::Joined { bootstrapped: false });
         }
         if self.obstacles(now).is_empty() {
-            return Some(Notice::Joined { begun: true });
+            return Some(Notice::Joined { bootstrapped: true });
         }
         let Context { join, settings, links, .. } = &self.cx;
         let may_restart = join.may_restart_site(now, settings, links, self.membership.dials());
@@ -526,7 +526,7 @@ impl<T: TableHost> Node<T> {
             let has_declared = state.has_peer(peer)
                 // If the peer has an incompatible config that was never in use, the peer is about
                 // to adopt this node's config, so the first write must wait for the peer.
-                || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.lasts)
+                || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.is_in_use)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
             // A peer sends its join state after it has declared all its tables, so until then it
@@ -1015,7 +1015,7 @@ impl<T: TableHost> Node<T> {
             return self.refuse_peer(
                 from,
                 base,
-                TableConfigError::TooManyTables { most: MAX_PEER_TABLES },
+                TableConfigError::TooManyTables { limit: MAX_PEER_TABLES },
             );
         }
         if is_new {
@@ -1030,7 +1030,7 @@ impl<T: TableHost> Node<T> {
                 self.add_table(now, base, config, history);
             }
             Agreement::Mismatch => {
-                let found = Mismatch { theirs: config.clone(), lasts: history.is_settled() };
+                let found = Mismatch { theirs: config.clone(), is_in_use: history.is_settled() };
                 return self.on_mismatch(from, id, &found);
             }
         }
@@ -1055,7 +1055,7 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.set_mismatch(id, from, Some(found));
         // Report only a config that is in use. An unused config is soon replaced by this node's
         // config.
-        if found.lasts {
+        if found.is_in_use {
             let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
         }
@@ -1123,14 +1123,14 @@ impl<T: TableHost> Node<T> {
     /// their names.
     pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
         self.leaders.prefer();
-        self.lead_anew(now)
+        self.rerun_elections(now)
     }
 
     /// Sets whether this node has overdue work on `table`. If so, it leads the table only while no
     /// other node can.
     pub fn set_overdue(&mut self, now: Millis, table: TableId, is_overdue: bool) -> Vec<Effect> {
         self.leaders.set_overdue(table, is_overdue);
-        self.lead_anew(now)
+        self.rerun_elections(now)
     }
 
     /// Sets whether this node has stalled. If so, it leads only while no other node can. The next
@@ -1146,7 +1146,7 @@ impl<T: TableHost> Node<T> {
 
     /// Reruns the elections of all tables, and returns the effects. After a merge, the leader of
     /// one side must not lead both, even briefly, before it has the leases of the other side.
-    fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {
+    fn rerun_elections(&mut self, now: Millis) -> Vec<Effect> {
         self.cx.wake_all();
         let concerned = self.cx.active_tables.take_concerned();
         self.leaders.drive(&mut self.cx, &self.replication, now, &concerned);
@@ -1161,7 +1161,7 @@ impl<T: TableHost> Node<T> {
     /// If there is no such table, or it has no blocked merge.
     pub fn approve(&mut self, now: Millis, name: &str) -> Result<Vec<Effect>, AdminError> {
         self.merge_control(now).approve(name)?;
-        Ok(self.lead_anew(now))
+        Ok(self.rerun_elections(now))
     }
 
     /// Chooses this node's side in the blocked merges of a table, for an operator. This side's
@@ -1180,7 +1180,7 @@ impl<T: TableHost> Node<T> {
     /// the tables with `merge=auto` merge.
     pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
         self.merge_control(now).rehearse(on);
-        self.lead_anew(now)
+        self.rerun_elections(now)
     }
 
     /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as

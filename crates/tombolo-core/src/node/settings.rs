@@ -37,7 +37,7 @@ pub struct Settings {
     /// lasts this long resets the count of breaks. Default: 1 min.
     pub flap_reset_after: u64,
     /// The conditions under which the node bootstraps a cluster if it finds none.
-    pub begin: BootstrapRule,
+    pub bootstrap: BootstrapRule,
     /// The largest difference between two clocks that still counts as correct. Default: 1 s.
     pub max_drift: u64,
     /// The interval between two measurements of a peer's clock. Default: 1 s.
@@ -61,7 +61,7 @@ impl Settings {
             reconnect: None,
             startup_timeout: 1_500,
             flap_reset_after: 60_000,
-            begin: BootstrapRule::default(),
+            bootstrap: BootstrapRule::default(),
             max_drift: 1_000,
             clock_interval: 1_000,
             timeouts: LivenessTimeouts::default(),

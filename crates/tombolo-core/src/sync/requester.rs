@@ -5,7 +5,7 @@
 //!
 //! 1. [`Syncs::request`] builds the request, and chooses the sink for its [`SyncGoal`].
 //! 2. [`Syncs::on_begin`] and [`Syncs::on_chunk`] pass the response to the sink.
-//! 3. [`Syncs::on_done`] stores the responder's live dots.
+//! 3. [`Syncs::on_end`] stores the responder's live dots.
 //! 4. [`Syncs::finish_step`] is called until the dead versions are removed. For a merge, the last
 //!    step advances `seen`.
 //!
@@ -564,7 +564,7 @@ impl Syncs {
 
     /// Stores the end of a response: the responder's live dots and pending removals.
     /// [`Syncs::finish_step`] applies them.
-    pub fn on_done<S: Store>(
+    pub fn on_end<S: Store>(
         &mut self,
         content: &TableContent<S>,
         peer: Incarnation,

@@ -780,8 +780,8 @@ impl<S: Store> Table<S> {
 
     /// Stores the last message of a sync response. Call [`Table::finish_step`] repeatedly to apply
     /// it.
-    pub fn on_done(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
-        self.syncs.on_done(&self.content, peer, session, end, now);
+    pub fn on_end(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
+        self.syncs.on_end(&self.content, peer, session, end, now);
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.
@@ -921,7 +921,7 @@ impl<S: Store> Table<S> {
             }
             SyncBody::End(end) if is_open => {
                 // No client uses the table yet, so all steps of the final phase run at once.
-                self.on_done(SNAPSHOT_PEER, session, end, now);
+                self.on_end(SNAPSHOT_PEER, session, end, now);
                 loop {
                     match self.finish_step(SNAPSHOT_PEER) {
                         FinishStep::Walked => {}

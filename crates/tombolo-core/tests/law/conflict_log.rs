@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{Dot, Outcome};
 
 /// A conflict log limit that fits only a handful of conflicts.
-const LITTLE: usize = 1_000;
+const SMALL_LOG_BYTES: usize = 1_000;
 
 /// The dots that a replica has logged as discarded.
 fn discarded(replica: &Replica) -> BTreeSet<Dot> {
@@ -77,7 +77,7 @@ proptest! {
         history in history(any_setup()),
         turns in gaps(),
     ) {
-        let mut little = Replica::with_conflict_log(LEFT, &history.setup, LITTLE);
+        let mut little = Replica::with_conflict_log(LEFT, &history.setup, SMALL_LOG_BYTES);
         let mut entire = Replica::new(LEFT, &history.setup);
         for (origin, dropped) in turns {
             for replica in [&mut little, &mut entire] {
@@ -87,7 +87,7 @@ proptest! {
                 }
             }
             let conflict_log = little.table.conflict_log();
-            prop_assert!(conflict_log.bytes().0 <= LITTLE);
+            prop_assert!(conflict_log.bytes().0 <= SMALL_LOG_BYTES);
             let gone = conflict_log.dropped() + conflict_log.retracted();
             prop_assert_eq!(conflict_log.noted(), conflict_log.len() as u64 + gone);
             let all: Vec<_> = entire.table.conflict_log().iter().collect();

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use tombolo_core::{Incarnation, SyncGoal};
 
 /// Returns a replica that gets the ops in the order of `turns`, and then all remaining ops.
-fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
+fn with_all_ops(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
     let mut replica = received(history, id, turns);
     replica.deliver_all(&history.ops);
     replica.check_counts();
@@ -21,8 +21,8 @@ fn taken_in(history: &History, id: Incarnation, turns: &[Turn]) -> Replica {
 /// Two replicas that got all ops in different orders have the same content, before and after values
 /// expire. That content is what the oracle computes.
 fn check_interleaving(history: &History, turns: &[Turn], others: &[Turn]) {
-    let mut left = taken_in(history, LEFT, turns);
-    let mut right = taken_in(history, RIGHT, others);
+    let mut left = with_all_ops(history, LEFT, turns);
+    let mut right = with_all_ops(history, RIGHT, others);
     assert_eq!(left.snapshot(), right.snapshot());
     assert_eq!(left.snapshot().pending_removals, []);
     left.age();
@@ -38,7 +38,7 @@ fn check_gaps(mut history: History, turns: &[Turn], order: &[usize]) {
     for origin in order {
         exchange(&mut gapped, &mut history.origins[*origin], SyncGoal::Merge);
     }
-    let mut entire = taken_in(&history, RIGHT, &[]);
+    let mut entire = with_all_ops(&history, RIGHT, &[]);
     gapped.age();
     entire.age();
     assert_eq!(gapped.values(), entire.values());

@@ -21,7 +21,12 @@ fn actions() -> impl Strategy<Value = Actions> {
 }
 
 /// Returns a replica that has got some ops with all their dependencies, and has then written alone.
-fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) -> Replica {
+fn replica_with_own_writes(
+    history: &History,
+    id: Incarnation,
+    turns: &[Turn],
+    actions: &Actions,
+) -> Replica {
     let mut replica = Replica::new(id, &history.setup);
     turns.iter().for_each(|(origin, _)| replica.deliver_in_turn(&history.ops, *origin));
     for (key, value, delete) in actions {
@@ -36,7 +41,7 @@ fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) 
 
 /// Counts the changes of a merge from the values of the keys before and after it. That is exact if
 /// the policy keeps all concurrent values.
-fn really(before: &Contents, after: &Contents) -> Preview {
+fn actual_changes(before: &Contents, after: &Contents) -> Preview {
     let mut real = Preview::default();
     let keys: BTreeSet<&Vec<u8>> = before.keys().chain(after.keys()).collect();
     for key in keys {
@@ -89,10 +94,10 @@ proptest! {
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
         let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
-        prop_assert_eq!(counts(&previewed), counts(&really(&before, &after)));
+        prop_assert_eq!(counts(&previewed), counts(&actual_changes(&before, &after)));
         let added = after.keys().filter(|key| !before.contains_key(*key));
         let added: BTreeSet<&[u8]> = added.map(|key| &**key).collect();
         prop_assert_eq!(previewed.added.iter().map(|key| &**key).collect::<BTreeSet<_>>(), added);
@@ -108,10 +113,10 @@ proptest! {
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
         let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
-        let real = really(&before, &after);
+        let real = actual_changes(&before, &after);
         prop_assert!(previewed.adds <= real.adds);
         prop_assert!(previewed.deletes <= real.deletes);
         prop_assert!(previewed.updates <= real.updates);
@@ -129,8 +134,8 @@ proptest! {
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
         left.adopt(right.config_version);
         right.adopt(left.config_version);
         let before = shown(&left);

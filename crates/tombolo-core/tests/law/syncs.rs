@@ -8,7 +8,7 @@ use crate::replica::setup::{Setup, altered, any_setup, plain};
 use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Change, Millis, SweepScope, SyncGoal};
+use tombolo_core::{Change, Millis, Sweep, SyncGoal};
 
 /// One step for two replicas that sync with each other. `left` says which replica it concerns, or
 /// which one is the requester.
@@ -61,7 +61,7 @@ enum Act {
     },
     Break,
     /// This makes the two replicas differ for a while, so only some laws are checked with it.
-    SweepScope {
+    Sweep {
         left: bool,
     },
 }
@@ -98,7 +98,7 @@ fn act_with_expiry() -> impl Strategy<Value = Act> {
     prop_oneof![
         8 => act(),
         2 => expiring,
-        1 => left().prop_map(|left| Act::SweepScope { left }),
+        1 => left().prop_map(|left| Act::Sweep { left }),
     ]
 }
 
@@ -172,9 +172,9 @@ impl Pair {
             Act::Break => self.part(),
             // Clocks differ by at most 1,000 ms, so the swept values have expired on every clock by
             // this time.
-            Act::SweepScope { left } => {
+            Act::Sweep { left } => {
                 let table = &mut self.sides(*left).0.table;
-                while table.sweep(now.plus(1_000), SweepScope::All) {}
+                while table.sweep(now.plus(1_000), Sweep::All) {}
             }
             Act::DropStable { left } => {
                 self.sides(*left).0.table.drop_stable(now);

@@ -88,7 +88,7 @@ impl RecordedResponses {
                 self.exclusive.extend(table.on_chunk(from, session, &chunk, now));
             }
             SyncBody::End(end) => {
-                table.on_done(from, session, end, now);
+                table.on_end(from, session, end, now);
             }
         }
         true

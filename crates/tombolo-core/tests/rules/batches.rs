@@ -79,7 +79,7 @@ fn sync_beside(
                 chunks.push(chunk);
             }
             ResponseStep::Send(_, SyncBody::End(end)) => {
-                requester.on_done(WRITER, session, end, NOW);
+                requester.on_end(WRITER, session, end, NOW);
                 while !matches!(requester.finish_step(WRITER), FinishStep::Complete(_)) {}
             }
             ResponseStep::Send(_, body) => panic!("{body:?}"),

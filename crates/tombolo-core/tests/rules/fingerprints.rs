@@ -70,7 +70,7 @@ fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
                 requester.on_chunk(peer, session, &chunk, NOW);
             }
             ResponseStep::Send(session, SyncBody::End(end)) => {
-                requester.on_done(peer, session, end, NOW);
+                requester.on_end(peer, session, end, NOW);
             }
             _ => {}
         }

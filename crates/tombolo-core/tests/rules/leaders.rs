@@ -64,11 +64,11 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let effects = receives(node, leader, config());
     receives(node, leader, follows(&[leader], true));
     let effects = merges(node, leader, effects);
-    echoes(node, leader, effects)
+    replies_to_probe(node, leader, effects)
 }
 
 /// Lets `leader` reply to the probe among `effects`, if there is one.
-fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
+fn replies_to_probe(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
     let probe = bodies(effects.clone(), leader).into_iter().find_map(|body| match body {
         AtomicMessage::Probe { serial } => Some(AtomicMessage::ProbeReply { serial, serves: true }),
         _ => None,
@@ -102,14 +102,15 @@ fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
     let mut node = bootstrapped();
     links_leader(&mut node, leader);
     let effects = submit_request(&mut node);
-    let request = sent_at(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
+    let request =
+        sent_at(replies_to_probe(&mut node, leader, effects), leader).expect("the leader is asked");
     assert!(!request.is_lookup_only);
     (node, request)
 }
 
 /// Links `leader`. Returns whether the request that it gets at once is lookup-only, or `None` if it
 /// gets no request.
-fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
+fn gets_lookup_only_request(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
     sent_at(links_leader(node, leader), leader).map(|request| request.is_lookup_only)
 }
 
@@ -121,7 +122,7 @@ fn a_request_whose_leader_seems_to_have_ended_is_looked_up_at_once() {
     links_leader(&mut node, &second);
     let probe = node.handle(NOW, Event::Unlinked { peer: first, closed: true });
     node.handle(NOW, Event::Dialled { address: "a:1".into(), met: DialResult::Closed });
-    let request = sent_at(echoes(&mut node, &second, probe), &second);
+    let request = sent_at(replies_to_probe(&mut node, &second, probe), &second);
     assert_eq!(request.map(|it| it.is_lookup_only), Some(true));
 }
 
@@ -130,7 +131,7 @@ fn a_request_whose_leader_is_unresponsive_is_looked_up_after_a_wait() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
     node.handle(NOW, Event::Unlinked { peer: first, closed: false });
-    assert_eq!(recalls(&mut node, &second), None, "the leader may come back");
+    assert_eq!(gets_lookup_only_request(&mut node, &second), None, "the leader may come back");
     let effects = tick(&mut node, NOW.0 + 1_000);
     assert_eq!(sent_at(effects, &second).map(|it| it.is_lookup_only), Some(true));
 }
@@ -158,7 +159,7 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_replies(
     let probe = tick(&mut node, NOW.0 + 1_000);
     assert_eq!(sent_at(submit_request(&mut node), &leader), None);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 60_000)), None);
-    assert!(sent_at(echoes(&mut node, &leader, probe), &leader).is_some());
+    assert!(sent_at(replies_to_probe(&mut node, &leader, probe), &leader).is_some());
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
 }
 
@@ -275,7 +276,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     node.set_stalled(true);
     links_leader(&mut node, &leader);
     let effects = submit_request(&mut node);
-    assert!(sent_at(echoes(&mut node, &leader, effects), &leader).is_some());
+    assert!(sent_at(replies_to_probe(&mut node, &leader, effects), &leader).is_some());
     node.set_stalled(false);
     let takes_over = |body| match body {
         AtomicMessage::Following(it) => it.route.is_some_and(|route| route.leader == me()),

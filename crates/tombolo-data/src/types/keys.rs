@@ -667,7 +667,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns true if `key` has records besides its string: elements, increments or an expiry.
-    pub fn has_parts(&mut self, key: &[u8]) -> bool {
+    pub fn has_collection_records(&mut self, key: &[u8]) -> bool {
         self.stored_collection(key).is_some()
     }
 

@@ -386,7 +386,7 @@ impl Transaction<'_> {
     ) -> Result<Elements, TransactionError> {
         let now = self.start.now;
         let offset = self.offset();
-        self.value(key, |value| members_of(value, of, now, offset))
+        self.value(key, |value| elements_of_value(value, of, now, offset))
     }
 }
 
@@ -407,7 +407,7 @@ fn type_in(
 }
 
 /// Returns the elements of a value that must be missing or of the type `of`.
-fn members_of(
+fn elements_of_value(
     value: Value<'_>,
     of: CollectionType,
     now: Millis,

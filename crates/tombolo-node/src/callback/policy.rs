@@ -340,7 +340,7 @@ fn sibling<'a>(entry: &EntryRef<'a>) -> Sibling<'a> {
         value: entry.value.unwrap_or_default(),
         written: moment(entry.original().timestamp.millis()),
         expires: entry.expires.map(moment),
-        outcome: entry.meta.is_resolution,
+        is_resolution: entry.meta.is_resolution,
     }
 }
 

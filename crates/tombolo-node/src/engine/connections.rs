@@ -60,7 +60,7 @@ impl Engine {
     /// end has lost it.
     fn link_up(self: &Arc<Self>, link: Link, incoming: ReadingEnds, peer: AuthenticatedPeer) {
         let AuthenticatedPeer { address, nodes, protocol, profile, .. } = peer;
-        if link.peer().started > tombolo_core::latest_believed_start(crate::clock::now()) {
+        if link.peer().started > tombolo_core::latest_accepted_start(crate::clock::now()) {
             return self.admission.ban(&link.peer().name, "its start time is far in the future");
         }
         let linking = self.admission.gate().linking();

@@ -55,8 +55,8 @@ impl Engine {
     /// Handles one notice. `machine` is the locked state machine.
     pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
         match notice {
-            Notice::Joined { begun: true } => log_bootstrap(machine),
-            Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
+            Notice::Joined { bootstrapped: true } => log_bootstrap(machine),
+            Notice::Joined { bootstrapped: false } => tracing::info!("joined the cluster"),
             Notice::SiteRestarted => self.on_site_restarted(),
             Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
             Notice::Adopted { table, peer } => {

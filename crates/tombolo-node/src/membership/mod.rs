@@ -451,7 +451,7 @@ impl DownHistory {
         let reason = match cause {
             DownCause::Left => DownReason::Left,
             DownCause::Superseded => DownReason::Superseded,
-            DownCause::Silent => {
+            DownCause::Unreachable => {
                 let known = history.links.get(node).map(|(why, _)| why.clone());
                 let link = known.unwrap_or_else(|| "it was never linked with this node".to_owned());
                 DownReason::Unreachable { link }

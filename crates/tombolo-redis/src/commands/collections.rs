@@ -86,17 +86,21 @@ impl<'p> ScanPattern<'p> {
 
     pub(super) fn matches(&mut self, name: &[u8]) -> bool {
         let Some(matcher) = &mut self.matcher else { return true };
-        if matcher.gave_up() {
+        if matcher.is_exhausted() {
             return false;
         }
         let matches = matcher.matches(name);
-        let comparisons = matcher.go_on() as u64;
+        let comparisons = matcher.refill() as u64;
         self.meter.as_ref().is_none_or(|meter| meter.spend(comparisons / 4)) && matches
     }
 
     /// Fails if a single name has taken too long to match.
     pub(super) fn finish(self) -> CommandResult {
-        if self.matcher.is_some_and(|it| it.gave_up()) { Err(Failure::Pattern) } else { Ok(()) }
+        if self.matcher.is_some_and(|it| it.is_exhausted()) {
+            Err(Failure::Pattern)
+        } else {
+            Ok(())
+        }
     }
 }
 

@@ -75,7 +75,7 @@ pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) 
         };
         // A matcher that has hit its work limit may have missed keys, so the page must not be
         // returned.
-        if page.matcher.gave_up() {
+        if page.matcher.is_exhausted() {
             return Err(bad("the pattern takes too long to match; use a shorter pattern"));
         }
         let records = page.records.into_iter().collect::<Result<_, _>>()?;
@@ -214,7 +214,7 @@ impl<'t> SearchPage<'t> {
         self.records.len() >= self.limit
             || self.searched >= MAX_SEARCHED
             || self.bytes >= PAGE_BYTES
-            || self.matcher.gave_up()
+            || self.matcher.is_exhausted()
     }
 
     /// Searches a table whose keys are not sorted: first the strings, then the collections. The

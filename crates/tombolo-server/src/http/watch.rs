@@ -126,7 +126,7 @@ fn show(
     caller: &Caller,
 ) -> Result<Option<Vec<u8>>, OverBudget> {
     // Reset the matcher's work limit, which applies to each event separately.
-    matcher.go_on();
+    matcher.refill();
     let subject = key_of(event).map(|key| subject_of(table, key));
     if let Some(subject) = subject {
         let name = name_of(table, subject.key);

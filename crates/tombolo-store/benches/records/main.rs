@@ -39,7 +39,7 @@ fn main() {
         line.print();
     }
     for what in ["bare", "set", "ordered_set"] {
-        println!("{:<34}{:>12} bytes a record", format!("memory, {what}"), grown(what));
+        println!("{:<34}{:>12} bytes a record", format!("memory, {what}"), resident_growth(what));
     }
 }
 
@@ -140,7 +140,7 @@ fn reads<S: Subject>(
 }
 
 /// Starts a process that does nothing but fill `what`, and returns the growth of its resident set.
-fn grown(what: &str) -> String {
+fn resident_growth(what: &str) -> String {
     let program = std::env::current_exe().expect("the program has a path");
     let output = Command::new(program).args(["--fill", what]).output().expect("it runs again");
     String::from_utf8_lossy(&output.stdout).trim().to_owned()

@@ -525,7 +525,7 @@ impl data::Collection for Collection {
     }
 
     fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
-        Box::new(self.all_visible().flat_map(|elements| elements.rows.parts(elements.key)))
+        Box::new(self.all_visible().flat_map(|elements| elements.rows.records(elements.key)))
     }
 
     fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
@@ -545,7 +545,7 @@ impl data::Collection for Collection {
                 let small = SmallCollection::of(&self.record);
                 let rows = small.element_type().map(|of| small.rows_of(of));
                 let ranks = rank % hidden..*hidden;
-                Box::new(rows.into_iter().flat_map(move |rows| rows.parts_in(key, ranks.clone())))
+                Box::new(rows.into_iter().flat_map(move |rows| rows.records_in(key, ranks.clone())))
             }
             Representation::Unpacked(large) | Representation::Large(large) => {
                 let segments = || {
@@ -555,7 +555,7 @@ impl data::Collection for Collection {
                 Box::new(segments().flat_map(move |segment| {
                     let skipped = rank.min(segment.rows().len());
                     rank -= skipped;
-                    segment.rows().parts_in(key, skipped..usize::MAX)
+                    segment.rows().records_in(key, skipped..usize::MAX)
                 }))
             }
         }

@@ -141,12 +141,12 @@ impl<'a> Rows<'a> {
     }
 
     /// Unpacks every row into its record's key and its version. `key` is the key of the collection.
-    pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = CollectionRecord<'a>> {
-        self.parts_in(key, 0..usize::MAX)
+    pub(super) fn records(self, key: &'a [u8]) -> impl Iterator<Item = CollectionRecord<'a>> {
+        self.records_in(key, 0..usize::MAX)
     }
 
-    /// Like [`Rows::parts`], for the elements with these ranks.
-    pub(super) fn parts_in(
+    /// Like [`Rows::records`], for the elements with these ranks.
+    pub(super) fn records_in(
         self,
         key: &'a [u8],
         ranks: Range<usize>,

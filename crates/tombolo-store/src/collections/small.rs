@@ -303,7 +303,7 @@ impl<'a> SmallCollection<'a> {
             }
             _ => return Err(NeedsLarge),
         };
-        for stored in ttl_records.iter().flat_map(|segment| segment.rows().parts(key)) {
+        for stored in ttl_records.iter().flat_map(|segment| segment.rows().records(key)) {
             edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry()))?;
         }
         Ok(record)

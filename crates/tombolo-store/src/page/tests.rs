@@ -138,7 +138,8 @@ proptest! {
                 prop_assert_eq!(row.written(), record.entry().original().timestamp.millis());
             }
             let sort_keys: Vec<_> = page.elements().map(|row| (row.order(), row.name())).collect();
-            prop_assert!(sort_keys.is_sorted_by(|one, other| one < other) && sort_keys.len() == page.len());
+            let is_sorted = sort_keys.is_sorted_by(|one, other| one < other);
+            prop_assert!(is_sorted && sort_keys.len() == page.len());
             for (rank, (order, name)) in sort_keys.iter().enumerate() {
                 let sort_key = SortKey { order: *order, name };
                 prop_assert_eq!((page.rank(sort_key), page.find(sort_key, true)), (rank, Ok(rank)));

@@ -297,7 +297,7 @@ fn a_size_estimate_does_not_wait_for_its_own_transaction() {
     let mut outbox = NoPeers;
     let done = database.writer(&mut outbox).transact(Order::Table, |at| {
         put_fields(at, b"hash", 1, b"new")?;
-        Ok::<_, TransactionError>(at.has_parts(b"hash"))
+        Ok::<_, TransactionError>(at.has_collection_records(b"hash"))
     });
     assert!(done.unwrap().unwrap().0);
 }

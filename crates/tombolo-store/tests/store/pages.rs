@@ -319,7 +319,7 @@ fn sync(
         match next.take() {
             Some(SyncBody::Begin(begin)) => requester.on_begin(peer, session, &begin, NOW),
             Some(SyncBody::Chunk(chunk)) => _ = requester.on_chunk(peer, session, &chunk, NOW),
-            Some(SyncBody::End(end)) => requester.on_done(peer, session, end, NOW),
+            Some(SyncBody::End(end)) => requester.on_end(peer, session, end, NOW),
             _ => {}
         }
         if let ResponseStep::Send(_, body) = responder.response_step(requester.me()) {

@@ -13,8 +13,8 @@
 //! allocations. Only the encoding that the encoder would have chosen is accepted.
 
 use super::{
-    AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT,
-    NEW_OP, OPS, ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
+    AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, IN_COLLECTION, NEW_ATOMIC_COMMIT,
+    NEW_COMMIT, NEW_OP, OPS, ORIGINAL, OWNER, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
     RecordKey, SAME_OP, SubkeySuffix, TIMESTAMP, distance, may_continue_op,
 };
 use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
@@ -254,7 +254,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let flags = self.reader.u8("flags")?;
         let rare = if flags & RARE == 0 { 0 } else { self.read_rare_flags()? };
         self.enter_op(flags & BEGINS, left_before)?;
-        let part = self.optional(flags & PART, |reader| {
+        let suffix = self.optional(flags & IN_COLLECTION, |reader| {
             Ok(SubkeySuffix { role: reader.u8("role")?, name: reader.bytes("name")? })
         })?;
         let timestamp = self.read_timestamp(flags)?;
@@ -269,7 +269,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
             self.read_dots("replaces")?;
         }
         let value = self.optional(flags & HAS_VALUE, |reader| reader.bytes("value"))?;
-        self.build_key(part, value.map_or(0, <[u8]>::len))?;
+        self.build_key(suffix, value.map_or(0, <[u8]>::len))?;
 
         let OpsBuffer { keys, dots, extents } = &mut *self.buffer;
         let begins = flags & BEGINS;
@@ -395,19 +395,19 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     #[inline]
     fn build_key(
         &mut self,
-        part: Option<SubkeySuffix<'_>>,
+        suffix: Option<SubkeySuffix<'_>>,
         value_bytes: usize,
     ) -> DecodeResult<()> {
-        let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
+        let length = self.op_key.len() + suffix.map_or(0, |suffix| suffix.name.len()) + value_bytes;
         if length > MAX_FRAME {
             return Err(self
                 .reader
                 .error("record", DecodeProblem::Length { length, limit: MAX_FRAME }));
         }
         self.expand(RECORD_BYTES + length)?;
-        match part {
-            Some(part) => part.join(self.op_key, &mut self.buffer.keys),
-            None if RecordKey::split(self.op_key).part.is_some() => {
+        match suffix {
+            Some(suffix) => suffix.join(self.op_key, &mut self.buffer.keys),
+            None if RecordKey::split(self.op_key).suffix.is_some() => {
                 return Err(self.reader.error("key", DecodeProblem::Redundant));
             }
             None => {}

@@ -12,9 +12,9 @@
 //! a frame that is full takes no further commit, but a single commit may exceed that size.
 
 use super::{
-    AFTER, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT, NEW_OP, OPS,
-    ORIGINAL, OWNER, PART, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, RecordKey, SAME_OP,
-    TIMESTAMP, distance, may_continue_op,
+    AFTER, CONFIG_VERSION, EXPIRES, HAS_VALUE, IN_COLLECTION, NEW_ATOMIC_COMMIT, NEW_COMMIT,
+    NEW_OP, OPS, ORIGINAL, OWNER, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION, RecordKey,
+    SAME_OP, TIMESTAMP, distance, may_continue_op,
 };
 use crate::fields::{write_dot, write_original};
 use crate::framing::{LARGE_PACKET, LENGTH_BYTES, PACKET_HEAD, fill_header, length_of};
@@ -126,14 +126,14 @@ impl OpsEncoder {
             self.begin_frame(entry.dot);
         }
         assert_eq!(entry.dot, self.next_dot, "the dots of a frame have no gap");
-        let RecordKey { key, part } = RecordKey::split(record.key);
+        let RecordKey { key, suffix } = RecordKey::split(record.key);
         let start = self.bytes.len();
         let begins = self.boundary_before(key);
         let rare = self.rare_flags(record);
         let has_timestamp = entry.timestamp.0 != self.last_timestamp.0.wrapping_add(1);
         let flags = begins
             | flag(HAS_VALUE, entry.value.is_some())
-            | flag(PART, part.is_some())
+            | flag(IN_COLLECTION, suffix.is_some())
             | flag(REPLACES, !record.replaces.is_empty())
             | flag(TIMESTAMP, has_timestamp)
             | flag(EXPIRES, entry.expires.is_some())
@@ -148,9 +148,9 @@ impl OpsEncoder {
             write::bytes(out, key);
             self.last_op = OpExtent { start, key: out.len() - key.len()..out.len(), records: 0 };
         }
-        if let Some(part) = part {
-            out.push(part.role);
-            write::bytes(out, part.name);
+        if let Some(suffix) = suffix {
+            out.push(suffix.role);
+            write::bytes(out, suffix.name);
         }
         if has_timestamp {
             write::u64(out, entry.timestamp.0);

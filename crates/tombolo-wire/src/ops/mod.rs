@@ -63,7 +63,7 @@ const NEW_ATOMIC_COMMIT: u8 = 3;
 /// The record has a value, which may be empty. Without this flag, the record is a delete.
 const HAS_VALUE: u8 = 4;
 /// The record belongs to a collection, so it has a role and a name.
-const PART: u8 = 8;
+const IN_COLLECTION: u8 = 8;
 /// The record lists the dots of the versions that it overwrites.
 const REPLACES: u8 = 16;
 /// The record's HLC timestamp is sent. Without this flag, it is that of the previous record plus
@@ -89,7 +89,7 @@ const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | 
 const MAX_KEY_EXPANSION: usize = 16;
 
 /// The first bytes of the key of every record that belongs to a collection.
-const PART_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
+const SUBKEY_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
 
 /// In a record's key, a collection key of this length or more has this byte as its length, followed
 /// by the true length as a big-endian `u32`.
@@ -127,18 +127,18 @@ struct RecordKey<'a> {
     /// The key that clients use, such as the name of a hash.
     key: &'a [u8],
     /// `None` if `key` is the entire key of the record, as for a string.
-    part: Option<SubkeySuffix<'a>>,
+    suffix: Option<SubkeySuffix<'a>>,
 }
 
 impl<'a> RecordKey<'a> {
     #[inline]
     fn split(record: &'a [u8]) -> RecordKey<'a> {
-        RecordKey::split_part(record).unwrap_or(RecordKey { key: record, part: None })
+        RecordKey::split_subkey(record).unwrap_or(RecordKey { key: record, suffix: None })
     }
 
     #[inline]
-    fn split_part(record: &'a [u8]) -> Option<RecordKey<'a>> {
-        let (&[role, short], rest) = record.strip_prefix(&PART_PREFIX)?.split_first_chunk()?;
+    fn split_subkey(record: &'a [u8]) -> Option<RecordKey<'a>> {
+        let (&[role, short], rest) = record.strip_prefix(&SUBKEY_PREFIX)?.split_first_chunk()?;
         let (key, name) = if short < LONG_KEY {
             rest.split_at_checked(short.into())?
         } else {
@@ -147,7 +147,7 @@ impl<'a> RecordKey<'a> {
             // Refuse the long form for a short key, because `join` would not reproduce it.
             rest.split_at_checked(length).filter(|_| length >= LONG_KEY.into())?
         };
-        Some(RecordKey { key, part: Some(SubkeySuffix { role, name }) })
+        Some(RecordKey { key, suffix: Some(SubkeySuffix { role, name }) })
     }
 }
 
@@ -156,7 +156,7 @@ impl SubkeySuffix<'_> {
     #[inline]
     fn join(self, key: &[u8], out: &mut Vec<u8>) {
         let short = u8::try_from(key.len()).unwrap_or(LONG_KEY);
-        out.extend_from_slice(&PART_PREFIX);
+        out.extend_from_slice(&SUBKEY_PREFIX);
         out.extend_from_slice(&[self.role, short]);
         if short == LONG_KEY {
             out.extend_from_slice(&(key.len() as u32).to_be_bytes());

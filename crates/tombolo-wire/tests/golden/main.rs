@@ -143,8 +143,8 @@ fn every_kind_and_policy() {
         (Policy::Lua("f@1".to_owned()), "16", "09 03 664031"),
     ];
     for policy in (0..=u8::MAX).filter_map(Policy::numbered) {
-        let number = policy.facts().number;
-        let has_case = cases.iter().any(|(case, ..)| case.facts().number == number);
+        let number = policy.info().number;
+        let has_case = cases.iter().any(|(case, ..)| case.info().number == number);
         assert!(has_case, "the policy {policy} has no golden bytes here");
     }
     for (policy, length, golden) in cases {

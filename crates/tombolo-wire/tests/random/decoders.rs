@@ -28,7 +28,7 @@ pub fn decode_frames(frame: &[u8]) {
         Ok(Frame::Ops(ops)) => decode_records(ops, frame),
         Ok(Frame::Message(message)) => {
             encode_message(&mut again, &message);
-            assert_sense(&message);
+            assert_invariants(&message);
             if !matches!(message, Message::Sync { .. }) {
                 assert_eq!(&again[4..], frame);
             }
@@ -97,7 +97,7 @@ fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
 }
 
 /// Checks the invariants that the core relies on in every decoded message.
-fn assert_sense(message: &Message) {
+fn assert_invariants(message: &Message) {
     match message {
         Message::Declare { config: TableConfig { policy, .. }, history, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));

@@ -422,7 +422,7 @@ impl Replication {
             SyncBody::OutOfMemory { .. } => unreachable!("the holds take it"),
             SyncBody::Offer => cx.catalog.with(table, |it| it.on_offer(from)),
             SyncBody::End(end) => {
-                cx.catalog.with(table, |it| it.on_done(from, session, end, now));
+                cx.catalog.with(table, |it| it.on_end(from, session, end, now));
                 self.reserved.remove(&(from, table));
                 // The end of the response is applied later in small steps, because that needs walks
                 // over the entire table.

@@ -283,7 +283,7 @@ impl<T: TableHost> MergeControl<'_, T> {
 
     /// Returns true if two sides that have both written the table must not merge automatically.
     fn blocks_merges(&self, id: TableId) -> bool {
-        self.cx.catalog[id].config.holds() || self.blocked_merges.is_rehearsal
+        self.cx.catalog[id].config.blocks_merges() || self.blocked_merges.is_rehearsal
     }
 
     fn block(&mut self, peer: Incarnation, id: TableId) {
@@ -364,7 +364,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     /// Handles the `Attach` of a peer, which shows that the peer does not block the merge.
     pub(super) fn on_attach(&mut self, from: Incarnation, id: TableId) {
         self.blocked_merges.set_peer_end(from, id, PeerEnd::Blocks);
-        self.on_merge_wish(from, id);
+        self.on_merge_request(from, id);
     }
 
     /// Handles the peer's request for a sync. Like an `Attach`, the request shows that the peer
@@ -375,7 +375,7 @@ impl<T: TableHost> MergeControl<'_, T> {
             blocked.peer_end != PeerEnd::Notified && blocked.shortfall().is_none()
         };
         if self.blocked_merges.get(from, id).is_some_and(counts) {
-            self.on_merge_wish(from, id);
+            self.on_merge_request(from, id);
         }
     }
 
@@ -384,11 +384,12 @@ impl<T: TableHost> MergeControl<'_, T> {
     ///
     /// During its initial sync from one side, this node refuses peers that may bring other records.
     /// Accepting them would connect two sides.
-    fn on_merge_wish(&mut self, from: Incarnation, id: TableId) {
+    fn on_merge_request(&mut self, from: Incarnation, id: TableId) {
         if !self.blocked_merges.withholds_content(from, id) {
             return;
         }
-        let is_rehearsed = self.blocked_merges.is_rehearsal && !self.cx.catalog[id].config.holds();
+        let is_rehearsed =
+            self.blocked_merges.is_rehearsal && !self.cx.catalog[id].config.blocks_merges();
         if self.blocked_merges.lacks_memory(from, id) {
             self.unblock(from, id);
         } else if is_rehearsed && !self.has_initial_writes(from, id) {
@@ -498,7 +499,7 @@ impl<T: TableHost> MergeControl<'_, T> {
                 .get(peer, id)
                 .is_some_and(|blocked| blocked.peer_end == PeerEnd::Waits)
             {
-                self.on_merge_wish(peer, id);
+                self.on_merge_request(peer, id);
             }
             self.compare(peer, id);
             let is_comparing =
@@ -678,7 +679,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         let blocked: Vec<_> = self.blocked_merges.blocked.keys().copied().collect();
         for (id, peer) in blocked {
             if !on
-                && !self.cx.catalog[id].config.holds()
+                && !self.cx.catalog[id].config.blocks_merges()
                 && !self.blocked_merges.lacks_memory(peer, id)
             {
                 self.release(peer, id);
@@ -715,7 +716,7 @@ impl<T: TableHost> MergeControl<'_, T> {
 
     /// Continues the merge with `peer`, for which this node now has enough memory.
     pub(super) fn on_enough_memory(&mut self, peer: Incarnation, id: TableId) {
-        if !self.cx.catalog[id].config.holds() {
+        if !self.cx.catalog[id].config.blocks_merges() {
             return self.release(peer, id);
         }
         // Both sides may have written meanwhile, and this table's config then needs a decision.

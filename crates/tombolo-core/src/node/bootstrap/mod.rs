@@ -213,7 +213,7 @@ impl JoinProgress {
         links: &Links,
         dials: &Dials,
     ) -> Vec<UnreadyReason> {
-        let rule = &settings.begin;
+        let rule = &settings.bootstrap;
         let mut missing = Vec::new();
         if self.name_taken {
             missing.push(UnreadyReason::NameTaken);

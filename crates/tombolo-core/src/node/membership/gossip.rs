@@ -15,7 +15,7 @@
 //! process. [`FloodGuard`] ignores such start times, and reports a peer that floods this node.
 
 use crate::id::Incarnation;
-use crate::membership::{MembershipList, NodeInfo, latest_believed_start};
+use crate::membership::{MembershipList, NodeInfo, latest_accepted_start};
 use crate::message::Message;
 use crate::node::bootstrap::dial::Dials;
 use crate::node::catalog::TableHost;
@@ -158,7 +158,7 @@ struct ReportedNames {
     /// The names that this node first learned from the link, at most [`MAX_REJECTED_NODES`].
     introduced: BTreeSet<String>,
     /// The reported nodes that were rejected since the membership list became full.
-    turned_down: BTreeSet<Incarnation>,
+    rejected: BTreeSet<Incarnation>,
 }
 
 impl FloodGuard {
@@ -173,7 +173,7 @@ impl FloodGuard {
         nodes: &[NodeInfo],
     ) -> bool {
         // A start time in the far future would supersede all later processes of its name.
-        let latest = latest_believed_start(cx.clocks.time().time(now));
+        let latest = latest_accepted_start(cx.clocks.time().time(now));
         let mut changed = false;
         for node in nodes.iter().filter(|node| node.id.started <= latest) {
             let is_new = cx.nodes.named(&node.id.name).is_none();
@@ -200,10 +200,8 @@ impl FloodGuard {
     /// Reports a peer that has flooded this node with gossip, and forgets the nodes that it has
     /// introduced. Returns true if there was a flood.
     fn end_flood(&mut self, cx: &mut Context<impl TableHost>, from: Incarnation) -> bool {
-        let reported = self
-            .0
-            .get_mut(&from)
-            .filter(|reported| reported.turned_down.len() > MAX_REJECTED_NODES);
+        let reported =
+            self.0.get_mut(&from).filter(|reported| reported.rejected.len() > MAX_REJECTED_NODES);
         let Some((reported, link)) = reported.zip(cx.links.get(from)) else { return false };
         let peer = link.peer.clone();
         for name in core::mem::take(reported).introduced {
@@ -228,9 +226,9 @@ impl ReportedNames {
                 self.introduced.insert(node.id.name.clone());
             }
         } else if !nodes.is_full() {
-            self.turned_down.clear();
+            self.rejected.clear();
         } else if !node.left && !node.is_forgotten() {
-            self.turned_down.insert(node.id.incarnation());
+            self.rejected.insert(node.id.incarnation());
         }
     }
 }

@@ -241,7 +241,7 @@ impl Membership {
                     Some(NodeState::Left) => DownCause::Left,
                     None if cx.nodes.successor(&node).is_some() => DownCause::Superseded,
                     // Other nodes may have forgotten the node while it was still up here.
-                    _ => DownCause::Silent,
+                    _ => DownCause::Unreachable,
                 };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
             }

@@ -243,8 +243,8 @@ impl Names {
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         Some(match notice {
             Notice::Syncing { .. } | Notice::PartReceived { .. } => return None,
-            Notice::Joined { begun: true } => "bootstraps a cluster".to_string(),
-            Notice::Joined { begun: false } => "has joined the cluster".to_string(),
+            Notice::Joined { bootstrapped: true } => "bootstraps a cluster".to_string(),
+            Notice::Joined { bootstrapped: false } => "has joined the cluster".to_string(),
             Notice::SiteRestarted => "restarts its site".to_string(),
             Notice::OtherCluster { peer } => format!("warns: {} is of another cluster", peer.name),
             Notice::Adopted { table, peer } => format!("adopts {table}, which {peer} declares"),

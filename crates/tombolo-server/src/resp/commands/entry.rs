@@ -152,5 +152,5 @@ pub(super) fn keep_matching<T, N: AsRef<[u8]>>(
 ) -> CommandResult {
     let Some(mut matcher) = pattern.map(Matcher::new) else { return Ok(()) };
     items.retain(|item| matcher.matches(name(item).as_ref()));
-    if matcher.gave_up() { Err(Failure::Pattern) } else { Ok(()) }
+    if matcher.is_exhausted() { Err(Failure::Pattern) } else { Ok(()) }
 }

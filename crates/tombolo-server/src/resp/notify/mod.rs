@@ -439,7 +439,8 @@ impl FollowedTable {
             self.publish_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
             // As in Redis, a command is one event, also if it changes several records.
-            let has_records = is_element || self.table.read_transaction(|at| at.has_parts(&key));
+            let has_records =
+                is_element || self.table.read_transaction(|at| at.has_collection_records(&key));
             let notice = names.last().filter(|_| has_records).map(|it| (Arc::clone(&key), *it));
             if !names.is_empty() && (notice.is_none() || notice != batch.latest) {
                 notifier.publisher.publish(&notifier.node, database, names, &key);

@@ -105,11 +105,11 @@ pub fn with_concurrent_writer(order: KeyOrder, count: usize, mut inspect: impl F
             if number % 2 == 0 {
                 writer.put(&staying(number), &pass.to_be_bytes());
             }
-            writer.put(&coming(pass, number), b"new");
+            writer.put(&temporary_key(pass, number), b"new");
             // In the first passes, one of eight new keys stays, so that the map grows. Later none
             // does, so that `inspect` can catch up.
             if pass > 4 && (number % 8 != 0 || pass > GROWING) {
-                writer.remove(&coming(pass - 4, number));
+                writer.remove(&temporary_key(pass - 4, number));
             }
         }
     };
@@ -117,7 +117,7 @@ pub fn with_concurrent_writer(order: KeyOrder, count: usize, mut inspect: impl F
 }
 
 /// Returns a temporary key, which sorts directly after one of the keys that stay.
-fn coming(pass: u64, number: usize) -> Vec<u8> {
+fn temporary_key(pass: u64, number: usize) -> Vec<u8> {
     format!("stays {number} while {pass} comes").into_bytes()
 }
 
