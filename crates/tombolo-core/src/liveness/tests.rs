@@ -1,3 +1,6 @@
+//! Tests of failure detection. An `Observer` is one node. A test gives it links, link failures and
+//! the reports of other nodes, and checks which state it assigns to each peer.
+
 use super::*;
 use NodeState::{Down, Left, Up};
 use PeerState::{Connected, Ended, Indirect, Suspect, Unreachable, Unresponsive};

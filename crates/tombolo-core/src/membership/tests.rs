@@ -1,3 +1,6 @@
+//! Tests of the membership list: which process of a name counts, when a node is forgotten, and that
+//! outdated or false gossip does no harm.
+
 use super::*;
 use alloc::format;
 use alloc::string::ToString;

@@ -1,3 +1,6 @@
+//! Tests of the page encoding: a page returns the versions that were put into it, and typical rows
+//! take few bytes.
+
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;

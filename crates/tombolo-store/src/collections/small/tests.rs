@@ -1,3 +1,6 @@
+//! Tests of small collections. The main one applies the same random writes to a small and a large
+//! collection, and checks that both show the same content.
+
 use super::*;
 use crate::collections::{Collection, LargeSlot};
 use proptest::prelude::*;
