@@ -251,7 +251,7 @@ impl World {
         // Check idle tables only at some ticks: the check wakes them, so they would hardly ever be
         // idle. Skip it with an interleaved write, which legitimately wakes its table.
         let checks = between.is_none() && self.now.is_multiple_of(4);
-        let resting = if checks { self.procs[process].node.wake_resting() } else { Vec::new() };
+        let resting = if checks { self.procs[process].node.wake_sleeping() } else { Vec::new() };
         if let Some((steps, wanted)) = between {
             self.procs[process].node.tables().plan(steps, wanted);
         }

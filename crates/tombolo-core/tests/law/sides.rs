@@ -67,9 +67,9 @@ fn counts(preview: &Preview) -> [u64; 4] {
 fn preview_and_merge(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
     let before = (left.snapshot(), left.table.conflict_log().noted());
     let previewed =
-        exchange(left, right, SyncGoal::Preview).preview.expect("a look ends with a preview");
+        exchange(left, right, SyncGoal::Preview).preview.expect("the sync yields a preview");
     let after = (left.snapshot(), left.table.conflict_log().noted());
-    assert_eq!(after, before, "a look changes nothing");
+    assert_eq!(after, before, "a preview changes nothing");
     let values = left.values();
     exchange(left, right, SyncGoal::Merge);
     (previewed, values, left.values())
@@ -129,7 +129,7 @@ proptest! {
     }
 
     #[test]
-    fn the_report_of_one_side_undoes_what_the_other_did_alone(
+    fn choosing_one_side_undoes_the_writes_of_the_other(
         history in history(plain().prop_filter("choosing a side hides nobody", |s| !s.hides)),
         turns in [turns(), turns()],
         actions in [actions(), actions()],
@@ -142,7 +142,7 @@ proptest! {
         right.link(LEFT, left.table.last_written());
         let seen = left.table.seen();
         let received = exchange(&mut left, &mut right, SyncGoal::Override).exclusive;
-        prop_assert_eq!(left.table.seen(), seen, "a look claims nothing");
+        prop_assert_eq!(left.table.seen(), seen, "an override sync marks no dot as seen");
         let ops: Vec<Op> = received
             .iter()
             .filter_map(|exclusive| left.override_writes(NOW, &exclusive.key, &exclusive.writes))

@@ -8,7 +8,7 @@ use crate::replica::setup::{Setup, altered, any_setup, plain};
 use crate::replica::{ORIGINS, Replica};
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tombolo_core::{Change, Millis, Sweep, SyncGoal};
+use tombolo_core::{Change, Millis, SweepScope, SyncGoal};
 
 /// One step for two replicas that sync with each other. `left` says which replica it concerns, or
 /// which one is the requester.
@@ -174,7 +174,7 @@ impl Pair {
             // this time.
             Act::Sweep { left } => {
                 let table = &mut self.sides(*left).0.table;
-                while table.sweep(now.plus(1_000), Sweep::All) {}
+                while table.sweep(now.plus(1_000), SweepScope::All) {}
             }
             Act::DropStable { left } => {
                 self.sides(*left).0.table.drop_stable(now);

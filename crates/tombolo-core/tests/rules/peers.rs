@@ -13,8 +13,8 @@ fn third() -> NodeId {
 
 /// A node that has bootstrapped a cluster.
 pub(crate) fn bootstrapped() -> Node<Memory> {
-    let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
-    let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
+    let bootstrap = BootstrapRule { at_once: true, ..BootstrapRule::default() };
+    let settings = Settings { bootstrap, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Memory::default(), NOW);
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
     node
@@ -63,7 +63,7 @@ pub(crate) fn tick(node: &mut Node<Memory>, now: u64) -> Vec<Effect> {
 }
 
 #[test]
-fn of_a_forgotten_process_that_comes_back_a_peer_gets_a_full_report_again() {
+fn a_peer_gets_a_full_report_again_when_a_forgotten_process_returns() {
     let mut node = bootstrapped();
     links(&mut node, &peer());
     let origin = third().incarnation();

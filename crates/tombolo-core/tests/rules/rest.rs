@@ -48,8 +48,8 @@ fn me() -> NodeId {
 
 /// A node that has bootstrapped a cluster.
 fn bootstrapped() -> Node<Counted> {
-    let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
-    let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
+    let bootstrap = BootstrapRule { at_once: true, ..BootstrapRule::default() };
+    let settings = Settings { bootstrap, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Counted::default(), Millis(0));
     node.handle(Millis(0), Event::Discovered { addresses: Vec::new(), complete: true });
     node

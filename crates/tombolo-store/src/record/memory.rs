@@ -825,7 +825,7 @@ mod tests {
         assert_eq!(record.change_usage(|_| often), LfuCounter::NEW);
         let clone = record.clone();
         drop(record);
-        let new = Record::new(b"key", entry(Some(b"new"), None, None));
+        let mut new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.inherit_usage(&clone);
         assert_eq!(new.change_usage(|_| LfuCounter::from_bits(0)), often);
         // Miri would report a leak here if the LFU counter were mistaken for references.

@@ -178,7 +178,7 @@ fn offer(
 }
 
 #[test]
-fn pages_are_adopted_until_one_meets_a_stored_element_or_has_the_wrong_mark() {
+fn pages_are_adopted_until_one_meets_a_stored_element_or_has_the_wrong_metadata() {
     let mut database = Database::new(&config());
     let own = WriteMeta::default();
     let forwarded = WriteMeta { owner: Some(Incarnation(7)), ..own };

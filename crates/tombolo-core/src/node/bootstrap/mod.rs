@@ -182,7 +182,7 @@ impl JoinProgress {
     pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
         let may_restart_site = self.has_zonal_snapshot && !settings.site.is_empty();
         settings
-            .begin
+            .bootstrap
             .after
             .filter(|_| may_restart_site && self.is_pending() && !dials.is_refused())
     }
