@@ -90,7 +90,7 @@ pub use client_lease::{ClientLease, EntryLookup, ForgottenNode, LeaseId, LeaseNo
 pub use cluster_time::ClusterClock;
 pub use config::{
     Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
-    Policy, PolicyFacts, TableConfig, TableConfigError, Versioned,
+    Policy, PolicyInfo, TableConfig, TableConfigError, Versioned,
 };
 pub use content::conflict::{
     Conflict, ConflictLog, Outcome, Resolution, ResolvableKey, Unresolved,
@@ -107,7 +107,7 @@ pub use id::{
 pub use liveness::{
     DownCause, Evidence, LinkFailure, LinkSample, Liveness, NodeLiveness, NodeState, PeerState,
 };
-pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_believed_start};
+pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_accepted_start};
 pub use message::{
     AtomicMessage, Chunk, ChunkKey, Dropped, Following, JoinState, LeaderPriority, LiveSet,
     Message, OpRef, OriginDigest, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,

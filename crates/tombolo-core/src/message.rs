@@ -92,8 +92,8 @@ pub enum Message {
         /// The sequence number before the first op that follows.
         seq: u64,
     },
-    /// The sender has applied the receiver's ops of the table up to `seq`, as far as they were sent
-    /// on this link (rule "Stability").
+    /// The sender has applied all ops of the table that the receiver sent on this link, up to `seq`
+    /// (rule "Stability").
     Ack {
         /// The table.
         table: TableId,
@@ -473,12 +473,12 @@ impl Chunk {
 }
 
 impl ChunkKey {
-    /// Returns a record that says nothing about the other records of its key.
+    /// Creates the item for one record, with [`ChunkKey::rest_of_key`] set to `None`.
     pub fn new(key: Box<[u8]>, others: Vec<Dot>, entries: Vec<Entry>) -> ChunkKey {
         ChunkKey { key, others, entries, rest_of_key: None }
     }
 
-    /// Returns the keys that mean the same as `page`, which has these `records`.
+    /// Converts `page`, whose unpacked content is `records`, into one [`ChunkKey`] for each record.
     pub(crate) fn all_of_page(page: &ChunkPage, records: &PageRecords) -> Vec<ChunkKey> {
         let keys = records
             .iter()
@@ -490,7 +490,7 @@ impl ChunkKey {
         keys
     }
 
-    /// The bytes of the key and its values, and an estimate for the rest.
+    /// Returns the bytes of the key and its values, plus an estimate for the metadata.
     pub fn size(&self) -> usize {
         let values = self.entries.iter().filter_map(|entry| entry.value.as_deref());
         self.key.len() + RECORD_OVERHEAD + values.map(<[u8]>::len).sum::<usize>()
@@ -527,7 +527,7 @@ pub struct Route {
     pub term: u64,
     /// The nodes of the chain: the leader first, and last the node that has this route.
     pub path: Vec<Incarnation>,
-    /// The number of links, where a flapping link counts as very many.
+    /// The number of links on the path, plus a large penalty for each flapping link.
     pub cost: u32,
 }
 
@@ -592,7 +592,7 @@ impl fmt::Display for Message {
                 write!(f, "report: `seen` moved for {} origins", seen.iter().count())
             }
             Message::MergeBlocked { nodes, lowest, .. } => {
-                write!(f, "held apart by the island of {lowest}, {nodes} nodes")
+                write!(f, "merge blocked by the side of {lowest}, {nodes} nodes")
             }
             Message::Atomic { body, .. } => write!(f, "atomic operations: {body}"),
             Message::Join(state) => f.write_str(match state {
@@ -603,7 +603,7 @@ impl fmt::Display for Message {
             Message::Membership(nodes) => {
                 let names: alloc::vec::Vec<String> =
                     nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
-                write!(f, "members: {}", names.join(", "))
+                write!(f, "membership: {}", names.join(", "))
             }
             Message::Released => f.write_str("my requests do not need you any more"),
             Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
@@ -618,8 +618,8 @@ impl fmt::Display for SyncBody {
             SyncBody::Request(request) => {
                 let origins = request.seen.iter().count();
                 let purpose = match request.purpose {
-                    SyncPurpose::Merge => "join",
-                    SyncPurpose::InitialSync { .. } => "fill a part of an empty table",
+                    SyncPurpose::Merge => "merge",
+                    SyncPurpose::InitialSync { .. } => "initial sync",
                     SyncPurpose::Preview => "preview",
                 };
                 write!(f, "request ({purpose}), `seen` names {origins} origins")
@@ -640,8 +640,8 @@ impl fmt::Display for SyncBody {
             SyncBody::Cancel => f.write_str("stop the response"),
             SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
             SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
-                let ahead: u64 = pending_removals.values().map(|dots| dots.len()).sum();
-                write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
+                let pending: u64 = pending_removals.values().map(|dots| dots.len()).sum();
+                write!(f, "end, live dots of {} origins, {pending} pending removals", live.len())
             }
         }
     }

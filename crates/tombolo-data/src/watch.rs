@@ -16,7 +16,7 @@
 //! [`Arrivals`] also wakes the clients that are blocked on a key, as in `BLPOP`.
 
 use crate::records::Records;
-use crate::subject::{Aspect, StreamPart, Subject};
+use crate::subject::{Aspect, StreamRecord, Subject};
 use crate::transaction::read_set::ReadSet;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tombolo_core::{Millis, Store, Table, VersionVector};
@@ -59,7 +59,7 @@ impl WatchedKeys {
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
     }
 
-    /// Returns true if the keys hold what they held when the watch began.
+    /// Returns true if the keys have the same values as when the watch began.
     pub fn is_unchanged(&self, records: &dyn Records, now: Millis) -> bool {
         self.reads.is_valid(records, now)
     }
@@ -143,8 +143,8 @@ impl Arrivals {
         let is_arrival = value.is_some_and(|value| Subject::arrival(record, value).is_some());
         // Blocked consumers of a group must also be woken if the group may have been removed.
         let may_end_group = matches!(subject.aspect, Aspect::Ttl | Aspect::RangeTombstone)
-            || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
-        let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
+            || matches!(subject.stream_record(), Some(StreamRecord::Group(_)));
+        let is_taken = value.is_none() || subject.stream_record() == Some(StreamRecord::Delivery);
         let is_news = is_arrival || may_end_group;
         if !is_news && !is_taken {
             return;
@@ -189,7 +189,7 @@ impl RecentArrivals {
     pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
         let hash = xxh3_64(key);
-        // A later arrival under the same key stands for the earlier one.
+        // A later arrival under the same key makes the earlier arrival redundant.
         if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {
             last.0 = seq;
             return;

@@ -211,7 +211,7 @@ fn call_resolver(
             value: &one.value,
             written: moment(Millis(one.timestamp)),
             expires: None,
-            outcome: one.is_resolution,
+            is_resolution: one.is_resolution,
         })
         .collect();
     siblings.sort_by_key(|sibling| sibling.written);

@@ -262,7 +262,7 @@ impl World {
         self.trace
             .record(self.now, &[self.procs[process].node_index], || format!("notes {notice:?}"));
         match notice {
-            Notice::Joined { begun } => {
+            Notice::Joined { bootstrapped: begun } => {
                 self.procs[process].joined = true;
                 if begun && let Err(violation) = check_bootstrap(self, process) {
                     self.violation.get_or_insert(violation);
@@ -291,7 +291,7 @@ impl World {
                     self.violation.get_or_insert(violation);
                 }
             }
-            Notice::Down { node, cause: DownCause::Silent } => {
+            Notice::Down { node, cause: DownCause::Unreachable } => {
                 let about = &self.procs[self.by_incarnation[&node.incarnation()]];
                 if about.alive {
                     self.fault(
@@ -349,7 +349,7 @@ impl World {
         let tables = self.procs[process].node.tables();
         for (id, table_config, history) in tables.take_made() {
             self.oracle.logs.entry(id).or_default().note_config(&table_config, &history);
-            self.procs[process].may_block_merge |= table_config.holds();
+            self.procs[process].may_block_merge |= table_config.blocks_merges();
             if !self.procs[process].joined {
                 self.procs[process].early_tables.insert(id);
             }

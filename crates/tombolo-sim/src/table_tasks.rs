@@ -109,7 +109,7 @@ impl World {
             self.cover(Situation::AlteredOnBothSides);
         }
         self.oracle.logs.entry(*table).or_default().note_config(table_config, history);
-        self.procs[process].may_block_merge |= table_config.holds();
+        self.procs[process].may_block_merge |= table_config.blocks_merges();
     }
 
     /// Alters a table through one process. Returns true if the config changed.

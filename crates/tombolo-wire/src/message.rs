@@ -33,7 +33,7 @@ const ATTACH: u8 = 3;
 const ACK: u8 = 4;
 const SYNC: u8 = 5;
 const REPORT: u8 = 6;
-const MEMBERS: u8 = 7;
+const MEMBERSHIP: u8 = 7;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 const MERGE_BLOCKED: u8 = 11;
@@ -157,7 +157,9 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
         FUNCTIONS => {
             Frame::Functions(reader.name_frame("functions").list("tables", 8, read_table)?)
         }
-        SYNC_PROCESSED => Frame::SyncProcessed { bytes: reader.name_frame("taken").u64("bytes")? },
+        SYNC_PROCESSED => {
+            Frame::SyncProcessed { bytes: reader.name_frame("sync processed").u64("bytes")? }
+        }
         DUMP_REQUEST => read_dump_request(&mut reader)?,
         DUMP_PART => read_dump_part(&mut reader)?,
         STRICT => Frame::Strict(reader.remainder()),
@@ -177,8 +179,8 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
 fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message> {
     Ok(match kind {
         DECLARE => {
-            let (name, declaration, epochs) = read_declare(reader)?;
-            Message::Declare { name, config: declaration, history: epochs }
+            let (name, config, history) = read_declare(reader)?;
+            Message::Declare { name, config, history }
         }
         ATTACH => Message::Attach {
             table: read_table(reader.name_frame("attach"))?,
@@ -194,7 +196,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             body: read_sync_body(reader)?,
         },
         ATOMIC => Message::Atomic {
-            table: read_table(reader.name_frame("serial"))?,
+            table: read_table(reader.name_frame("atomic"))?,
             body: read_atomic(reader)?,
         },
         REPORT => Message::Report {
@@ -204,10 +206,10 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             fingerprint: reader.u64("fingerprint")?,
         },
         MERGE_BLOCKED => Message::MergeBlocked {
-            table: read_table(reader.name_frame("apart"))?,
-            nodes: reader.u32("members")?,
+            table: read_table(reader.name_frame("merge blocked"))?,
+            nodes: reader.u32("nodes")?,
             lowest: read_name(reader, "lowest name")?,
-            must_block: reader.flag("must_hold")?,
+            must_block: reader.flag("must block")?,
         },
         JOIN => Message::Join(reader.name_frame("join").tag("state", JOIN_STATES)?),
         DROPPED => Message::Dropped(reader.name_frame("dropped").list(
@@ -216,12 +218,12 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             read_dropped,
         )?),
         RELEASED => Message::Released,
-        MEMBERS => Message::Membership(read_nodes(reader.name_frame("members"))?),
-        CLOCK_REQUEST => {
-            Message::ClockRequest { sent_at: Millis(reader.name_frame("ask clock").u64("asked")?) }
-        }
+        MEMBERSHIP => Message::Membership(read_nodes(reader.name_frame("membership"))?),
+        CLOCK_REQUEST => Message::ClockRequest {
+            sent_at: Millis(reader.name_frame("clock request").u64("sent at")?),
+        },
         CLOCK => Message::ClockReply {
-            sent_at: Millis(reader.name_frame("clock").u64("asked")?),
+            sent_at: Millis(reader.name_frame("clock").u64("sent at")?),
             wall: Millis(reader.u64("wall")?),
         },
         other => return Err(reader.unknown("kind", other)),
@@ -231,11 +233,9 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
 /// Appends a frame with a message of the replication core.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
-        Message::Declare { name, config: declaration, history: epochs } => {
-            framed(out, DECLARE, |out| {
-                write_declare(out, ConfigLayout::Message, name, declaration, epochs);
-            })
-        }
+        Message::Declare { name, config, history } => framed(out, DECLARE, |out| {
+            write_declare(out, ConfigLayout::Message, name, config, history);
+        }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {
                 write::string(out, name);
@@ -261,12 +261,12 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::MergeBlocked { table, nodes: members, lowest, must_block: must_hold } => {
+        Message::MergeBlocked { table, nodes, lowest, must_block } => {
             framed(out, MERGE_BLOCKED, |out| {
                 write::u64(out, table.0);
-                write::u32(out, *members);
+                write::u32(out, *nodes);
                 write::string(out, lowest);
-                write::flag(out, *must_hold);
+                write::flag(out, *must_block);
             })
         }
         Message::Atomic { table, body } => framed(out, ATOMIC, |out| {
@@ -275,12 +275,12 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
         }),
         Message::Join(state) => framed(out, JOIN, |out| write::tag(out, JOIN_STATES, state)),
         Message::Released => framed(out, RELEASED, |_| {}),
-        Message::Membership(members) => framed(out, MEMBERS, |out| write_nodes(out, members)),
-        Message::ClockRequest { sent_at: asked } => {
-            framed(out, CLOCK_REQUEST, |out| write::u64(out, asked.0))
+        Message::Membership(nodes) => framed(out, MEMBERSHIP, |out| write_nodes(out, nodes)),
+        Message::ClockRequest { sent_at } => {
+            framed(out, CLOCK_REQUEST, |out| write::u64(out, sent_at.0))
         }
-        Message::ClockReply { sent_at: asked, wall } => framed(out, CLOCK, |out| {
-            write::u64(out, asked.0);
+        Message::ClockReply { sent_at, wall } => framed(out, CLOCK, |out| {
+            write::u64(out, sent_at.0);
             write::u64(out, wall.0);
         }),
     }
@@ -428,7 +428,7 @@ pub fn encode_dump_part(out: &mut Vec<u8>, part: &DumpPart) {
 }
 
 fn read_dump_request(reader: &mut FieldReader<'_>) -> DecodeResult<Frame<'static>> {
-    reader.name_frame("dump ask");
+    reader.name_frame("dump request");
     Ok(Frame::DumpRequest(DumpRequest {
         table: read_table(reader)?,
         call: reader.varint("call")?,
@@ -495,7 +495,7 @@ pub fn encode_key_usage(out: &mut Vec<u8>, table: TableId, uses: &[u64]) {
 }
 
 fn read_key_usage<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>> {
-    reader.name_frame("used");
+    reader.name_frame("key usage");
     let table = read_table(reader)?;
     let uses = reader.list("uses", 8, |reader| reader.u64("use"))?;
     Ok(Frame::KeyUsage { table, uses })
@@ -550,7 +550,7 @@ pub fn encode_releases(out: &mut Vec<u8>, releases: &Releases) {
 }
 
 fn read_releases(reader: &mut FieldReader<'_>) -> DecodeResult<Releases> {
-    let protocol = reader.name_frame("releases").u16("level")?;
+    let protocol = reader.name_frame("releases").u16("protocol version")?;
     let processes = reader.list("processes", MIN_RELEASE_BYTES, |reader| {
         let process = Incarnation(reader.u64("process")?);
         let name = read_name(reader, "release")?;

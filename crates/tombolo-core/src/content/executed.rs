@@ -24,7 +24,7 @@ use alloc::vec::Vec;
 /// A request must be remembered for one full period, even in the worst case. Two changes can come
 /// at once, because a table learns the time only at its next tick. And a request that a peer sends
 /// with the flag `old` counts as one period old already.
-const REMEMBERED_SPANS: u64 = 4;
+const REMEMBERED_PERIODS: u64 = 4;
 
 /// The executed requests of one table.
 #[derive(Default, Debug)]
@@ -33,7 +33,7 @@ pub struct ExecutedRequests {
     /// The position of the next request, in the order in which this node learns of requests. A sync
     /// response uses it as a cursor.
     next: u64,
-    /// The clock's time at the last tick, divided by [`REQUEST_MEMORY_SPAN`].
+    /// The time of the last tick, divided by [`REQUEST_MEMORY_SPAN`].
     period: u64,
     /// The number of times that `period` has changed.
     span: u64,
@@ -123,7 +123,7 @@ impl ExecutedRequests {
         }
     }
 
-    /// Forgets the requests that were recorded [`REMEMBERED_SPANS`] periods ago.
+    /// Forgets the requests that were recorded [`REMEMBERED_PERIODS`] periods ago.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REQUEST_MEMORY_SPAN;
         if period == self.period {
@@ -137,7 +137,7 @@ impl ExecutedRequests {
             debug_assert!(requester.executions.keys().all(|number| *number >= requester.floor));
             requester
                 .executions
-                .retain(|_, execution| execution.span + REMEMBERED_SPANS > self.span);
+                .retain(|_, execution| execution.span + REMEMBERED_PERIODS > self.span);
             !requester.executions.is_empty()
         });
     }
@@ -145,7 +145,7 @@ impl ExecutedRequests {
     /// Returns the remembered requests starting at position `after`, up to about `limit` bytes, and
     /// the position at which to continue.
     pub fn after(&self, after: u64, limit: usize) -> (Vec<ExecutedRequest>, u64) {
-        assert!(after <= self.next, "a response continues where it was told to");
+        assert!(after <= self.next, "a response continues at the given cursor");
         let mut later = Vec::new();
         for (&origin, requester) in &self.requesters {
             for (&number, execution) in

@@ -388,17 +388,17 @@ impl Feed {
         }
     }
 
-    /// Publishes the expiry of a string before the record `part` creates a collection under the
+    /// Publishes the expiry of a string before a write of `record` creates a collection under the
     /// same key.
     fn publish_string_beside<S: Store>(
         &mut self,
-        part: &[u8],
+        record: &[u8],
         values: &[Entry],
         replica: &Replica<S>,
     ) {
         if let Some(Entry { value: Some(value), timestamp, .. }) = values.last()
             && let Some(key) =
-                replica.store().key_gaining_from(part, value).filter(|key| *key != part)
+                replica.store().key_gaining_from(record, value).filter(|key| *key != record)
         {
             // An increment that arrives late may have been made before the string expired, so use
             // the time of the write.
@@ -538,7 +538,8 @@ impl Feed {
             between.extend(is_between.then_some(entry));
         }
         let after = shown(&values, replica);
-        let changes = [turn_between(key, &before, &between), turn_between(key, &between, &after)];
+        let changes =
+            [visibility_change(key, &before, &between), visibility_change(key, &between, &after)];
         let bytes = changes.iter().flatten().map(size).sum();
         changes.into_iter().for_each(|change| self.publish(change));
         bytes
@@ -686,7 +687,7 @@ fn change_between<S: Store>(
 
 /// The change that readers see when the visible values of `key` go from `before` to `after` because
 /// owners were hidden or shown.
-fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
+fn visibility_change(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
     if before == after {
         return None;
     }

@@ -86,7 +86,7 @@ impl LinkSample {
         if self.silent_for >= node_timeout
             && self.heartbeat_age >= millis(timeouts.heartbeat_timeout())
         {
-            return Some(LinkFailure::Silent { millis: self.silent_for });
+            return Some(LinkFailure::TimedOut { millis: self.silent_for });
         }
         if self.is_busy {
             return None;
@@ -94,9 +94,9 @@ impl LinkSample {
         let data_timeout = millis(DATA_CONNECTION_TIMEOUT);
         if self.data_silent_for >= data_timeout + node_timeout && self.data_ping_age >= data_timeout
         {
-            return Some(LinkFailure::DataLaneSilent);
+            return Some(LinkFailure::DataConnectionTimeout);
         }
-        (self.data_blocked_for >= data_timeout).then_some(LinkFailure::DataLaneBlocked)
+        (self.data_blocked_for >= data_timeout).then_some(LinkFailure::DataConnectionBlocked)
     }
 }
 
@@ -139,14 +139,14 @@ impl SkippedBacklog {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkFailure {
     /// Nothing has arrived for the node timeout, although a heartbeat was sent.
-    Silent {
+    TimedOut {
         /// Time since bytes last arrived.
         millis: u64,
     },
     /// The peer replies on another connection, but nothing arrives on the data connection.
-    DataLaneSilent,
+    DataConnectionTimeout,
     /// The peer does not read the data connection.
-    DataLaneBlocked,
+    DataConnectionBlocked,
     /// The peer replies again, but ops for it were dropped while it was unresponsive.
     QueueOverflowed,
     /// The peer replies again, but writers would wait too long behind the ops that it has missed.
@@ -156,11 +156,11 @@ pub enum LinkFailure {
 impl fmt::Display for LinkFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LinkFailure::Silent { millis } => write!(f, "no reply for {millis} ms"),
-            LinkFailure::DataLaneSilent => {
+            LinkFailure::TimedOut { millis } => write!(f, "no reply for {millis} ms"),
+            LinkFailure::DataConnectionTimeout => {
                 f.write_str("nothing readable arrives on the replication connection")
             }
-            LinkFailure::DataLaneBlocked => {
+            LinkFailure::DataConnectionBlocked => {
                 f.write_str("the replication connection accepts no data")
             }
             LinkFailure::QueueOverflowed => {

@@ -1,3 +1,6 @@
+//! Tests of failure detection. An `Observer` is one node. A test gives it links, link failures and
+//! the reports of other nodes, and checks which state it assigns to each peer.
+
 use super::*;
 use NodeState::{Down, Left, Up};
 use PeerState::{Connected, Ended, Indirect, Suspect, Unreachable, Unresponsive};
@@ -54,7 +57,7 @@ impl Observer {
 
     fn time_out(&mut self, name: &str) {
         let silent = LinkSample { silent_for: 3_000, heartbeat_age: 2_000, ..Default::default() };
-        assert_eq!(self.sample(name, silent), Some(LinkFailure::Silent { millis: 3_000 }));
+        assert_eq!(self.sample(name, silent), Some(LinkFailure::TimedOut { millis: 3_000 }));
         self.liveness.link_down(process(name), false, self.now);
         self.update();
     }
@@ -333,9 +336,9 @@ fn a_link_fails_only_if_the_peer_had_to_reply() {
     let idle = LinkSample { silent_for: 20_000, data_silent_for: 20_000, ..Default::default() };
     assert_eq!(a.sample("b", idle), None);
     let stuck = LinkSample { silent_for: 0, data_ping_age: 10_000, ..idle };
-    assert_eq!(a.sample("b", stuck), Some(LinkFailure::DataLaneSilent));
+    assert_eq!(a.sample("b", stuck), Some(LinkFailure::DataConnectionTimeout));
     let blocked = LinkSample { data_blocked_for: 10_000, ..LinkSample::default() };
-    assert_eq!(a.sample("b", blocked), Some(LinkFailure::DataLaneBlocked));
+    assert_eq!(a.sample("b", blocked), Some(LinkFailure::DataConnectionBlocked));
     for sample in [stuck, blocked] {
         assert_eq!(a.sample("b", LinkSample { is_busy: true, ..sample }), None);
     }

@@ -81,7 +81,7 @@ impl NodeInfo {
 /// A new process that finds a later start time under its own name takes a start time just after
 /// that time, in order to supersede the other process. The limit moves with the clock, so that such
 /// a start time is always accepted.
-pub fn latest_believed_start(now: Millis) -> u64 {
+pub fn latest_accepted_start(now: Millis) -> u64 {
     const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
     now.plus(MILLENNIUM).0.saturating_mul(1_000)
 }
@@ -234,7 +234,7 @@ impl MembershipList {
     /// Merges a process's report about itself, or another node's report about a process that is not
     /// linked. Returns true if the report had new information.
     pub fn learn(&mut self, node: &NodeInfo) -> bool {
-        let news = self.is_believed(node) && self.learn_of(node);
+        let news = self.accepts_report_of(node) && self.learn_of(node);
         self.version += u64::from(news);
         news
     }
@@ -247,7 +247,7 @@ impl MembershipList {
     /// Returns false if a report must not be applied now, because the list is full or because it
     /// names a successor of a linked process. A link is better evidence than gossip, which may be
     /// false. Such a report is deferred until the link is gone, because no node repeats it.
-    fn is_believed(&mut self, node: &NodeInfo) -> bool {
+    fn accepts_report_of(&mut self, node: &NodeInfo) -> bool {
         let Some(entry) = self.others.get_mut(&node.id.name) else {
             return !self.is_full() || node.id.name == self.me.node.id.name;
         };
@@ -516,7 +516,7 @@ struct FormerNodes {
     announced: u64,
 }
 
-/// How the newest process of a name dropped out of the membership list.
+/// The newest process of a name that has left or was forgotten.
 #[derive(Clone, Copy, Debug)]
 struct FormerNode {
     started: u64,

@@ -137,8 +137,9 @@ impl ReclaimedDots {
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
-            // Keep the shared dots, and those beyond `seen`: they came with a sync that broke off,
-            // so their sender has lost its link.
+            // Keep the dots that `shared` covers. Also keep the dots beyond `seen`: they came with
+            // a sync that broke off, so their sender has lost its link and may still have the
+            // records.
             let shared = self.shared.seq_of(origin);
             let seen = seen.seq_of(origin);
             if shared < seen {
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dot_that_came_ahead_of_its_turn_is_kept() {
+    fn a_dot_that_arrived_out_of_order_is_kept() {
         let mut reclaimed = ReclaimedDots::default();
         [5, 6].into_iter().for_each(|seq| reclaimed.insert(dot(seq)));
         age(&mut reclaimed, 5, 0, 1_000);
@@ -211,7 +212,7 @@ mod tests {
             assert_eq!(age(&mut reclaimed, 5, 5, 0), 0, "no client has written");
         }
         reclaimed.insert(dot(6));
-        assert_eq!(age(&mut reclaimed, 7, 5, 0), 0, "a member is away");
+        assert_eq!(age(&mut reclaimed, 7, 5, 0), 0, "a node is down");
         reclaimed.insert(dot(7));
         assert_eq!(age(&mut reclaimed, 7, 7, 0), 1);
         assert!(!reclaimed.contains(dot(1)) && reclaimed.contains(dot(2)));

@@ -5,7 +5,7 @@
 //!
 //! 1. [`Syncs::request`] builds the request, and chooses the sink for its [`SyncGoal`].
 //! 2. [`Syncs::on_begin`] and [`Syncs::on_chunk`] pass the response to the sink.
-//! 3. [`Syncs::on_done`] stores the responder's live dots.
+//! 3. [`Syncs::on_end`] stores the responder's live dots.
 //! 4. [`Syncs::finish_step`] is called until the dead versions are removed. For a merge, the last
 //!    step advances `seen`.
 //!
@@ -108,7 +108,7 @@ pub enum FinishStep {
     /// The response partly reflects writes whose ops are still in flight. Call again later
     /// (rule "Catching up").
     Waits,
-    /// The merge is complete: `seen` includes that of the peer at the start of its response.
+    /// The merge is complete: `seen` covers all that the peer had seen when its response began.
     Complete(SyncReport),
     /// One part of the peer's table has arrived.
     PartReceived(SyncReport),
@@ -159,7 +159,7 @@ impl PartialKeys {
     fn follow<S: Store>(&mut self, chunk: &Chunk) {
         if chunk.pages.is_empty() {
             let last = chunk.keys.last().map(|last| S::locate(&last.key));
-            self.of_records = last.filter(|last| last.part.is_some()).map(|last| last.key.into());
+            self.of_records = last.filter(|last| last.subkey.is_some()).map(|last| last.key.into());
             return;
         }
         let parts = chunk.pages.iter().filter(|page| !page.is_entire_key);
@@ -564,7 +564,7 @@ impl Syncs {
 
     /// Stores the end of a response: the responder's live dots and pending removals.
     /// [`Syncs::finish_step`] applies them.
-    pub fn on_done<S: Store>(
+    pub fn on_end<S: Store>(
         &mut self,
         content: &TableContent<S>,
         peer: Incarnation,

@@ -462,8 +462,8 @@ impl Response {
         }
     }
 
-    /// Keeps only the first version of a record, to be sent alone. The next read of the record
-    /// leaves that version out.
+    /// Keeps only the first version of a record, so that the version is sent in a chunk of its own.
+    /// The version then counts as sent, and the next read of the record returns the other siblings.
     fn first_of(&mut self, mut chunk_key: ChunkKey) -> ChunkKey {
         let later = chunk_key.entries.split_off(1);
         // List the remaining siblings as live, so that the requester keeps any that arrive from
@@ -696,7 +696,7 @@ mod tests {
                 match responses.step(&mut content, peer, 1) {
                     ResponseStep::Send(_, SyncBody::End(end)) => break DOT.is_in(&end.reclaimed),
                     ResponseStep::Send(_, SyncBody::Chunk(chunk)) if chunk.keys.is_empty() => {}
-                    other => panic!("no chunk has the member: {other:?}"),
+                    other => panic!("no chunk has the element: {other:?}"),
                 }
             }
         })
@@ -715,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn an_element_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
+    fn an_element_that_was_restored_before_the_snapshot_does_not_count_as_reclaimed() {
         let before = |replica: &mut _| {
             reclaim(replica);
             restore(replica);

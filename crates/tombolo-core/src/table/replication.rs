@@ -298,7 +298,8 @@ impl<S: Store> Table<S> {
         self.content.replica().is_consistent()
     }
 
-    /// Returns true while the table is not consistent, and for a moment afterwards.
+    /// Returns true while the table is not [consistent](Table::is_consistent), and afterwards until
+    /// [`Table::end_catching_up`] has dropped the high-water mark.
     pub fn is_catching_up(&self) -> bool {
         self.content.replica().high_water_mark().is_catching_up()
     }
@@ -308,14 +309,14 @@ impl<S: Store> Table<S> {
         self.content.replica().ahead()
     }
 
-    /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
-    /// `may_arrive` is called with the first missing write of each origin.
+    /// Ends catching up once none of the missing writes could arrive for `idle_timeout`
+    /// milliseconds. `may_arrive` is called with the first missing write of each origin.
     ///
     /// If catching up ends now, returns the writes that are still missing. Usually there are none.
     pub fn end_catching_up(
         &mut self,
         now: Millis,
-        calm: u64,
+        idle_timeout: u64,
         may_arrive: impl Fn(&Self, Dot) -> bool,
     ) -> Option<VersionVector> {
         let ahead = self.ahead();
@@ -323,7 +324,7 @@ impl<S: Store> Table<S> {
         let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
         self.content
             .replica_mut()
-            .drop_high_water_mark_when_calm(expects_more, now, calm)
+            .drop_high_water_mark_when_idle(expects_more, now, idle_timeout)
             .then_some(ahead)
     }
 }
@@ -601,7 +602,7 @@ impl<S: Store> Table<S> {
         self.stability.behind(peer, now)
     }
 
-    /// Returns true if the other node is known to have a write that this node lacks.
+    /// Returns true if the given node is known to have a write that this node lacks.
     pub fn is_behind(&self, peer: Incarnation) -> bool {
         self.stability.is_behind(peer)
     }
@@ -709,7 +710,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the sync with `peer` has had no message for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it continues.
-    pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
+    pub fn abandon_stalled_sync(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
         let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
             self.abandon(peer);
@@ -779,8 +780,8 @@ impl<S: Store> Table<S> {
 
     /// Stores the last message of a sync response. Call [`Table::finish_step`] repeatedly to apply
     /// it.
-    pub fn on_done(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
-        self.syncs.on_done(&self.content, peer, session, end, now);
+    pub fn on_end(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
+        self.syncs.on_end(&self.content, peer, session, end, now);
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.
@@ -920,7 +921,7 @@ impl<S: Store> Table<S> {
             }
             SyncBody::End(end) if is_open => {
                 // No client uses the table yet, so all steps of the final phase run at once.
-                self.on_done(SNAPSHOT_PEER, session, end, now);
+                self.on_end(SNAPSHOT_PEER, session, end, now);
                 loop {
                     match self.finish_step(SNAPSHOT_PEER) {
                         FinishStep::Walked => {}

@@ -73,8 +73,8 @@ fn resolutions_are_not_resolved_again() {
     nodes[0].apply_op(&first[1]);
     nodes[1].apply_op(&first[0]);
     assert_eq!(nodes[0].table.resolvable(NOW, 10).len(), 1);
-    let outcomes = [0, 1].map(|at| nodes[at].resolve(NOW, b"k", true).unwrap());
-    nodes[0].apply_op(&outcomes[1]);
+    let resolutions = [0, 1].map(|at| nodes[at].resolve(NOW, b"k", true).unwrap());
+    nodes[0].apply_op(&resolutions[1]);
     assert_eq!(nodes[0].table.visible(b"k", NOW).len(), 2);
     assert_eq!(nodes[0].table.resolvable(NOW, 10), []);
     let late = nodes[2].write(NOW, b"k", put(2)).unwrap();
@@ -149,8 +149,8 @@ proptest! {
         }
     }
 
-    /// A version that is not stable may turn out to be overwritten, and a resolution is decided
-    /// already.
+    /// Unstable siblings are not resolvable, because they may turn out to be overwritten. Nor are
+    /// siblings that are all resolutions.
     #[test]
     fn resolvable_are_all_siblings_that_every_node_has_and_nobody_resolved(
         history in history(prop_oneof![siblings(), altered()]),

@@ -21,7 +21,12 @@ fn actions() -> impl Strategy<Value = Actions> {
 }
 
 /// Returns a replica that has got some ops with all their dependencies, and has then written alone.
-fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) -> Replica {
+fn replica_with_own_writes(
+    history: &History,
+    id: Incarnation,
+    turns: &[Turn],
+    actions: &Actions,
+) -> Replica {
     let mut replica = Replica::new(id, &history.setup);
     turns.iter().for_each(|(origin, _)| replica.deliver_in_turn(&history.ops, *origin));
     for (key, value, delete) in actions {
@@ -36,7 +41,7 @@ fn alone(history: &History, id: Incarnation, turns: &[Turn], actions: &Actions) 
 
 /// Counts the changes of a merge from the values of the keys before and after it. That is exact if
 /// the policy keeps all concurrent values.
-fn really(before: &Contents, after: &Contents) -> Preview {
+fn actual_changes(before: &Contents, after: &Contents) -> Preview {
     let mut real = Preview::default();
     let keys: BTreeSet<&Vec<u8>> = before.keys().chain(after.keys()).collect();
     for key in keys {
@@ -45,11 +50,11 @@ fn really(before: &Contents, after: &Contents) -> Preview {
             *counted += 1;
             continue;
         };
-        let came = has.iter().filter(|entry| !had.contains(entry)).count();
-        let stayed = has.len() - came;
+        let added = has.iter().filter(|entry| !had.contains(entry)).count();
+        let stayed = has.len() - added;
         let differ = has.iter().any(|entry| entry.value != has[0].value);
-        real.updates += u64::from(came > 0 && stayed == 0);
-        real.conflicts += u64::from(came > 0 && stayed > 0 && differ);
+        real.updates += u64::from(added > 0 && stayed == 0);
+        real.conflicts += u64::from(added > 0 && stayed > 0 && differ);
     }
     real
 }
@@ -59,15 +64,15 @@ fn counts(preview: &Preview) -> [u64; 4] {
 }
 
 /// Previews a merge, and then runs it. Returns the preview, and the values before and after.
-fn look_and_join(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
+fn preview_and_merge(left: &mut Replica, right: &mut Replica) -> (Preview, Contents, Contents) {
     let before = (left.snapshot(), left.table.conflict_log().noted());
-    let looked =
-        exchange(left, right, SyncGoal::Preview).preview.expect("a look ends with a preview");
+    let previewed =
+        exchange(left, right, SyncGoal::Preview).preview.expect("the sync yields a preview");
     let after = (left.snapshot(), left.table.conflict_log().noted());
-    assert_eq!(after, before, "a look changes nothing");
+    assert_eq!(after, before, "a preview changes nothing");
     let values = left.values();
     exchange(left, right, SyncGoal::Merge);
-    (looked, values, left.values())
+    (previewed, values, left.values())
 }
 
 /// The value that a reader sees of each key.
@@ -89,16 +94,16 @@ proptest! {
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
-        let (looked, before, after) = look_and_join(&mut left, &mut right);
-        prop_assert_eq!(counts(&looked), counts(&really(&before, &after)));
-        let came = after.keys().filter(|key| !before.contains_key(*key));
-        let came: BTreeSet<&[u8]> = came.map(|key| &**key).collect();
-        prop_assert_eq!(looked.added.iter().map(|key| &**key).collect::<BTreeSet<_>>(), came);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
+        let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
+        prop_assert_eq!(counts(&previewed), counts(&actual_changes(&before, &after)));
+        let added = after.keys().filter(|key| !before.contains_key(*key));
+        let added: BTreeSet<&[u8]> = added.map(|key| &**key).collect();
+        prop_assert_eq!(previewed.added.iter().map(|key| &**key).collect::<BTreeSet<_>>(), added);
         let went = before.keys().filter(|key| !after.contains_key(*key));
         let went: BTreeSet<&[u8]> = went.map(|key| &**key).collect();
-        prop_assert_eq!(looked.deleted.iter().map(|key| &**key).collect::<BTreeSet<_>>(), went);
+        prop_assert_eq!(previewed.deleted.iter().map(|key| &**key).collect::<BTreeSet<_>>(), went);
     }
 
     /// Under last writer wins, a conflict may end either way.
@@ -108,36 +113,36 @@ proptest! {
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
-        let (looked, before, after) = look_and_join(&mut left, &mut right);
-        let real = really(&before, &after);
-        prop_assert!(looked.adds <= real.adds);
-        prop_assert!(looked.deletes <= real.deletes);
-        prop_assert!(looked.updates <= real.updates);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
+        let (previewed, before, after) = preview_and_merge(&mut left, &mut right);
+        let real = actual_changes(&before, &after);
+        prop_assert!(previewed.adds <= real.adds);
+        prop_assert!(previewed.deletes <= real.deletes);
+        prop_assert!(previewed.updates <= real.updates);
         let other = |key: &Vec<u8>, was: &Vec<Entry>| {
             after.get(key).is_some_and(|is| is[0].value != was[0].value)
         };
         let changed = before.iter().filter(|(key, was)| other(key, was)).count() as u64;
-        let all = counts(&looked).iter().sum::<u64>();
+        let all = counts(&previewed).iter().sum::<u64>();
         prop_assert!(real.adds + real.deletes + changed <= all);
     }
 
     #[test]
-    fn the_report_of_one_side_undoes_what_the_other_did_alone(
+    fn choosing_one_side_undoes_the_writes_of_the_other(
         history in history(plain().prop_filter("choosing a side hides nobody", |s| !s.hides)),
         turns in [turns(), turns()],
         actions in [actions(), actions()],
     ) {
-        let mut left = alone(&history, LEFT, &turns[0], &actions[0]);
-        let mut right = alone(&history, RIGHT, &turns[1], &actions[1]);
+        let mut left = replica_with_own_writes(&history, LEFT, &turns[0], &actions[0]);
+        let mut right = replica_with_own_writes(&history, RIGHT, &turns[1], &actions[1]);
         left.adopt(right.config_version);
         right.adopt(left.config_version);
         let before = shown(&left);
         right.link(LEFT, left.table.last_written());
         let seen = left.table.seen();
         let received = exchange(&mut left, &mut right, SyncGoal::Override).exclusive;
-        prop_assert_eq!(left.table.seen(), seen, "a look claims nothing");
+        prop_assert_eq!(left.table.seen(), seen, "an override sync marks no dot as seen");
         let ops: Vec<Op> = received
             .iter()
             .filter_map(|exclusive| left.override_writes(NOW, &exclusive.key, &exclusive.writes))

@@ -23,7 +23,7 @@ fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
     table
 }
 
-/// Two tables that took in the same write, which `change` altered on its way to the second.
+/// Returns two tables with the same write. `change` damages the op on its way to the second table.
 fn pair(change: impl Fn(&mut Vec<u8>, &mut Entry)) -> [Table<BTreeStore>; 2] {
     let mut pair = [table(WRITER, OTHER), table(OTHER, WRITER)];
     write(&mut pair, KEY, change);
@@ -56,7 +56,7 @@ fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
     let mut entire = Vec::new();
     loop {
         let (session, body) = requester.request_sync(peer, SyncGoal::Merge, entire, NOW);
-        let SyncBody::Request(sync_request) = body else { panic!("a question is an Ask") };
+        let SyncBody::Request(sync_request) = body else { panic!("a sync starts with a request") };
         match responder.begin_response(me, session, sync_request) {
             SyncBody::Begin(begin) => break requester.on_begin(peer, session, &begin, NOW),
             SyncBody::NeedOrigins { parts } => entire = parts,
@@ -70,7 +70,7 @@ fn sync(requester: &mut Table<BTreeStore>, responder: &mut Table<BTreeStore>) {
                 requester.on_chunk(peer, session, &chunk, NOW);
             }
             ResponseStep::Send(session, SyncBody::End(end)) => {
-                requester.on_done(peer, session, end, NOW);
+                requester.on_end(peer, session, end, NOW);
             }
             _ => {}
         }
@@ -123,7 +123,8 @@ fn two_contents_of_one_write_become_the_same_on_both_nodes() {
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let [writer, other] = &mut pair(change);
-        // The first sync of each finds the origin, the second reads its records again.
+        // Each table needs two syncs: the first finds the damaged origin, and the second fetches
+        // that origin's records again.
         for _ in 0..2 {
             sync(other, writer);
             sync(writer, other);

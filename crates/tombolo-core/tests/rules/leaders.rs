@@ -1,7 +1,7 @@
 //! Leases and requests of one node, message by message (rule "Requests to the leader").
 
 use crate::memory::{Memory, NOW, me, peer};
-use crate::peers::{begun, config, links, messages_to, receives, session, tick};
+use crate::peers::{bootstrapped, config, links, messages_to, receives, session, tick};
 use tombolo_core::{
     AtomicMessage, DialResult, Dot, Effect, Event, ExecutedReply, Following, JoinState,
     LeaderPriority, LinkSample, Message, Millis, NewRequest, Node, NodeId, NodeInfo, Refused,
@@ -20,7 +20,8 @@ fn atomic(body: AtomicMessage) -> Message {
     Message::Atomic { table: table(), body }
 }
 
-/// The announcement of the last node of `path`, which follows the first.
+/// Returns the message by which the last node of `path` announces that the first node is its
+/// leader.
 fn follows(path: &[&NodeId], lease: bool) -> Message {
     let route = Route {
         leader: path[0].clone(),
@@ -63,11 +64,11 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let effects = receives(node, leader, config());
     receives(node, leader, follows(&[leader], true));
     let effects = merges(node, leader, effects);
-    echoes(node, leader, effects)
+    replies_to_probe(node, leader, effects)
 }
 
 /// Lets `leader` reply to the probe among `effects`, if there is one.
-fn echoes(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
+fn replies_to_probe(node: &mut Node<Memory>, leader: &NodeId, effects: Vec<Effect>) -> Vec<Effect> {
     let probe = bodies(effects.clone(), leader).into_iter().find_map(|body| match body {
         AtomicMessage::Probe { serial } => Some(AtomicMessage::ProbeReply { serial, serves: true }),
         _ => None,
@@ -81,7 +82,7 @@ fn submit_request(node: &mut Node<Memory>) -> Vec<Effect> {
     node.request(NOW, table(), new_request).1
 }
 
-/// The request that `leader` is sent.
+/// Returns the request that the effects send to `leader`.
 fn sent_at(effects: Vec<Effect>, leader: &NodeId) -> Option<Request> {
     bodies(effects, leader).into_iter().find_map(|body| match body {
         AtomicMessage::Request(request) => Some(request),
@@ -96,19 +97,20 @@ fn begin_response(effects: Vec<Effect>) -> Option<Reply> {
     })
 }
 
-/// A node whose request is at `leader`.
+/// Returns a node that has sent a request to `leader`, and waits for the reply.
 fn waiting_for(leader: &NodeId) -> (Node<Memory>, Request) {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links_leader(&mut node, leader);
     let effects = submit_request(&mut node);
-    let request = sent_at(echoes(&mut node, leader, effects), leader).expect("the leader is asked");
+    let request =
+        sent_at(replies_to_probe(&mut node, leader, effects), leader).expect("the leader is asked");
     assert!(!request.is_lookup_only);
     (node, request)
 }
 
 /// Links `leader`. Returns whether the request that it gets at once is lookup-only, or `None` if it
 /// gets no request.
-fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
+fn gets_lookup_only_request(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
     sent_at(links_leader(node, leader), leader).map(|request| request.is_lookup_only)
 }
 
@@ -120,16 +122,16 @@ fn a_request_whose_leader_seems_to_have_ended_is_looked_up_at_once() {
     links_leader(&mut node, &second);
     let probe = node.handle(NOW, Event::Unlinked { peer: first, closed: true });
     node.handle(NOW, Event::Dialled { address: "a:1".into(), met: DialResult::Closed });
-    let request = sent_at(echoes(&mut node, &second, probe), &second);
+    let request = sent_at(replies_to_probe(&mut node, &second, probe), &second);
     assert_eq!(request.map(|it| it.is_lookup_only), Some(true));
 }
 
 #[test]
-fn a_request_whose_leader_fell_silent_is_looked_up_after_a_wait() {
+fn a_request_whose_leader_is_unresponsive_is_looked_up_after_a_wait() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
     node.handle(NOW, Event::Unlinked { peer: first, closed: false });
-    assert_eq!(recalls(&mut node, &second), None, "the leader may come back");
+    assert_eq!(gets_lookup_only_request(&mut node, &second), None, "the leader may come back");
     let effects = tick(&mut node, NOW.0 + 1_000);
     assert_eq!(sent_at(effects, &second).map(|it| it.is_lookup_only), Some(true));
 }
@@ -157,13 +159,13 @@ fn a_busy_leader_lets_no_request_time_out_and_gets_no_new_ones_until_it_replies(
     let probe = tick(&mut node, NOW.0 + 1_000);
     assert_eq!(sent_at(submit_request(&mut node), &leader), None);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 60_000)), None);
-    assert!(sent_at(echoes(&mut node, &leader, probe), &leader).is_some());
+    assert!(sent_at(replies_to_probe(&mut node, &leader, probe), &leader).is_some());
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 300_000)), Some(Reply::Uncertain));
 }
 
 #[test]
 fn a_request_without_a_leader_ends_undone_when_its_time_is_over() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     submit_request(&mut node);
     assert_eq!(begin_response(tick(&mut node, NOW.0 + 4_999)), None);
@@ -199,7 +201,7 @@ fn thousands_of_requests_wait_behind_a_window() {
 
 #[test]
 fn a_node_grants_its_lease_only_when_the_earlier_leader_has_stopped() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let [first, next] = ["b", "a"].map(named);
     let is_granted = |effects, leader| {
         let is_lease = |body| matches!(body, AtomicMessage::Following(it) if it.lease);
@@ -229,7 +231,7 @@ fn syncs(
 /// The peer may have writes of an earlier leader, which an earlier sync has not brought.
 #[test]
 fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     let leads = |node: &Node<Memory>| node.tables().with(table(), |table| table.leads());
     let effects = links(&mut node, &peer());
@@ -246,7 +248,7 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
 #[test]
 fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
     for (other, is_skipped) in [(named("z"), true), (named("a"), false)] {
-        let mut node = begun();
+        let mut node = bootstrapped();
         node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let address = format!("{}:1", other.name);
         let own = node.nodes().me().node.clone();
@@ -270,11 +272,11 @@ fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
 #[test]
 fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
     let leader = named("z");
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.set_stalled(true);
     links_leader(&mut node, &leader);
     let effects = submit_request(&mut node);
-    assert!(sent_at(echoes(&mut node, &leader, effects), &leader).is_some());
+    assert!(sent_at(replies_to_probe(&mut node, &leader, effects), &leader).is_some());
     node.set_stalled(false);
     let takes_over = |body| match body {
         AtomicMessage::Following(it) => it.route.is_some_and(|route| route.leader == me()),
@@ -287,7 +289,7 @@ fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
 #[test]
 fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     let (_, request) = waiting_for(&named("a"));
-    let mut node = begun();
+    let mut node = bootstrapped();
     links(&mut node, &peer());
     let mut is_served = |serial| {
         let path = [&named("z"), &peer(), &me()].map(NodeId::incarnation).to_vec();
@@ -298,10 +300,10 @@ fn a_relayed_request_is_dropped_once_its_requester_has_a_newer_route() {
     assert_eq!([2, 1, 2].map(&mut is_served), [true, false, true]);
 }
 
-/// A path that drops large packets lets a link come up again and again, and no sync complete.
+/// On a network that drops large packets, a link comes up again and again, but no sync completes.
 #[test]
-fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking() {
-    let mut node = begun();
+fn a_leader_goes_on_without_the_stalled_sync_of_a_flapping_peer() {
+    let mut node = bootstrapped();
     let (table, _) = node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table);
     let mut now = NOW.0;
@@ -325,7 +327,7 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
 
 #[test]
 fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let leader = named("a");
     let effects = links(&mut node, &peer());
     merges(&mut node, &peer(), effects);
@@ -335,11 +337,11 @@ fn a_node_without_a_link_to_the_leader_sends_requests_through_a_peer() {
     assert!(matches!(&sent[..], [AtomicMessage::Relayed { path, .. }] if *path == way), "{sent:?}");
 }
 
-/// The first leader may still execute it.
+/// The first leader may still execute the request.
 #[test]
 fn a_leader_does_not_execute_a_lookup_only_request_that_it_does_not_know() {
     let (_, request) = waiting_for(&named("a"));
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
     node.collect_leases(NOW, table());
     let early = |is_lookup_only| {
@@ -373,7 +375,7 @@ fn a_leader_that_has_said_goodbye_is_needed_until_it_has_replied() {
 #[test]
 fn writers_skip_a_merging_peer_whose_queue_has_overflowed_until_it_has_the_dropped_ops() {
     for has_merged in [false, true] {
-        let mut node = begun();
+        let mut node = bootstrapped();
         node.create(NOW, "t", TableConfig::last_writer_wins()).unwrap();
         let effects = links(&mut node, &peer());
         let id = peer().incarnation();

@@ -47,9 +47,9 @@ fn me() -> NodeId {
 }
 
 /// A node that has bootstrapped a cluster.
-fn begun() -> Node<Counted> {
-    let begin = BootstrapRule { at_once: true, ..BootstrapRule::default() };
-    let settings = Settings { begin, ..Settings::new(me(), "me:1".into()) };
+fn bootstrapped() -> Node<Counted> {
+    let bootstrap = BootstrapRule { at_once: true, ..BootstrapRule::default() };
+    let settings = Settings { bootstrap, ..Settings::new(me(), "me:1".into()) };
     let mut node = Node::new(settings, Counted::default(), Millis(0));
     node.handle(Millis(0), Event::Discovered { addresses: Vec::new(), complete: true });
     node
@@ -66,11 +66,11 @@ fn second(node: &mut Node<Counted>, from: u64) -> usize {
 
 #[test]
 fn ticks_visit_only_tables_that_something_happened_to() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..1_000 {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
-        declared.expect("there is room");
+        declared.expect("the limit of tables is not reached");
     }
     second(&mut node, 0);
     assert_eq!(second(&mut node, 1_000), 0);
@@ -83,11 +83,11 @@ fn ticks_visit_only_tables_that_something_happened_to() {
 
 #[test]
 fn the_number_of_tables_is_limited() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..CreateTableError::MAX_TABLES {
         let declared =
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins());
-        declared.expect("there is room");
+        declared.expect("the limit of tables is not reached");
     }
     let refused = node.create(Millis(0), "one more", TableConfig::last_writer_wins());
     assert_eq!(refused.map(drop), Err(CreateTableError::TooMany("one more".into())));
@@ -109,7 +109,7 @@ fn sent(effects: Vec<Effect>) -> Vec<(Incarnation, Message)> {
 
 #[test]
 fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let peer = id("n1");
     second(&mut node, 0);
     assert!(node.is_at_rest());
@@ -117,7 +117,8 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
         Millis(1_000),
         Event::Linked { peer: peer.clone(), site: String::new(), nodes: Vec::new() },
     );
-    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins())
+        .expect("the limit of tables is not reached");
     assert!(!node.is_at_rest(), "the table is filled first");
     let declared = Message::Join(tombolo_core::JoinState::Searching);
     node.handle(Millis(1_000), Event::Received { from: peer.incarnation(), message: declared });
@@ -130,7 +131,7 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
 
 /// Returns a node with links to `count` peers, which have replied to their first probes.
 fn linked_to(count: usize) -> Node<Counted> {
-    let mut node = begun();
+    let mut node = bootstrapped();
     for number in 0..count {
         let peer = id(&format!("n{number}"));
         let from = peer.incarnation();
@@ -186,7 +187,8 @@ fn an_idle_node_probes_as_often_with_80_peers_as_with_12_and_all_get_their_turn(
 #[test]
 fn a_node_probes_all_of_its_many_peers_as_soon_as_a_table_is_awake() {
     let mut node = linked_to(80);
-    node.create(Millis(1_000), "t", TableConfig::last_writer_wins()).expect("there is room");
+    node.create(Millis(1_000), "t", TableConfig::last_writer_wins())
+        .expect("the limit of tables is not reached");
     assert_eq!(distinct(probed(&mut node, 1_000..1_050, |_, now| Some(now))), 80);
 }
 
@@ -210,7 +212,7 @@ fn one_wrong_clock_makes_a_node_measure_all_of_its_many_peers() {
 #[test]
 fn a_tick_visits_some_of_many_tables_and_all_get_their_turn() {
     let steps_of_a_tick = |tables: usize| {
-        let mut node = begun();
+        let mut node = bootstrapped();
         for number in 0..tables {
             node.create(Millis(0), &format!("t{number}"), TableConfig::last_writer_wins()).unwrap();
         }
@@ -226,13 +228,13 @@ fn a_tick_visits_some_of_many_tables_and_all_get_their_turn() {
 
 #[test]
 fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let mut now = Millis(0);
     for name in ["x", "y"] {
         node.handle(now, Event::Linked { peer: id(name), site: String::new(), nodes: Vec::new() });
     }
     // Returns the entries that the node gossips after `name` has reported its links.
-    let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
+    let mut gossips = |name: &str, links: &[&str]| -> Vec<String> {
         now = now.plus(100);
         let info = tombolo_core::NodeInfo {
             id: id(name),
@@ -251,14 +253,14 @@ fn the_links_of_a_node_are_passed_on_only_to_peers_without_a_link_to_it() {
         });
         nodes.map(|info| info.id.name).collect()
     };
-    tells("x", &["y"]);
-    assert!(tells("y", &["x"]).is_empty());
-    assert_eq!(tells("x", &[]), ["y"], "x has not heard of the links of y from this node");
+    gossips("x", &["y"]);
+    assert!(gossips("y", &["x"]).is_empty());
+    assert_eq!(gossips("x", &[]), ["y"], "x has not heard of the links of y from this node");
 }
 
 #[test]
 fn a_new_table_that_waits_for_an_unresponsive_peer_leaves_the_node_ready() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     node.handle(
         Millis(0),
         Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() },
@@ -269,7 +271,7 @@ fn a_new_table_that_waits_for_an_unresponsive_peer_leaves_the_node_ready() {
 
 #[test]
 fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
-    let mut node = begun();
+    let mut node = bootstrapped();
     let linked = || Event::Linked { peer: id("n1"), site: String::new(), nodes: Vec::new() };
     node.handle(Millis(0), linked());
     for broken in [Millis(5_000), Millis(10_000)] {
@@ -281,7 +283,7 @@ fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     assert_eq!(node.liveness().flapping_nodes(), []);
 }
 
-/// Lets the peer `n0` report nodes. Returns true if the node cuts it off for that.
+/// Lets the peer `n0` report nodes. Returns true if the node reports that gossip as a flood.
 fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
     let info = |id| tombolo_core::NodeInfo {
         id,
@@ -297,7 +299,7 @@ fn report(node: &mut Node<Counted>, ids: impl Iterator<Item = NodeId>) -> bool {
 }
 
 #[test]
-fn a_start_that_no_clock_shows_is_not_believed() {
+fn a_start_time_in_the_future_is_rejected() {
     let mut node = linked_to(1);
     let ids = [tombolo_core::LATEST_START, 7].map(|started| NodeId { name: "b".into(), started });
     report(&mut node, ids.into_iter());

@@ -25,7 +25,7 @@
 //! Nearly every shard is *plain*: it was never reset or frozen, and has no decimal places. Each
 //! conversion handles a plain shard inline, and passes all others to a slower `…_any` function.
 
-use super::{Bytes, CollectionType, PartKey, at_distance, distance, take_number, try_take_number};
+use super::{Bytes, CollectionType, Subkey, at_distance, distance, take_number, try_take_number};
 use std::fmt;
 use std::ops::{Add, Neg, Sub};
 use tombolo_core::{Dot, EntryRef, Incarnation, Store};
@@ -155,7 +155,7 @@ impl CounterShard {
     /// Returns the dot of the reset with the highest version among the siblings of `record`.
     /// Returns `None` if the record is no shard, or has no reset.
     pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
-        PartKey::parse(record).filter(|part| part.role.is_shard())?;
+        Subkey::parse(record).filter(|subkey| subkey.role.is_shard())?;
         let mut latest = None;
         store.entries(record, &mut |entry| {
             let reset =
@@ -264,7 +264,8 @@ impl CounterShard {
             packed.push_number(distance(version, near));
             packed.push_number(integer.checked_mul(2)? | u64::from(has_float));
             if has_float {
-                // The low bytes of a float are usually 0, so the swapped number is short.
+                // The low bytes of a float are usually 0. Swapping the bytes turns them into
+                // leading zeros, which LEB128 leaves out.
                 packed.push_number(total.float.to_bits().swap_bytes());
             }
         }
@@ -394,7 +395,7 @@ impl CounterShard {
     #[must_use]
     #[inline(always)]
     pub fn increased(self, by: CounterTotal, version: u64, cluster_size: u16) -> CounterShard {
-        debug_assert!(version > self.latest.version, "a merge keeps the later version of a sum");
+        debug_assert!(version > self.latest.version, "a merge keeps the later version of a shard");
         let total = self.latest.total + by;
         CounterShard { latest: VersionedTotal { version, total }, cluster_size, ..self }
     }
@@ -414,7 +415,11 @@ impl CounterShard {
     /// `total` comes, in the same transaction.
     #[must_use]
     pub fn compacted(self, total: CounterTotal) -> CounterShard {
-        debug_assert_eq!(self.compacted.version, self.version(), "only sealed sums are folded");
+        debug_assert_eq!(
+            self.compacted.version,
+            self.version(),
+            "only frozen shards are compacted"
+        );
         let compacted = VersionedTotal { total: total + self.compacted.total, ..self.compacted };
         CounterShard { compacted, compactions: self.compactions.saturating_add(1), ..self }
     }
@@ -438,9 +443,9 @@ impl CounterShard {
         let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
         // A shard that was reset before may have siblings. Another node may be replacing those by a
         // merged value, which a plain delete would miss.
-        let has_met_reset =
+        let has_seen_reset =
             |value| CounterShard::with_parsed(value, |shard| shard.reset.version > 0);
-        !is_final || entry.value.and_then(has_met_reset) == Some(true)
+        !is_final || entry.value.and_then(has_seen_reset) == Some(true)
     }
 
     /// Returns the shard with all increments so far cancelled, as `SET` or `DEL` writes it.

@@ -71,7 +71,8 @@ impl Contacts {
         ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery }
     }
 
-    /// Finds the recipients, and takes the next checkpoint if they have all confirmed the last one.
+    /// Finds the recipients, and takes the next checkpoint if all recipients have confirmed the
+    /// last checkpoint.
     fn delivery<S: Store>(
         &mut self,
         table: &Table<S>,
@@ -153,7 +154,7 @@ pub(crate) struct Absence {
     pub(crate) present: BTreeSet<Incarnation>,
 }
 
-/// This node's version vector at some time.
+/// This node's version vector at an earlier round, with the time of that round.
 #[derive(Clone, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) writes: VersionVector,
@@ -208,7 +209,7 @@ impl LeaseContacts {
             return;
         }
         self.last_round = now;
-        let forgotten = self.forgotten_members(table, now, round_ms);
+        let forgotten = self.forgotten_nodes(table, now, round_ms);
         self.last_reached.retain(|node, _| table.nodes().contains(node));
         let reached = table.nodes().iter().filter(|node| table.may_reach(**node));
         self.last_reached.extend(reached.map(|node| (*node, now)));
@@ -224,7 +225,7 @@ impl LeaseContacts {
     /// Returns the nodes that the cluster has forgotten, but that may still be running. The table
     /// persists this list, so that a restart of this node neither ends nor restarts the wait for
     /// such a node.
-    fn forgotten_members<S: Store>(
+    fn forgotten_nodes<S: Store>(
         &self,
         table: &Table<S>,
         now: Millis,

@@ -3,14 +3,14 @@
 //! In a bag, each object is a record with its own expiry and owner. In a table that hides records,
 //! an object has one *copy* for each owner that has added it. For example, if the leases A and B
 //! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone. A
-//! removal inside [`Transaction::with_lease`] *withdraws* the copy of that lease only.
+//! removal inside [`Transaction::with_lease`] removes only the copy of that lease.
 //!
 //! An operation on one element reads its record. All other operations read a [`BagSnapshot`], the
 //! store's index of the objects. A transaction takes that snapshot when it first needs one, and
 //! applies its own writes to it before each further read. So `SCARD` always equals the length of
 //! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
 
-use super::Members;
+use super::Elements;
 use crate::encoding::CollectionType::Set;
 use crate::encoding::{BagFormat, RESERVED_PREFIX, TtlRecord, composite};
 use crate::error::{TransactionError, TxResult};
@@ -165,7 +165,7 @@ impl Transaction<'_> {
             let _ = self.charge(VISIT * (1 + copies.len() as u64), 0);
             copies.retain(|copy| self.outlasts(copy, change));
             let original = match change.kind {
-                ChangeKind::Delete | ChangeKind::Withdraw(_) => continue,
+                ChangeKind::Delete | ChangeKind::RemoveOwnerCopy(_) => continue,
                 ChangeKind::UpdateTtl(_, original) if !change.kind.updates_staged_put() => {
                     Some(original)
                 }
@@ -187,7 +187,7 @@ impl Transaction<'_> {
         for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {
             found.push(change);
             let keeps_others = self.start.rules.keeps_copies && change.kind != ChangeKind::Delete;
-            if !keeps_others && !matches!(change.kind, ChangeKind::Withdraw(_)) {
+            if !keeps_others && !matches!(change.kind, ChangeKind::RemoveOwnerCopy(_)) {
                 break;
             }
         }
@@ -199,7 +199,7 @@ impl Transaction<'_> {
         let writer = self.start.writer;
         match change.kind {
             ChangeKind::Delete => false,
-            ChangeKind::Withdraw(owner) => copy.owner != Some(owner),
+            ChangeKind::RemoveOwnerCopy(owner) => copy.owner != Some(owner),
             ChangeKind::Put(_) | ChangeKind::UpdateTtl(..) => {
                 self.start.rules.keeps_copies
                     && copy.value == change.value
@@ -218,18 +218,18 @@ impl Transaction<'_> {
     }
 
     pub(crate) fn has_objects(&mut self, key: &[u8]) -> bool {
-        !self.bag_members(key).is_empty()
+        !self.bag_elements(key).is_empty()
     }
 
-    /// Returns the objects of a key as a set that expires with the last of them.
-    pub(crate) fn bag_members(&mut self, key: &[u8]) -> Members {
+    /// Returns the objects of a key as a set. The set's expiry is the latest expiry of any object.
+    pub(crate) fn bag_elements(&mut self, key: &[u8]) -> Elements {
         let now = self.start.now;
         let _ = self.charge(INDEX_SEARCH, key.len());
         self.update_snapshot();
         let objects = self.snapshot().and_then(|bag| bag.objects(key, now));
-        let mut members = Members::new(Set, objects, now, self.offset());
-        members.meter.clone_from(&self.meter);
-        members
+        let mut elements = Elements::new(Set, objects, now, self.offset());
+        elements.meter.clone_from(&self.meter);
+        elements
     }
 
     /// Adds the records of the visible objects of a key to `all`. The snapshot must be up to date.
@@ -260,9 +260,11 @@ impl Transaction<'_> {
     /// Calls `inspect` with the value that readers see in the record of an object.
     fn shown_value<R>(&mut self, record: &[u8], inspect: impl FnOnce(Option<&[u8]>) -> R) -> R {
         let written = self.changes().and_then(|changes| changes.last(record));
-        // After a withdrawal or a revocation, the copies of other owners are still there.
-        let is_withdrawal = |change: &StagedChange| matches!(change.kind, ChangeKind::Withdraw(_));
-        if written.is_some_and(|it| is_withdrawal(it) || !self.revoked_leases().is_empty()) {
+        // After the removal of one owner's copy, or the revocation of one lease, the copies of
+        // other owners are still there.
+        let removes_owner_copy =
+            |change: &StagedChange| matches!(change.kind, ChangeKind::RemoveOwnerCopy(_));
+        if written.is_some_and(|it| removes_owner_copy(it) || !self.revoked_leases().is_empty()) {
             return inspect(self.copies(record).last().map(|copy| copy.value.as_slice()));
         }
         self.record(record, |entry| inspect(entry.and_then(|entry| entry.value)))
@@ -287,7 +289,7 @@ impl Transaction<'_> {
         self.write_copy(record, ChangeKind::Put(owner), value, expires)
     }
 
-    /// Makes a put, a TTL update or a withdrawal of one owner's copy of an object.
+    /// Puts or removes one owner's copy of an object, or updates the TTL of that copy.
     fn write_copy(
         &mut self,
         record: &[u8],
@@ -300,7 +302,7 @@ impl Transaction<'_> {
     }
 
     /// Gives one copy another expiry. A stored copy gets a TTL update, and not a put, so that a
-    /// concurrent withdrawal of that copy wins (rule "Expiry and clocks").
+    /// concurrent removal of that copy wins (rule "Expiry and clocks").
     fn set_copy_expiry(
         &mut self,
         record: &[u8],
@@ -326,11 +328,11 @@ impl Transaction<'_> {
     }
 
     /// Deletes one owner's copy of an object, and keeps those of others.
-    pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> TxResult {
-        self.write_copy(record, ChangeKind::Withdraw(owner), &[], None)
+    pub(crate) fn remove_owner_copy(&mut self, record: &[u8], owner: Incarnation) -> TxResult {
+        self.write_copy(record, ChangeKind::RemoveOwnerCopy(owner), &[], None)
     }
 
-    /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy
+    /// Removes an object, and returns true if it was there. With a lease, removes only the copy
     /// of that lease, and returns true if the lease had one.
     pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         let is_there = self.has_object(key, object)?;
@@ -344,7 +346,7 @@ impl Transaction<'_> {
         let is_own = |copy: &ObjectCopy| copy.owner == Some(owner) && copy.value == value;
         let has_copy = self.copies(&record).iter().any(is_own);
         if has_copy {
-            self.withdraw_copy(&record, owner)?;
+            self.remove_owner_copy(&record, owner)?;
         }
         Ok(has_copy)
     }
@@ -356,9 +358,9 @@ impl Transaction<'_> {
         Ok(!records.is_empty())
     }
 
-    /// Withdraws all copies that `owner` has under a key. Returns true if there were any. The work
+    /// Removes all copies that `owner` has under a key. Returns true if there were any. The work
     /// is in proportion to these copies, and to the earlier writes of the transaction.
-    pub(crate) fn withdraw_objects(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
+    pub(crate) fn remove_owner_copies(&mut self, key: &[u8], owner: Incarnation) -> TxResult<bool> {
         self.update_snapshot();
         let mut prefix = Vec::new();
         composite::prefix(&mut prefix, key);
@@ -379,7 +381,7 @@ impl Transaction<'_> {
         for record in records {
             self.charge(LOOKUP, 0)?;
             if self.copies(&record).iter().any(|copy| copy.owner == Some(owner)) {
-                self.withdraw_copy(&record, owner)?;
+                self.remove_owner_copy(&record, owner)?;
                 had_any = true;
             }
         }

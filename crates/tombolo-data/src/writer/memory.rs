@@ -14,13 +14,13 @@
 //! file only runs and commits the steps. The modules `gc` and `eviction` decide what to free.
 
 use super::{Keyspace, Writer};
-use crate::encoding::PartKey;
+use crate::encoding::Subkey;
 use crate::eviction::{RECORD_OVERHEAD, Victim};
 use crate::gc::cluster_progress::LeaseContacts;
 use crate::gc::{ClusterView, GcProgress};
 use crate::records::{DueCollection, OpenKeys, Records, SAMPLE_SLOTS};
 use crate::rules::{MemoryPressure, Order, TableRules};
-use crate::subject::{StreamPart, Subject};
+use crate::subject::{StreamRecord, Subject};
 use crate::timeouts::round_interval;
 use crate::transaction::{Announcement, ReadWriteSet};
 use std::mem;
@@ -32,10 +32,10 @@ const MAX_EVICTION_STEPS: usize = 1_024;
 /// Between two transactions that evict, a write looks for at most this many bytes of garbage.
 const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
 
-/// The most garbage records that one transaction frees under memory pressure.
+/// The maximum number of garbage records that one transaction frees under memory pressure.
 const MAX_FREED_RECORDS: usize = 4_096;
 
-/// The most steps that a search for garbage makes without freeing anything.
+/// The maximum number of steps that a search for garbage makes without freeing anything.
 const MAX_GARBAGE_SEARCH_STEPS: usize = 1_024;
 
 /// The number of expired collections that one step reports to watchers.
@@ -44,7 +44,8 @@ const EXPIRIES_PER_STEP: usize = 256;
 impl<S: OpenKeys> Writer<'_, '_, S> {
     // ---- Eviction ----
 
-    /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
+    /// Frees garbage and evicts keys, so that a write of `bytes` bytes fits. Keys for which
+    /// `is_protected` returns true stay. Returns false if the write must still be refused.
     pub(crate) fn evict_for(&mut self, bytes: usize, is_protected: &dyn Fn(&[u8]) -> bool) -> bool {
         if bytes > self.keyspace.rules.max_bytes {
             return false;
@@ -57,8 +58,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.memory().allows(bytes, has_evicted)
     }
 
-    /// Frees about `bytes` bytes, in this table or its neighbours, if this node may write. The node
-    /// calls this if the evictions of its own writes do not free enough.
+    /// Frees about `bytes` bytes, in this table or in the node's other tables, if this node may
+    /// write. The node calls this if the evictions of its own writes do not free enough.
     pub fn evict(&mut self, bytes: usize) {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);
@@ -83,8 +84,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.keyspace.rules.is_ordered = is_ordered;
     }
 
-    /// Evicts the keys that a write to another table has chosen in this one, if this node may
-    /// write. If the table has enough garbage, that is freed instead.
+    /// Evicts `victims`, which a write to another table has chosen among the keys of this table.
+    /// Does nothing unless this node may write. If the table has enough garbage, that garbage is
+    /// freed instead.
     pub fn evict_victims(&mut self, victims: &[Victim]) {
         if self.may_write(Order::Table).is_err() {
             return;
@@ -113,7 +115,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let noted = self.keyspace.collector.noted_bytes();
         let stored = self.records.bytes();
         let done = self.commit_for(read_write_set, None);
-        debug_assert!(done.is_ok(), "an eviction needs no room");
+        debug_assert!(done.is_ok(), "an eviction needs no memory");
         if self.keyspace.collector.noted_bytes() > noted {
             self.keyspace.collector.evictions.add(first, self.table.last_written());
         }
@@ -130,8 +132,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             || self.free_collection_garbage(bytes, is_protected)
     }
 
-    /// Frees memory until `wanted` bytes are freed, and `bytes` more fit within the table's limit.
-    /// Garbage goes before any key. Returns false if there was nothing to free.
+    /// Frees memory until two goals are met: `wanted` bytes were freed, for the node's limit, and a
+    /// write of `bytes` bytes fits within the table's own limit. Garbage is freed before any key is
+    /// evicted. Returns false if there was nothing to free.
     fn evict_until(
         &mut self,
         wanted: usize,
@@ -144,7 +147,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let mut has_freed = false;
         // A step may find only protected keys, or keys that are gone. Three such steps in a row end
         // the search.
-        let mut fruitless = 0;
+        let mut empty_steps = 0;
         let mut searched = 0;
         for _ in 0..MAX_EVICTION_STEPS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
@@ -152,8 +155,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             // Looking for garbage costs time in proportion to the bytes sought, while a step evicts
             // only a few dozen keys. So seek the full amount only for a write that may be refused,
             // and only until the first eviction.
-            let is_thorough = bytes > 0 && evicted == 0;
-            let sought = if is_thorough { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
+            let seeks_full_amount = bytes > 0 && evicted == 0;
+            let sought =
+                if seeks_full_amount { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
             if missing > 0 && self.free_garbage(sought, is_protected) {
                 freed += stored.saturating_sub(self.records.bytes());
                 has_freed = true;
@@ -166,7 +170,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 && !self.memory().allows(bytes, has_freed_any)
                 && self.pressure < MemoryPressure::Over;
             if missing == 0
-                || fruitless >= 3 && !must_go_on
+                || empty_steps >= 3 && !must_go_on
                 || !self.keyspace.evictor.may_find(self.now)
             {
                 break;
@@ -185,7 +189,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             evicted += step.keys;
             searched += step.searched;
             displaced += step.displaced;
-            fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
+            empty_steps = if step.keys == 0 && step.displaced == 0 { empty_steps + 1 } else { 0 };
         }
         self.keyspace.evicted += evicted;
         evicted > 0 || displaced > 0 || has_freed
@@ -209,8 +213,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Call this at least once a second while the table has collections or leases, and again at
     /// once while [`GcProgress::has_more`] is true.
     pub fn collect_garbage(&mut self) -> GcProgress {
-        // This node has been paused, and may lack TTL updates. What seems to have expired may still
-        // be alive.
+        // This process has been paused, and may lack TTL updates. So a key that seems to have
+        // expired may still be alive.
         if self.table.defers_expiries() {
             return GcProgress::default();
         }
@@ -246,7 +250,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     pub fn notify_expiries(&mut self, after: &mut DueCollection) -> bool {
         let mut due = self.records.due(Some(after), self.now, EXPIRIES_PER_STEP);
         for (_, key) in &due {
-            self.table.note_expiry(&PartKey::ttl(key).to_bytes(), self.now);
+            self.table.note_expiry(&Subkey::ttl(key).to_bytes(), self.now);
         }
         let has_more = due.len() == EXPIRIES_PER_STEP;
         due.pop().into_iter().for_each(|last| *after = last);
@@ -267,7 +271,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let needs_leader = !self.leads() && transaction.written() > 0;
         if leads && has_more.is_ok() {
             let done = self.commit(transaction.finish(), Order::Leader);
-            debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");
+            debug_assert!(done.is_ok(), "a compaction needs no memory, and the node leads");
         }
         GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
     }
@@ -280,8 +284,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let usual = self.table.limits();
-        // If there are other writers, their elements from just before the deadline may be on their
-        // way. The only writer need not wait for `max_drift`.
+        // Other writers may have added elements just before the deadline, and those may still be in
+        // transit. If this node is the only writer, it need not wait for `max_drift`.
         let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_remote_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // Free only as much as this write needs. The node measures its memory only now and then, so
@@ -325,7 +329,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         self.table.note_overrun(Budget::Garbage, collector.take_freed_early());
         let done = self.commit(transaction.finish(), Order::Table);
-        debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
+        debug_assert!(done.is_ok(), "garbage collection needs no memory, and the node may write");
         for (record, entry) in losers {
             let key = Subject::of(&record).key;
             if self.keyspace.conflicts.last().is_none_or(|last| **last != *key) {
@@ -340,8 +344,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     ///
     /// Every node does this by itself, whether or not it leads.
     fn collect_leases(&mut self) -> bool {
-        let round = round_interval(self.table.limits());
-        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, round);
+        let interval = round_interval(self.table.limits());
+        self.keyspace.collector.lease_contacts.report_to(self.table, self.now, interval);
         if let Some(id) = self.table.take_lease_with_lost_record() {
             self.delete_grant(id);
             return true;
@@ -414,25 +418,27 @@ impl TableMemory {
     /// Returns true if writing `value` needs new memory. `replaced` is the size of the values that
     /// it replaces. TTL records, tombstones, resets and frozen shards never count.
     fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
-        let is_free = PartKey::parse(record).is_some_and(|part| {
-            part.role.of().is_none() || part.is_reset(value) || part.is_frozen(value)
+        let is_free = Subkey::parse(record).is_some_and(|subkey| {
+            subkey.role.of().is_none() || subkey.is_reset(value) || subkey.is_frozen(value)
         });
         // Consumers must be able to drain a stream that has filled the memory. So their bookkeeping
         // may exceed the limit, until the pressure is `Over`.
-        let part =
-            Subject::of(record).stream_part().filter(|_| self.pressure < MemoryPressure::Over);
-        let is_read =
-            matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
+        let subkey =
+            Subject::of(record).stream_record().filter(|_| self.pressure < MemoryPressure::Over);
+        let is_read = matches!(
+            subkey,
+            Some(StreamRecord::Run | StreamRecord::Consumer(_) | StreamRecord::Delivery)
+        );
         !is_free && !is_read && replaced.is_none_or(|replaced| replaced < value.len())
     }
 }
 
-/// Returns true for a run's record in a stream that exists. A full node must allow that write,
-/// because `XDEL` and `XTRIM` make it too. It is bounded: a stream has only one run for each
-/// writer.
+/// Returns true if `record` describes a run (the entries of one writer) in a stream that exists. A
+/// full node must allow that write, because `XDEL` and `XTRIM` make it too. The memory is bounded,
+/// because a stream has only one run for each writer.
 fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
     let subject = Subject::of(record);
-    subject.stream_part() == Some(StreamPart::Run)
+    subject.stream_record() == Some(StreamRecord::Run)
         && !subject.sets_last_id(value)
         && all.collection(subject.key, now).is_some()
 }

@@ -14,7 +14,7 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
-use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_data::{Aspect, CollectionType, Element, Elements, Stream, StreamEntry, StreamId};
 use tombolo_node::{Ack, AtomicOp, Edit, Expiry, Kind, RawRecord, RawTable, Receipt};
 use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
@@ -75,7 +75,7 @@ pub(super) async fn search(Authorized(caller, query): Authorized<RecordsQuery>) 
         };
         // A matcher that has hit its work limit may have missed keys, so the page must not be
         // returned.
-        if page.matcher.gave_up() {
+        if page.matcher.is_exhausted() {
             return Err(bad("the pattern takes too long to match; use a shorter pattern"));
         }
         let records = page.records.into_iter().collect::<Result<_, _>>()?;
@@ -181,7 +181,7 @@ impl<'t> SearchPage<'t> {
     /// Continues the scan of the collections. Returns its next cursor.
     fn visit_collections(&mut self, cursor: u64) -> u64 {
         let (next, found) = self.table.read_transaction(|at| {
-            let mut found: Vec<(Vec<u8>, Members)> = Vec::new();
+            let mut found: Vec<(Vec<u8>, Elements)> = Vec::new();
             (
                 at.scan_stored_collections(cursor, RECORDS_PER_STEP, |key, members| {
                     found.push((key.to_vec(), members))
@@ -214,7 +214,7 @@ impl<'t> SearchPage<'t> {
         self.records.len() >= self.limit
             || self.searched >= MAX_SEARCHED
             || self.bytes >= PAGE_BYTES
-            || self.matcher.gave_up()
+            || self.matcher.is_exhausted()
     }
 
     /// Searches a table whose keys are not sorted: first the strings, then the collections. The
@@ -341,10 +341,10 @@ pub(super) async fn collection_page(
 }
 
 /// Returns the page that begins at the rank `cursor`, or `None` if `cursor` is not a number.
-fn by_rank(members: &Members, cursor: Option<&str>) -> Option<CollectionPage> {
+fn by_rank(members: &Elements, cursor: Option<&str>) -> Option<CollectionPage> {
     let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
     let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
-    let row = |(element, rank): (Member<'_>, usize)| match members.of() {
+    let row = |(element, rank): (Element<'_>, usize)| match members.of() {
         CollectionType::List => vec![cell(rank.to_string()), cell(element.value())],
         CollectionType::Set => vec![cell(element.name())],
         CollectionType::SortedSet => vec![cell(element.name()), cell(element.score().to_string())],

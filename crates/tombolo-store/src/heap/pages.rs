@@ -9,7 +9,7 @@ use std::ptr::{NonNull, null_mut, without_provenance_mut};
 use std::sync::Once;
 use std::thread;
 
-/// Size of an ordinary page.
+/// The smallest size of an ordinary page. Some systems have larger ones.
 pub(super) const PAGE: usize = 4096;
 
 /// Size of a huge page. On the few platforms with larger ones, the heap gets ordinary pages.
@@ -63,8 +63,11 @@ pub(super) fn map_huge(size: usize) -> Option<NonNull<u8>> {
     let start = map(size + HUGE_PAGE)?.as_ptr();
     let before = start.align_offset(HUGE_PAGE);
     let begin = start.wrapping_add(before);
-    unmap(start, before);
-    unmap(begin.wrapping_add(size), HUGE_PAGE - before);
+    // SAFETY: Both ranges lie in the new mapping, and outside of the part that is returned.
+    unsafe {
+        unmap(start, before);
+        unmap(begin.wrapping_add(size), HUGE_PAGE - before);
+    }
     // SAFETY: The advice concerns pages of this mapping only. A system without huge pages refuses
     // it, and the memory consists of small pages.
     unsafe { libc::madvise(begin.cast(), size, libc::MADV_HUGEPAGE) };
@@ -91,25 +94,51 @@ pub(super) fn split_huge(start: *mut u8, size: usize) {
     }
 }
 
-/// Returns the whole pages within a block to the system. The block's content is lost.
-pub(super) fn discard(block: *mut u8, size: usize) {
-    let before = block.align_offset(PAGE);
-    let pages = size.saturating_sub(before) / PAGE * PAGE;
-    // SAFETY: These pages lie within the block. The heap only writes to free blocks, or reads what
-    // it wrote there.
+/// Returns the physical memory of the pages that lie entirely within a block to the system. The
+/// addresses stay mapped, and read as zeros afterwards.
+///
+/// # Safety
+///
+/// The `size` bytes at `block` must lie in a mapping from [`map`] or [`map_huge`]. The caller must
+/// own them as if it were overwriting them: nothing may refer to them, or rely on their content.
+pub(super) unsafe fn discard(block: *mut u8, size: usize) {
+    // The kernel rounds the length up to its own page size, which is 16 or 64 KiB on some ARM
+    // systems. With `PAGE`, the advice could then erase the blocks behind this block.
+    let page = system_page_size();
+    let before = block.align_offset(page);
+    let pages = size.saturating_sub(before) / page * page;
+    // SAFETY: These pages lie within the block, which the caller may overwrite.
     unsafe { libc::madvise(block.wrapping_add(before).cast(), pages, libc::MADV_DONTNEED) };
 }
 
-/// Returns pages to the system. Returns false if the system did not take them.
-pub(super) fn unmap(start: *mut u8, size: usize) -> bool {
-    // SAFETY: All callers pass pages of a mapping of this heap that hold nothing.
+/// Returns the size of the system's ordinary pages. The C library knows it without a system call.
+fn system_page_size() -> usize {
+    // SAFETY: `sysconf` has no preconditions.
+    let size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(size).expect("Linux reports its page size")
+}
+
+/// Unmaps pages. Returns false if the system refuses.
+///
+/// # Safety
+///
+/// The `size` bytes at `start` must be entire pages of mappings from [`map`] or [`map_huge`], and
+/// must never be accessed again.
+pub(super) unsafe fn unmap(start: *mut u8, size: usize) -> bool {
+    // SAFETY: The caller guarantees that nothing uses these pages any more.
     size == 0 || unsafe { libc::munmap(start.cast(), size) == 0 }
 }
 
-/// Returns a mapping of [`map_huge`] to the system.
-pub(super) fn unmap_huge(start: *mut u8, size: usize) {
+/// Unmaps a mapping from [`map_huge`], and cancels a request to touch one of its pages.
+///
+/// # Safety
+///
+/// `start` and `size` must describe one entire mapping from [`map_huge`], which must never be
+/// accessed again.
+pub(super) unsafe fn unmap_huge(start: *mut u8, size: usize) {
     NEXT_PAGE.lock().take_if(|page| (start.addr()..start.addr() + size).contains(page));
-    unmap(start, size);
+    // SAFETY: The caller guarantees that nothing uses the mapping any more.
+    unsafe { unmap(start, size) };
 }
 
 /// Makes the system allocator return its free pages to the system. This concerns all memory of the
@@ -184,7 +213,8 @@ pub(super) mod tests {
         unsafe { start.write_bytes(7, 4 * HUGE_PAGE) };
         split_huge(start, 4 * HUGE_PAGE);
         assert!(property(start.addr(), "AnonHugePages:").ends_with(" 0 kB"));
-        unmap_huge(start, 4 * HUGE_PAGE);
+        // SAFETY: This is the entire mapping, and its last use.
+        unsafe { unmap_huge(start, 4 * HUGE_PAGE) };
     }
 
     #[test]
@@ -205,6 +235,7 @@ pub(super) mod tests {
             touch_ahead(page.addr());
             std::thread::sleep(Duration::from_millis(1));
         }
-        unmap_huge(page, HUGE_PAGE);
+        // SAFETY: This is the entire mapping, and its last use.
+        unsafe { unmap_huge(page, HUGE_PAGE) };
     }
 }

@@ -41,7 +41,7 @@
 //! Invariant: until `try_share` has succeeded, a reader uses only the key, the LFU counter and the
 //! string of a collection in the map. These never change in place, or are atomic.
 
-#![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
+#![allow(unsafe_code, reason = "see above; only `Record::lend` is unsafe for callers")]
 
 mod page_values;
 
@@ -58,7 +58,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering, fence};
 use std::{iter, mem, slice};
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OriginalWrite, Timestamp, WriteMeta};
-use tombolo_data::UsageLevel;
+use tombolo_data::LfuCounter;
 
 /// Flag: the version was written to resolve a conflict.
 const RESOLUTION: u8 = 1;
@@ -87,7 +87,7 @@ const COLLECTION_MARK: usize = 1;
 const _: () = assert!(COLLECTION_MARK < align_of::<Header>());
 
 /// Position of the LFU counter in `count`. A separate field would make every record longer.
-const USAGE_SHIFT: u32 = u32::BITS - UsageLevel::BITS;
+const USAGE_SHIFT: u32 = u32::BITS - LfuCounter::BITS;
 
 /// The bit of `count` which says that the writer is changing the key, so readers must wait.
 const BUSY: u32 = 1 << (USAGE_SHIFT - 1);
@@ -127,7 +127,7 @@ impl Header {
     fn empty() -> Header {
         Header {
             version: Anchor::NONE.into(),
-            count: AtomicU32::new(1 | u32::from(UsageLevel::NEW.bits()) << USAGE_SHIFT),
+            count: AtomicU32::new(1 | u32::from(LfuCounter::NEW.bits()) << USAGE_SHIFT),
             value: AtomicU32::new(0),
             key: 0,
             config_version_or_slack: AtomicU8::new(0),
@@ -233,9 +233,9 @@ impl Record {
                     if let Some(owner) = owner {
                         record.add(owner_at(flags)).cast::<u64>().write_unaligned(owner);
                     }
-                    if let Some(OriginalWrite { timestamp: stamp, origin }) = original {
+                    if let Some(OriginalWrite { timestamp, origin }) = original {
                         let target = record.add(original_at(flags)).cast::<[u64; 2]>();
-                        target.write_unaligned([stamp.0, origin.0]);
+                        target.write_unaligned([timestamp.0, origin.0]);
                     }
                 }
                 OptionalFields::Indirect(indirect) => {
@@ -347,11 +347,16 @@ impl Record {
         key_at + key + self.header().value_length()
     }
 
+    /// Borrows `length` bytes at the offset `at`.
+    ///
+    /// # Safety
+    ///
+    /// These must be the offset and the length of the record's key, or of its value.
     #[inline]
-    fn bytes(&self, at: usize, length: usize) -> &[u8] {
-        // SAFETY: Callers pass only the span of the key or of the value, which `allocate` has
-        // initialised. The key never changes. The value changes only through `&mut self` of the one
-        // reference that may read it, so not while this borrow lasts.
+    unsafe fn bytes(&self, at: usize, length: usize) -> &[u8] {
+        // SAFETY: The key and the value are always initialised, and the key never changes. The
+        // value changes only through `&mut` of the sole owner, or of a lent handle. The contract of
+        // `lend` rules out the second case while this borrow lasts.
         unsafe { slice::from_raw_parts(self.0.cast::<u8>().add(at).as_ptr(), length) }
     }
 
@@ -361,7 +366,9 @@ impl Record {
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
         let header = self.header();
         if header.flags & (EXPIRES | INDIRECT | OWNER | ORIGINAL) == 0 && header.key != LONG_KEY {
-            return usize::from(header.key) == key.len() && self.bytes(HEADER, key.len()) == key;
+            let length = usize::from(header.key);
+            // SAFETY: Without optional fields, a short key follows the header directly.
+            return length == key.len() && unsafe { self.bytes(HEADER, length) } == key;
         }
         self.key() == key
     }
@@ -381,7 +388,8 @@ impl Record {
     #[inline]
     pub(crate) fn key(&self) -> &[u8] {
         let (at, length) = self.key_span();
-        self.bytes(at, length)
+        // SAFETY: This is the span of the key.
+        unsafe { self.bytes(at, length) }
     }
 
     /// Returns the record's version. A record with [`Indirect`] content has none, and returns an
@@ -399,27 +407,28 @@ impl Record {
         let original = has_original.then(|| {
             // SAFETY: The flag `ORIGINAL` is set, so `allocate` initialised 16 bytes at this
             // offset. Any bytes are a valid pair of numbers.
-            let [stamp, origin] = unsafe { self.at(original_at(header.flags)) };
-            OriginalWrite { timestamp: Timestamp(stamp), origin: Incarnation(origin) }
+            let [timestamp, origin] = unsafe { self.at(original_at(header.flags)) };
+            OriginalWrite { timestamp: Timestamp(timestamp), origin: Incarnation(origin) }
         });
-        let outcome = header.flags & RESOLUTION != 0;
-        let epoch = header.config_version_or_slack.load(Ordering::Relaxed);
-        let Anchor { seq, stamp, origin } = *self.anchor();
+        let is_resolution = header.flags & RESOLUTION != 0;
+        let config_version = header.config_version_or_slack.load(Ordering::Relaxed);
+        let Anchor { seq, timestamp, origin } = *self.anchor();
         EntryRef {
             dot: Dot { origin, seq },
-            timestamp: stamp,
-            meta: WriteMeta { config_version: epoch, is_resolution: outcome, owner, original },
+            timestamp,
+            meta: WriteMeta { config_version, is_resolution, owner, original },
             // SAFETY: The flag says that the expiry time follows the header.
             expires: expires.then(|| Millis(unsafe { self.at::<u64>(HEADER) })),
-            value: value.then(|| self.bytes(key_at + key, header.value_length())),
+            // SAFETY: The value follows the key, and the header has its length.
+            value: value.then(|| unsafe { self.bytes(key_at + key, header.value_length()) }),
         }
     }
 
     /// Applies `change` to the LFU counter, and returns the old counter.
     #[inline]
-    pub(crate) fn change_usage(&self, change: impl FnOnce(UsageLevel) -> UsageLevel) -> UsageLevel {
+    pub(crate) fn change_usage(&self, change: impl FnOnce(LfuCounter) -> LfuCounter) -> LfuCounter {
         let count = self.header().count.load(Ordering::Relaxed);
-        let before = UsageLevel::from_bits((count >> USAGE_SHIFT) as u8);
+        let before = LfuCounter::from_bits((count >> USAGE_SHIFT) as u8);
         let new = count & (BUSY | REFERENCES) | u32::from(change(before).bits()) << USAGE_SHIFT;
         // Skip the write if nothing changes, so that the cache line of a hot record stays shared
         // between processors.
@@ -433,10 +442,12 @@ impl Record {
     }
 
     /// Copies the LFU counter from `old`, which this record overwrites, and raises it to at least
-    /// one use. `self` must be new, and have no other owner.
+    /// one use. Panics if `self` has another owner.
     #[inline]
-    pub(crate) fn inherit_usage(&self, old: &Record) {
-        let usage = old.change_usage(|usage| usage).max(UsageLevel::ONCE);
+    pub(crate) fn inherit_usage(&mut self, old: &Record) {
+        let references = self.header().count.load(Ordering::Acquire) & REFERENCES;
+        assert!(references == 1, "only a new record inherits an LFU counter");
+        let usage = old.change_usage(|usage| usage).max(LfuCounter::ONCE);
         // Nobody else has this record yet, so a plain store cannot lose a reference.
         self.header().count.store(1 | u32::from(usage.bits()) << USAGE_SHIFT, Ordering::Relaxed);
     }
@@ -576,9 +587,18 @@ impl Record {
     /// another owner than the map.
     ///
     /// The writer must pass the result to [`Record::end_loan`], or else replace the map's entry.
-    /// It must not clone the result, and must read the value only through the result.
+    /// Otherwise readers of the key wait for ever.
+    ///
+    /// # Safety
+    ///
+    /// The result can edit the value and the anchor, although `self` still points to them. So:
+    ///
+    /// - `self` must be a collection.
+    /// - While the record is busy, neither `self` nor the result may be cloned.
+    /// - No borrow of the value or the anchor through `self` may overlap an edit through the
+    ///   result. This includes the map's readers, which must use [`Record::try_share`] first.
     #[inline]
-    pub(crate) fn lend(&self) -> Option<Record> {
+    pub(crate) unsafe fn lend(&self) -> Option<Record> {
         let lend = |count: u32| (count & (BUSY | REFERENCES) == 1).then_some(count + 1 + BUSY);
         // `Acquire` makes the reads of all former owners happen before the writer's edits.
         let lent = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, lend);
@@ -618,6 +638,13 @@ unsafe impl Send for Record {}
 
 // SAFETY: As above.
 unsafe impl Sync for Record {}
+
+// The compiler cannot see the `Indirect` behind the raw pointer, so check that part of the
+// argument.
+const _: () = {
+    const fn is_send_and_sync<T: Send + Sync>() {}
+    is_send_and_sync::<Indirect>();
+};
 
 impl Clone for Record {
     #[inline]
@@ -661,8 +688,9 @@ impl Drop for Record {
     }
 }
 
-// SAFETY: `into_raw` forgets the record without decreasing its count. `from_raw` takes over that
-// count.
+// SAFETY: `into_raw` forgets the record without decreasing its count, and `from_raw` takes over
+// that count. A `Record` is a shared pointer, so several copies can be used at once. `shown`
+// returns `self`, or a record that the pending entry owns for as long as the entry exists.
 unsafe impl MapItem for Record {
     type Target = Header;
 
@@ -775,31 +803,31 @@ mod tests {
     }
 
     #[test]
-    fn a_rare_content_is_dropped_once() {
-        let held = Arc::default();
-        let pending = Indirect::pending(None, None, &held);
+    fn indirect_content_is_dropped_once() {
+        let is_committed = Arc::default();
+        let pending = Indirect::pending(None, None, &is_committed);
         for key in [3, 70_000] {
             let record = Record::indirect(&vec![1; key], pending.clone());
             assert!(record.as_indirect().is_some() && record.entry().value.is_none());
             let clone = record.clone();
-            assert_eq!(Arc::strong_count(&held), 3);
+            assert_eq!(Arc::strong_count(&is_committed), 3);
             drop(record);
-            assert_eq!(Arc::strong_count(&held), 3);
+            assert_eq!(Arc::strong_count(&is_committed), 3);
             drop(clone);
-            assert_eq!(Arc::strong_count(&held), 2);
+            assert_eq!(Arc::strong_count(&is_committed), 2);
         }
     }
 
     #[test]
-    fn use_is_noted_beside_the_references() {
+    fn the_lfu_counter_does_not_disturb_the_reference_count() {
         let record = Record::new(b"key", entry(Some(b"value"), None, None));
-        let often = UsageLevel::from_bits(15);
-        assert_eq!(record.change_usage(|_| often), UsageLevel::NEW);
+        let often = LfuCounter::from_bits(15);
+        assert_eq!(record.change_usage(|_| often), LfuCounter::NEW);
         let clone = record.clone();
         drop(record);
-        let new = Record::new(b"key", entry(Some(b"new"), None, None));
+        let mut new = Record::new(b"key", entry(Some(b"new"), None, None));
         new.inherit_usage(&clone);
-        assert_eq!(new.change_usage(|_| UsageLevel::from_bits(0)), often);
+        assert_eq!(new.change_usage(|_| LfuCounter::from_bits(0)), often);
         // Miri would report a leak here if the LFU counter were mistaken for references.
         drop(clone);
     }

@@ -13,9 +13,9 @@
 //! allocations. Only the encoding that the encoder would have chosen is accepted.
 
 use super::{
-    AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, NEW_ATOMIC_COMMIT, NEW_COMMIT,
-    NEW_OP, OPS, ORIGINAL, OWNER, PART, PartName, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
-    RecordKey, SAME_OP, TIMESTAMP, distance, may_continue_op,
+    AFTER, ALL_RARE, BEGINS, CONFIG_VERSION, EXPIRES, HAS_VALUE, IN_COLLECTION, NEW_ATOMIC_COMMIT,
+    NEW_COMMIT, NEW_OP, OPS, ORIGINAL, OWNER, RARE, RELAYED_OPS, REPLACES, REQUEST, RESOLUTION,
+    RecordKey, SAME_OP, SubkeySuffix, TIMESTAMP, distance, may_continue_op,
 };
 use crate::fields::{MAX_SEQ, read_dot, read_original, read_table};
 use crate::framing::MAX_FRAME;
@@ -254,12 +254,12 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         let flags = self.reader.u8("flags")?;
         let rare = if flags & RARE == 0 { 0 } else { self.read_rare_flags()? };
         self.enter_op(flags & BEGINS, left_before)?;
-        let part = self.optional(flags & PART, |reader| {
-            Ok(PartName { role: reader.u8("role")?, name: reader.bytes("name")? })
+        let suffix = self.optional(flags & IN_COLLECTION, |reader| {
+            Ok(SubkeySuffix { role: reader.u8("role")?, name: reader.bytes("name")? })
         })?;
-        let stamp = self.read_timestamp(flags)?;
+        let timestamp = self.read_timestamp(flags)?;
         let expires = self.optional(flags & EXPIRES, |reader| reader.u64("expires").map(Millis))?;
-        let mark = self.read_mark(rare)?;
+        let meta = self.read_meta(rare)?;
         let request = self.optional(rare & REQUEST, read_executed_request)?;
         if rare & AFTER != 0 {
             self.read_dots("after")?;
@@ -269,13 +269,13 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
             self.read_dots("replaces")?;
         }
         let value = self.optional(flags & HAS_VALUE, |reader| reader.bytes("value"))?;
-        self.build_key(part, value.map_or(0, <[u8]>::len))?;
+        self.build_key(suffix, value.map_or(0, <[u8]>::len))?;
 
         let OpsBuffer { keys, dots, extents } = &mut *self.buffer;
         let begins = flags & BEGINS;
         let key_end = keys.len();
         extents.push(RecordExtent { key_end, after_end, replaces_end: dots.len(), begins });
-        let entry = EntryRef { dot: self.next_dot, timestamp: stamp, meta: mark, expires, value };
+        let entry = EntryRef { dot: self.next_dot, timestamp, meta, expires, value };
         self.next_dot.seq += 1;
         Ok(OpRef { key: self.op_key, entry, replaces: &[], after: &[], request })
     }
@@ -340,20 +340,21 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     #[inline]
     fn read_timestamp(&mut self, flags: u8) -> DecodeResult<Timestamp> {
         let usual = self.last_timestamp.0.wrapping_add(1);
-        let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("stamp"))?;
+        let sent = self.optional(flags & TIMESTAMP, |reader| reader.u64("timestamp"))?;
         if sent == Some(usual) {
-            return Err(self.reader.error("stamp", DecodeProblem::Redundant));
+            return Err(self.reader.error("timestamp", DecodeProblem::Redundant));
         }
         self.last_timestamp = Timestamp(sent.unwrap_or(usual));
         Ok(self.last_timestamp)
     }
 
     #[inline]
-    fn read_mark(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
-        if let Some(epoch) = self.optional(rare & CONFIG_VERSION, |reader| reader.u8("epoch"))?
-            && epoch == std::mem::replace(&mut self.last_config_version, epoch)
+    fn read_meta(&mut self, rare: u8) -> DecodeResult<WriteMeta> {
+        if let Some(config_version) =
+            self.optional(rare & CONFIG_VERSION, |reader| reader.u8("config version"))?
+            && config_version == std::mem::replace(&mut self.last_config_version, config_version)
         {
-            return Err(self.reader.error("epoch", DecodeProblem::Redundant));
+            return Err(self.reader.error("config version", DecodeProblem::Redundant));
         }
         let owner = self.optional(rare & OWNER, |reader| reader.u64("owner").map(Incarnation))?;
         let original =
@@ -392,17 +393,21 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
     /// Checks the size of a record. For a record of a collection, also assembles its full key in
     /// the buffer.
     #[inline]
-    fn build_key(&mut self, part: Option<PartName<'_>>, value_bytes: usize) -> DecodeResult<()> {
-        let length = self.op_key.len() + part.map_or(0, |part| part.name.len()) + value_bytes;
+    fn build_key(
+        &mut self,
+        suffix: Option<SubkeySuffix<'_>>,
+        value_bytes: usize,
+    ) -> DecodeResult<()> {
+        let length = self.op_key.len() + suffix.map_or(0, |suffix| suffix.name.len()) + value_bytes;
         if length > MAX_FRAME {
             return Err(self
                 .reader
                 .error("record", DecodeProblem::Length { length, limit: MAX_FRAME }));
         }
         self.expand(RECORD_BYTES + length)?;
-        match part {
-            Some(part) => part.join(self.op_key, &mut self.buffer.keys),
-            None if RecordKey::split(self.op_key).part.is_some() => {
+        match suffix {
+            Some(suffix) => suffix.join(self.op_key, &mut self.buffer.keys),
+            None if RecordKey::split(self.op_key).suffix.is_some() => {
                 return Err(self.reader.error("key", DecodeProblem::Redundant));
             }
             None => {}

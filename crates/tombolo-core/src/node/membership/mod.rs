@@ -241,7 +241,7 @@ impl Membership {
                     Some(NodeState::Left) => DownCause::Left,
                     None if cx.nodes.successor(&node).is_some() => DownCause::Superseded,
                     // Other nodes may have forgotten the node while it was still up here.
-                    _ => DownCause::Silent,
+                    _ => DownCause::Unreachable,
                 };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
             }
@@ -270,8 +270,8 @@ struct Encounter {
 }
 
 impl ClusterEncounters {
-    /// Begins an encounter if the peer may belong to another cluster. Call this before `nodes` are
-    /// added to the membership list.
+    /// Starts tracking the link as an [`Encounter`] if the peer may belong to another cluster. Call
+    /// this before `nodes` are added to the membership list.
     pub(super) fn begin(
         &mut self,
         cx: &Context<impl TableHost>,

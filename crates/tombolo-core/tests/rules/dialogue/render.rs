@@ -1,4 +1,4 @@
-//! Messages and effects of nodes in words, with names in the place of hashes.
+//! Renders the messages and effects of nodes as text, with readable names in place of hashes.
 
 use super::process::{Op, Process};
 use std::collections::BTreeMap;
@@ -49,8 +49,9 @@ impl Names {
         self.tables.entry(TableId::of(name)).or_insert_with(|| name.to_string());
     }
 
-    /// Learns what the present fingerprints of a process stand for.
-    pub fn add_sums(&mut self, process: &Process) {
+    /// Records which dots the current checksums of a process cover, so that a checksum can be
+    /// printed as a list of dots.
+    pub fn add_checksums(&mut self, process: &Process) {
         for id in process.tables() {
             let (entire, parts) =
                 process.with(id, |table| (table.fingerprint(), table.origins().checksums()));
@@ -61,8 +62,8 @@ impl Names {
                 }
             });
             self.checksums.insert(entire, list(values.values().flatten().cloned()));
-            for (origin, sum) in parts {
-                self.checksums.insert(sum, list(values.remove(&origin).unwrap_or_default()));
+            for (origin, checksum) in parts {
+                self.checksums.insert(checksum, list(values.remove(&origin).unwrap_or_default()));
             }
         }
     }
@@ -95,8 +96,8 @@ impl Names {
         list(vector.iter().map(|(origin, seq)| self.dot(Dot { origin, seq })))
     }
 
-    fn sum(&self, sum: u64) -> &str {
-        self.checksums.get(&sum).map_or("values that nobody has", String::as_str)
+    fn checksum(&self, checksum: u64) -> &str {
+        self.checksums.get(&checksum).map_or("values that nobody has", String::as_str)
     }
 
     fn entry(&self, key: &[u8], entry: &Entry) -> String {
@@ -107,9 +108,9 @@ impl Names {
         let until = entry.expires.map_or(String::new(), |at| format!(" until {}", at.0));
         let config_version = match entry.meta.config_version {
             0 => String::new(),
-            config_version => format!(" in epoch {config_version}"),
+            config_version => format!(" in config version {config_version}"),
         };
-        let how = if entry.meta.is_resolution { ", an outcome" } else { "" };
+        let how = if entry.meta.is_resolution { ", a resolution" } else { "" };
         let dot = self.dot(entry.dot);
         let at = timestamp(entry.timestamp);
         format!("{what} ({dot} at {at}{config_version}{until}{how})")
@@ -121,7 +122,7 @@ impl Names {
         format!("op {table}: {event}, replaces {}", self.dots(&op.replaces))
     }
 
-    /// A message from one node to another.
+    /// Returns the text of a message that `from` sends to `to`.
     pub fn message(&self, from: Incarnation, to: Incarnation, message: &Message) -> String {
         match message {
             Message::Declare { name, config, history } => match history.current() {
@@ -146,19 +147,19 @@ impl Names {
                 let table = self.table(*table);
                 let about = self.node(*about);
                 let seen = self.vector(seen);
-                let values = self.sum(*fingerprint);
+                let values = self.checksum(*fingerprint);
                 format!("report {table}: {about} has newly seen {seen}, holds values {values}")
             }
             Message::MergeBlocked { table, nodes, lowest, .. } => format!(
-                "{} is kept apart; this island has {nodes} nodes, the lowest is {lowest}",
+                "{} has a blocked merge; this side has {nodes} nodes, the lowest is {lowest}",
                 self.table(*table)
             ),
             Message::Atomic { table, body } => {
-                format!("serial {}: {body}", self.table(*table))
+                format!("atomic {}: {body}", self.table(*table))
             }
             Message::Join(state) => format!("join: I am {state:?}").to_lowercase(),
             Message::Membership(nodes) => {
-                format!("members: {}", list(nodes.iter().map(|node| self.node_info(node))))
+                format!("membership: {}", list(nodes.iter().map(|node| self.node_info(node))))
             }
             Message::Dropped(_)
             | Message::Released
@@ -179,7 +180,7 @@ impl Names {
     fn sync(&self, body: &SyncBody) -> String {
         match body {
             SyncBody::Request(sync_request) => self.sync_request(sync_request),
-            SyncBody::NeedOrigins { parts } => format!("ask with more origins: parts {parts:?}"),
+            SyncBody::NeedOrigins { parts } => format!("need more origins: parts {parts:?}"),
             SyncBody::Begin(begin) => {
                 let seen = begin.seen.iter();
                 let seen = list(seen.map(|(o, seq)| self.dot(Dot { origin: *o, seq: *seq })));
@@ -194,23 +195,30 @@ impl Names {
                 };
                 let live = list(live.iter().map(set));
                 let removed = self.dots(&Vec::from_iter(Dot::each(pending_removals)));
-                format!("done, live where we differ {live}, removed ahead {removed}")
+                format!("end, live where we differ {live}, pending removals {removed}")
             }
         }
     }
 
     fn sync_request(&self, sync_request: &SyncRequest) -> String {
         let purpose = match sync_request.purpose {
-            SyncPurpose::Merge => "ask".to_string(),
-            SyncPurpose::InitialSync { index, of } => format!("ask for part {} of {of}", index + 1),
-            SyncPurpose::Preview => "ask for a look".to_string(),
+            SyncPurpose::Merge => "request".to_string(),
+            SyncPurpose::InitialSync { index, of } => {
+                format!("request for part {} of {of}", index + 1)
+            }
+            SyncPurpose::Preview => "request for a preview".to_string(),
         };
-        let rest = if sync_request.rest.is_some() { " and a sum of others" } else { "" };
+        let rest = if sync_request.rest.is_some() { " and a digest of other origins" } else { "" };
         format!(
             "{purpose}, seen {}{rest}, live beyond that {}, values {}",
             self.vector(&sync_request.seen),
             self.dot_sets(&sync_request.live_beyond),
-            list(sync_request.checksums.values().map(|sum| self.sum(*sum).to_string()))
+            list(
+                sync_request
+                    .checksums
+                    .values()
+                    .map(|checksum| self.checksum(*checksum).to_string())
+            )
         )
     }
 
@@ -235,8 +243,8 @@ impl Names {
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         Some(match notice {
             Notice::Syncing { .. } | Notice::PartReceived { .. } => return None,
-            Notice::Joined { begun: true } => "begins a cluster".to_string(),
-            Notice::Joined { begun: false } => "has joined the cluster".to_string(),
+            Notice::Joined { bootstrapped: true } => "bootstraps a cluster".to_string(),
+            Notice::Joined { bootstrapped: false } => "has joined the cluster".to_string(),
             Notice::SiteRestarted => "restarts its site".to_string(),
             Notice::OtherCluster { peer } => format!("warns: {} is of another cluster", peer.name),
             Notice::Adopted { table, peer } => format!("adopts {table}, which {peer} declares"),
@@ -263,27 +271,33 @@ impl Names {
                 let peer = self.node(*peer);
                 match (report.brought, report.removed) {
                     (0, 0) => format!("has synced {table} with {peer}"),
-                    (came, went) => {
-                        format!("has synced {table} with {peer}: {came} came, {went} went")
+                    (brought, removed) => {
+                        format!(
+                            "has synced {table} with {peer}: {brought} added, {removed} removed"
+                        )
                     }
                 }
             }
-            Notice::Up { node } => format!("hears {}", label(node)),
+            Notice::Up { node } => format!("sees that {} is up", label(node)),
             Notice::Down { node, cause: DownCause::Left } => {
                 format!("knows that {} has left", label(node))
             }
-            Notice::Down { node, .. } => format!("hears {} no more", label(node)),
+            Notice::Down { node, .. } => format!("sees that {} is down", label(node)),
             Notice::Forgotten { node, .. } => format!("forgets {}", label(node)),
             Notice::Dropped { table } => format!("has dropped {table}"),
             Notice::Altered { table, config } => {
                 format!("knows that {} is altered: {config}", self.table(*table))
             }
             Notice::MergeBlocked { table, peer } => {
-                format!("warns: {} is kept apart from {}'s", self.table(*table), self.node(*peer))
+                format!(
+                    "warns: {} has a blocked merge with {}",
+                    self.table(*table),
+                    self.node(*peer)
+                )
             }
             Notice::NotEnoughMemory { .. } => unreachable!("no script limits the memory"),
             Notice::MergeUnblocked { table, peer } => {
-                format!("joins {} with {}'s", self.table(*table), self.node(*peer))
+                format!("unblocks the merge of {} with {}", self.table(*table), self.node(*peer))
             }
         })
     }
@@ -303,7 +317,7 @@ impl Names {
         )
     }
 
-    /// A process as its users and its operator see it.
+    /// Returns the output of the command `show`: the links, tables and records of a process.
     pub fn show(&self, process: &Process, now: Millis) -> Vec<String> {
         let links = process.node.link_views();
         let links = list(links.iter().map(|link| label(&link.peer)));
@@ -316,7 +330,7 @@ impl Names {
             )
             .to_lowercase()
         }));
-        let mut lines = vec![format!("linked to {links}; members {known}")];
+        let mut lines = vec![format!("linked to {links}; peers {known}")];
         for id in process.tables() {
             let open = if process.writable.contains(&id) { "writable" } else { "not yet writable" };
             let (seen, removed) =
@@ -324,7 +338,7 @@ impl Names {
             let seen = self.vector(&seen);
             let removed = self.dots(&Vec::from_iter(Dot::each(&removed)));
             let name = self.table(id);
-            lines.push(format!("{name}: {open}, seen {seen}, removed ahead {removed}"));
+            lines.push(format!("{name}: {open}, seen {seen}, pending removals {removed}"));
             let mut all: Vec<(Vec<u8>, Entry)> = Vec::new();
             self.each_entry(process, id, |key, entry| all.push((key.to_vec(), entry.clone())));
             for (key, entry) in &all {
@@ -337,24 +351,25 @@ impl Names {
                 };
                 lines.push(format!("  {}{hidden}", self.entry(key, entry)));
             }
-            lines.extend(self.troubles(process, id));
+            lines.extend(self.alarms(process, id));
         }
         lines
     }
 
-    /// The troubles of a table that an operator has to look at.
-    fn troubles(&self, process: &Process, id: TableId) -> Vec<String> {
+    /// Returns the lines for a table's blocked merges, unresolved conflicts and conflict log.
+    fn alarms(&self, process: &Process, id: TableId) -> Vec<String> {
         let mut lines = Vec::new();
         let views = process.node.table_views();
         for blocked in views.iter().filter(|view| view.id == id).flat_map(|view| &view.blocked) {
             let preview = blocked.preview.as_ref();
             let would = preview.map_or(String::new(), |(p, _)| format!(": {}", self.preview(p)));
-            let apart = if blocked.is_diverged { "is apart from" } else { "may be apart from" };
-            lines.push(format!("  {apart} {}{would}", self.node(blocked.peer)));
+            let state =
+                if blocked.is_diverged { "has diverged from" } else { "may have diverged from" };
+            lines.push(format!("  {state} {}{would}", self.node(blocked.peer)));
         }
         process.with(id, |table| {
             for waits in table.unresolved(b"", 100) {
-                lines.push(format!("  {} waits for somebody: {}", text(&waits.key), waits.cause));
+                lines.push(format!("  {} is unresolved: {}", text(&waits.key), waits.cause));
             }
             let conflicts = table.conflict_log().iter();
             lines.extend(conflicts.map(|conflict| format!("  noted {}", self.conflict(conflict))));

@@ -26,7 +26,7 @@ use crate::encoding::stream::{
 };
 use crate::encoding::{Bytes, StreamId};
 use crate::error::{TransactionError, TxResult};
-use crate::records::Member;
+use crate::records::Element;
 use crate::types::stream;
 use std::ops::{Range, RangeInclusive};
 use tombolo_core::Millis;
@@ -39,11 +39,12 @@ const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 /// Redis.
 const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 
-/// The most gaps that a mark remembers. Beyond that, it keeps the first 16 and the latest 16.
+/// The maximum number of gaps that a mark remembers. Beyond that, it keeps the first 16 and the
+/// latest 16.
 const MAX_GAPS: usize = 32;
 
-/// The most entries that are examined to tell whether a late entry has arrived in a gap. Entries of
-/// other runs may lie in the gap, and every read of the group repeats the search.
+/// The maximum number of entries that are examined to tell whether a late entry has arrived in a
+/// gap. Entries of other runs may lie in the gap, and every read of the group repeats the search.
 const MAX_GAP_SEARCH: usize = 64;
 
 /// When a group is created or moved, gaps are noted only among this many of the last skipped
@@ -260,7 +261,7 @@ impl<'a> PendingEntry<'a> {
         self.is_released() || now.saturating_sub(self.delivered) >= idle
     }
 
-    pub(super) fn of(record: Member<'a>) -> PendingEntry<'a> {
+    pub(super) fn of(record: Element<'a>) -> PendingEntry<'a> {
         let stored: Delivery<'_> = decode(record.stored_value());
         let Delivery { consumer, time, count } =
             stored.converted(|at| record.offset.to_cluster(at));
@@ -274,7 +275,7 @@ impl<'a> PendingEntry<'a> {
 }
 
 impl<'a> Consumer<'a> {
-    pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
+    pub(super) fn of(record: Element<'a>) -> Consumer<'a> {
         let stored: ConsumerTimes = decode(record.value());
         let ConsumerTimes { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
         Consumer { name: Section::split(record.stored_name()).1, seen, active }
@@ -359,7 +360,7 @@ impl Stream {
             .filter(|(name, _)| self.group(name).is_none())
     }
 
-    fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
+    fn group_of<'s>(&'s self, record: Element<'s>) -> Group<'s> {
         let name = &record.stored_name()[1..];
         let GroupDefinition { floor, generation, progress } = decode(record.value());
         let marks = self.with_prefix(mark_name(name, generation, &[]));
@@ -675,7 +676,8 @@ impl GroupMut<'_, '_, '_> {
         if self.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
     }
 
-    /// Returns true if the pending entry `id`, which the stream lacks, may be on its way here.
+    /// Returns true if the pending entry `id`, which the stream lacks, may still be in transit to
+    /// this node.
     fn may_arrive(&mut self, id: StreamId) -> bool {
         self.stream.may_arrive(id, &Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }

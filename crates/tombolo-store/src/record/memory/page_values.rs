@@ -20,22 +20,23 @@ use tombolo_core::{EntryRef, Incarnation, Millis, Timestamp};
 #[repr(C, packed(4))]
 pub(crate) struct Anchor {
     pub(crate) seq: u64,
-    pub(crate) stamp: Timestamp,
+    pub(crate) timestamp: Timestamp,
     pub(crate) origin: Incarnation,
 }
 
 impl Anchor {
     /// The anchor of records without rows.
-    pub(crate) const NONE: Anchor = Anchor { seq: 0, stamp: Timestamp(0), origin: Incarnation(0) };
+    pub(crate) const NONE: Anchor =
+        Anchor { seq: 0, timestamp: Timestamp(0), origin: Incarnation(0) };
 
     #[inline]
     pub(crate) fn of(version: &EntryRef<'_>) -> Anchor {
-        Anchor { seq: version.dot.seq, stamp: version.timestamp, origin: version.dot.origin }
+        Anchor { seq: version.dot.seq, timestamp: version.timestamp, origin: version.dot.origin }
     }
 
     #[inline]
     pub(crate) fn millis(self) -> Millis {
-        self.stamp.millis()
+        self.timestamp.millis()
     }
 }
 
@@ -114,8 +115,8 @@ impl Record {
     /// The anchor of the record's pages.
     #[inline]
     pub(crate) fn anchor(&self) -> &Anchor {
-        // SAFETY: Only `set_anchor` writes the anchor. It needs `&mut self` of the only reference
-        // that may read the anchor, so it cannot run while this borrow lasts.
+        // SAFETY: Only `set_anchor` writes the anchor, through `&mut` of the sole owner or of a
+        // lent handle. The contract of `lend` rules out the second case while this borrow lasts.
         unsafe { &*self.header().version.get() }
     }
 
@@ -130,7 +131,8 @@ impl Record {
     /// The value. It is empty if there is none.
     #[inline(always)]
     pub(crate) fn value(&self) -> &[u8] {
-        self.bytes(self.value_at(), self.header().value_length())
+        // SAFETY: This is the span of the value.
+        unsafe { self.bytes(self.value_at(), self.header().value_length()) }
     }
 
     /// Returns the offset of the value. The fast path is for a collection without optional fields.
@@ -215,7 +217,7 @@ impl Record {
         let header =
             Header { version: (*self.anchor()).into(), config_version_or_slack, ..Header::empty() };
         let extra = OptionalFields::Collection { indirect: None, string: None };
-        let copy = Record::allocate(header, extra, self.key(), length, |to| {
+        let mut copy = Record::allocate(header, extra, self.key(), length, |to| {
             to.put(kept);
             std::mem::take(&mut to.0).fill(MaybeUninit::new(0));
         });
@@ -230,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_value_is_resized_in_place_unless_it_is_shared_or_its_block_does_not_fit() {
-        let anchor = Anchor { seq: 2, stamp: Timestamp(3), origin: Incarnation(1) };
+        let anchor = Anchor { seq: 2, timestamp: Timestamp(3), origin: Incarnation(1) };
         let mut model: Vec<u8> = (0..100).collect();
         let mut record = Record::leaf(anchor, &model.chunks(7).collect::<Vec<_>>());
         let mut moves = 0;

@@ -69,7 +69,7 @@ pub fn staying(number: usize) -> Vec<u8> {
 }
 
 /// Runs `inspect` repeatedly, while another thread calls `write` with 1, 2, 3 and so on.
-pub fn beside(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
+pub fn run_concurrently(mut write: impl FnMut(u64) + Send, mut inspect: impl FnMut()) {
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -94,7 +94,7 @@ const GROWING: u64 = 64;
 
 /// Runs `inspect` repeatedly while a writer overwrites half of the `staying` keys, and adds and
 /// removes so many others that the map has to move to larger arrays.
-pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&Reader)) {
+pub fn with_concurrent_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&Reader)) {
     let (mut writer, reader) = Writer::open(order);
     for number in 0..count {
         writer.put(&staying(number), b"old");
@@ -105,19 +105,19 @@ pub fn beside_a_writer(order: KeyOrder, count: usize, mut inspect: impl FnMut(&R
             if number % 2 == 0 {
                 writer.put(&staying(number), &pass.to_be_bytes());
             }
-            writer.put(&coming(pass, number), b"new");
+            writer.put(&temporary_key(pass, number), b"new");
             // In the first passes, one of eight new keys stays, so that the map grows. Later none
             // does, so that `inspect` can catch up.
             if pass > 4 && (number % 8 != 0 || pass > GROWING) {
-                writer.remove(&coming(pass - 4, number));
+                writer.remove(&temporary_key(pass - 4, number));
             }
         }
     };
-    beside(write, || inspect(&reader));
+    run_concurrently(write, || inspect(&reader));
 }
 
-/// A key that sorts directly after a staying one.
-fn coming(pass: u64, number: usize) -> Vec<u8> {
+/// Returns a temporary key, which sorts directly after one of the keys that stay.
+fn temporary_key(pass: u64, number: usize) -> Vec<u8> {
     format!("stays {number} while {pass} comes").into_bytes()
 }
 
