@@ -79,6 +79,7 @@ pub use receipt::{Ack, AckTimeout, Acked, Receipt};
 #[cfg(feature = "strict")]
 pub use strict::Reservation;
 pub use table::access::Route;
+pub use table::backend::TableBackend;
 pub use table::conflict::Choice;
 pub use table::leases::GrantedLease;
 pub use table::read::RawRecord;

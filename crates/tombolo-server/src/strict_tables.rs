@@ -11,7 +11,7 @@
 //!
 //! A restore can bring numbers that the log lacks or contradicts. [`reconcile`] repairs both.
 
-use tombolo_node::{Kind, Node, RawTable, Reservation, TableConfig, WriteError};
+use tombolo_node::{Kind, Node, RawTable, Reservation, TableBackend, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::admin::{AdminFailure, check_not_strict};
@@ -21,26 +21,15 @@ use crate::databases::{
 use crate::table_spec::{declare, internal_table_config};
 use crate::timeouts::ADMIN_TIMEOUT;
 
-/// Returns true if a read of this node's copy of `table` must first pass a read barrier.
-#[inline]
-pub(crate) fn needs_read_barrier(table: &RawTable) -> bool {
-    table.is_strict()
-}
-
-/// Returns true if a write to `table` is on the disks of a majority before its reply is sent.
-pub(crate) fn has_durable_writes(table: &RawTable) -> bool {
-    table.is_strict()
-}
-
 /// Returns true if a delete that is too large for one transaction may be split into several. A
 /// strict table promises that every command is atomic.
 pub(crate) fn may_split_deletes(table: &RawTable) -> bool {
-    !table.is_strict()
+    !table.backend().is_linearizable()
 }
 
 /// Returns true if `table` may have an eviction policy. Bags and strict tables never evict.
 pub(crate) fn supports_eviction(table: &RawTable) -> bool {
-    table.config().kind != Kind::Bag && !table.is_strict()
+    table.config().kind != Kind::Bag && table.backend().can_evict()
 }
 
 /// Creates a strict table unless it exists, and gives it a number, in one entry of the Raft log. A
@@ -119,7 +108,7 @@ pub(crate) fn check_name(
     is_fixed: impl Fn(u8) -> bool,
 ) -> Result<(), AdminFailure> {
     let is_new = |number: &u8| node.raw_table(&table_name(node, *number)).is_none();
-    let number = default_number(name).filter(|_| !config.is_strict());
+    let number = default_number(name).filter(|_| !TableBackend::of(config).has_logged_catalog());
     let Some(number) = number.filter(is_new) else { return Ok(()) };
     if is_fixed(number) {
         let text = format!(
@@ -161,7 +150,7 @@ pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), Admi
 pub(crate) fn unlogged(node: &Node) -> Vec<(u8, RawTable)> {
     let free = (0..DATABASES).filter(|number| node.admin().strict_table_of(*number).is_none());
     let tables = free.filter_map(|it| Some((it, node.raw_table(&table_name(node, it))?)));
-    tables.filter(|(_, table)| table.is_strict()).collect()
+    tables.filter(|(_, table)| table.backend().has_logged_catalog()).collect()
 }
 
 /// Returns the records in the table of numbers that the Raft log contradicts, as number and table

@@ -395,7 +395,7 @@ impl Restore {
     async fn confirm(&self, targets: &[TableRestore]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
-        let tables = tables.filter(|table| !table.is_strict());
+        let tables = tables.filter(|table| !table.backend().has_durable_writes());
         let wanted: Vec<_> =
             tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
         let begun = current().steady();

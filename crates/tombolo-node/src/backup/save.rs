@@ -58,7 +58,8 @@ impl Node {
     /// Dropping the future has no effect.
     pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         self.wait_until_table_known(only).await.map_err(BackupError::TablesUnknown)?;
-        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
+        let strict =
+            self.raw_tables().into_iter().find(|table| table.backend().has_logged_catalog());
         if let Some(table) = strict.filter(|_| only.is_none()) {
             // Catching up with the Raft log may reveal further strict tables, so do that before
             // listing them.
@@ -134,7 +135,7 @@ impl Node {
         let (snapshots, now) = snapshot_all(tables)
             .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
         let begun = |(table, snapshot): (&RawTable, CowSnapshot)| {
-            let at = if table.is_strict() { table.now() } else { now };
+            let at = if table.backend().uses_log_time() { table.now() } else { now };
             TableSnapshotReader {
                 name: table.name().to_owned(),
                 snapshot,

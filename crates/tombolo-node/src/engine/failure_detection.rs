@@ -331,7 +331,7 @@ impl MissedWrites {
     fn find(engine: &Engine, peers: &BTreeSet<Incarnation>, woken: Millis) -> MissedWrites {
         let missing: MissingPeers =
             peers.iter().map(|peer| (*peer, MissingPeer::default())).collect();
-        let tables = engine.tables.all().into_iter().filter(|table| !table.is_strict());
+        let tables = engine.tables.synced().into_iter();
         let tables = tables.map(|table| (table.id(), missing.clone())).collect();
         let mut missed = MissedWrites { woken, tables };
         missed.update_marks(engine);

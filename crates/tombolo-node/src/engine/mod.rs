@@ -46,6 +46,7 @@ use crate::membership::discovery::DiscoveryState;
 use crate::membership::upgrade::Upgrade;
 use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
 use crate::registry::{RegistryHost, TableIndex, TableRegistry};
+use crate::table::backend::TableBackend;
 use crate::table::{NodeResources, RawTable};
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
@@ -265,7 +266,8 @@ impl Engine {
             let found = TableConfigMismatch { table: name.into(), peer, ours: config, theirs };
             return Err(CreateTableError::Mismatch(Box::new(found)));
         }
-        if node.declared(id).is_none() && (config.is_strict() || self.table(id).is_some()) {
+        let needs_log = TableBackend::of(&config).has_logged_catalog();
+        if node.declared(id).is_none() && (needs_log || self.table(id).is_some()) {
             return Ok(None);
         }
         let (id, effects) = node.create(monotonic(), name, config)?;

@@ -329,7 +329,7 @@ impl Membership {
         let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
         for table in tables {
             // A pong does not show how much of the Raft log this node has applied.
-            if table.is_strict() {
+            if !table.backend().replicates_by_ops() {
                 ages.fill(None);
             }
             // Lock the node before the table, as the lock order demands.

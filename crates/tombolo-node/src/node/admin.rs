@@ -71,17 +71,17 @@ impl<'n> Admin<'n> {
                 old.check_alteration(name, &new)?;
                 self.check_owners_are_up(&table)?;
             }
-            if !table.is_strict() {
+            let Some(raft) = table.raft_backend() else {
                 let name = table.original_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
-            }
+            };
             old.check_alteration(name, &new)?;
             if old == new {
                 return Ok(());
             }
             let versions =
                 versions.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
-            if self.node.handle.strict.alter(&table, new, versions, self.node.ack.1).await? {
+            if raft.alter(&table, new, versions, self.node.ack.1).await? {
                 return Ok(());
             }
         }
@@ -172,11 +172,11 @@ impl<'n> Admin<'n> {
     /// If the future is dropped, a strict table may or may not have been dropped.
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
-        if !table.is_strict() {
+        let Some(raft) = table.raft_backend() else {
             let name = table.original_name();
             return self.node.engine().command(|node, _| node.drop_table(name));
-        }
-        match self.node.handle.strict.drop_table(&table, self.node.ack.1).await? {
+        };
+        match raft.drop_table(&table, self.node.ack.1).await? {
             true => Ok(()),
             false => Err(AdminError::NoTable(name.to_owned())),
         }

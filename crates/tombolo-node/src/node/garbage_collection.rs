@@ -8,6 +8,8 @@
 use crate::engine::Engine;
 use crate::schedule::TimeSlice;
 use crate::strict::Strict;
+use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use crate::timeouts::NODE_GC_INTERVAL;
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -32,17 +34,25 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
                      conflict log has the elements that were discarded"
                 );
             }
-            if step.needs_leader && table.is_strict() {
-                strict.request_garbage_collection(&table);
-            } else if step.needs_leader {
-                // An `eventual` table has no leader until one is needed, so request one.
-                let Ok(()) = engine
-                    .command(|node, now| Ok::<_, Infallible>(node.collect_leases(now, table.id())));
+            if step.needs_leader {
+                collect_on_leader(&engine, &strict, &table);
             }
             if step.has_more {
                 busy.push_back(table);
             }
             turn.yield_if_over().await;
+        }
+    }
+}
+
+/// Requests the part of a table's garbage collection that only its leader may do.
+fn collect_on_leader(engine: &Arc<Engine>, strict: &Arc<Strict>, table: &RawTable) {
+    match table.backend() {
+        TableBackend::Raft => strict.request_garbage_collection(table),
+        // An `eventual` table has no leader until one is needed, so request one.
+        TableBackend::Merging => {
+            let Ok(()) = engine
+                .command(|node, now| Ok::<_, Infallible>(node.collect_leases(now, table.id())));
         }
     }
 }

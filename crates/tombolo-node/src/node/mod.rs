@@ -39,6 +39,7 @@ use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
 use crate::receipt::Ack;
 use crate::status_report::{self, readiness, risks};
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use crate::timeouts::NODE_POLL_INTERVAL;
 use admin::Admin;
 use std::collections::BTreeMap;
@@ -268,7 +269,7 @@ impl Node {
             if self.raw_table(name).is_none() {
                 self.handle.strict.wait_until_known(name, self.ack.1).await?;
             }
-            if config.is_strict() && self.raw_table(name).is_none() {
+            if TableBackend::of(&config).has_logged_catalog() && self.raw_table(name).is_none() {
                 self.prepare_strict().await?;
                 if self.raw_table(name).is_none() {
                     self.handle.strict.create(name, &config, None, self.ack.1).await?;
@@ -363,9 +364,9 @@ impl Node {
     /// Returns the number of writes that this node has not saved in a snapshot yet. Writes to
     /// strict tables do not count, because they are in the Raft log. Takes the lock of each table.
     pub fn unsaved_writes(&self) -> u64 {
-        let tables = self.engine().tables().all();
-        let merging = tables.iter().filter(|table| !table.is_strict());
-        merging
+        let tables = self.engine().tables().of_backend(TableBackend::Merging);
+        tables
+            .iter()
             .map(|it| crate::persistence::snapshot::unsaved_writes(self.snapshots.as_deref(), it))
             .sum()
     }

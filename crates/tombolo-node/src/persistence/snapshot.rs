@@ -35,6 +35,7 @@ use crate::clock::{moment, monotonic, monotonic_system_time, now};
 use crate::engine::Engine;
 use crate::error::StartError;
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use crate::timeouts::{DATA_DIR_LOCK_TIMEOUT, MAX_SNAPSHOT_INTERVAL, MIN_SNAPSHOT_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,7 +181,7 @@ impl SnapshotManager {
                 // Save at once: the configuration of a strict table must be as durable as its
                 // records.
                 () = engine.tables().strict_table_created() => {
-                    _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict()).await;
+                    _ = self.save_if(&engine, CatchingUp::Skip, is_config_only).await;
                 }
                 // Save at once, or a crash would undo an alteration, or bring back a forgotten
                 // node.
@@ -239,11 +240,11 @@ impl SnapshotManager {
         self.save_sites(engine);
         // Skip tables in their initial sync: they may have fewer records than their last snapshot.
         let is_due =
-            |table: &RawTable| is_selected(table) && (table.is_writable() || table.is_strict());
+            |table: &RawTable| is_selected(table) && (table.is_writable() || is_config_only(table));
         let began = monotonic_system_time();
         let tables = engine.tables().all();
         let takes_all = tables.iter().all(|table| {
-            is_due(table) && (table.is_strict() || table.peek_core(|it| it.is_consistent()))
+            is_due(table) && (is_config_only(table) || table.peek_core(|it| it.is_consistent()))
         });
         for table in tables.into_iter().filter(is_due) {
             failed = self.save_one(engine, &table, catching_up).err().or(failed);
@@ -420,6 +421,11 @@ impl SnapshotManager {
     }
 }
 
+/// Returns true if the snapshot of `table` has no records, because the Raft log has them.
+fn is_config_only(table: &RawTable) -> bool {
+    table.backend().has_durable_writes()
+}
+
 fn writes_in(seen: &VersionVector) -> u64 {
     seen.iter().fold(0, |total, (_, writes)| total.saturating_add(writes))
 }
@@ -455,7 +461,7 @@ fn save_table(
         // the two could count as saved.
         let (state, stream) = table.peek_core(|machine| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
-            if table.is_strict() {
+            if is_config_only(table) {
                 let state = SavedState {
                     seen: VersionVector::default(),
                     fingerprint: 0,
@@ -555,7 +561,7 @@ fn files_ending_with(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
 /// Returns the name of a snapshot's table if the table is strict. Only the Raft log may create such
 /// a table.
 fn strict_name(checked: &CheckedSnapshot) -> Option<&str> {
-    checked.config.is_strict().then(|| split_name(&checked.name).0)
+    TableBackend::of(&checked.config).has_logged_catalog().then(|| split_name(&checked.name).0)
 }
 
 /// Creates a table, and replays its snapshot. Returns the table and the number of loaded records.

@@ -23,6 +23,7 @@ pub(crate) mod maintenance;
 use crate::callback::functions::Functions;
 use crate::clock::monotonic_system_time;
 use crate::memory::Memory;
+use crate::table::backend::TableBackend;
 use crate::table::eviction::EvictableTables;
 use crate::table::work_lists::WorkLists;
 use crate::table::{NodeResources, RawTable};
@@ -112,10 +113,15 @@ impl TableRegistry {
         ids.iter().filter_map(|id| tables.get(id).cloned()).collect()
     }
 
-    /// Returns the tables that are repaired by syncs, which are those that count for the node's
-    /// freshness. The age of a strict table is not known.
+    /// Returns the tables of one back end.
+    pub(crate) fn of_backend(&self, backend: TableBackend) -> Vec<RawTable> {
+        self.index.of_backend(backend)
+    }
+
+    /// Returns the tables that are repaired by syncs. Only they count for the node's freshness,
+    /// because the age of a strict table is not known.
     pub(crate) fn synced(&self) -> Vec<RawTable> {
-        self.all().iter().filter(|table| table.is_replicated_by_ops()).cloned().collect()
+        self.of_backend(TableBackend::Merging)
     }
 
     /// Returns the name of a table, or an empty string if the table does not exist.
@@ -298,6 +304,12 @@ pub(crate) struct TableIndex {
     dropped: Mutex<Vec<RawTable>>,
 }
 
+impl TableIndex {
+    fn of_backend(&self, backend: TableBackend) -> Vec<RawTable> {
+        self.by_id.pin().values().filter(|table| table.backend() == backend).cloned().collect()
+    }
+}
+
 /// The core node's access to the tables, through the trait `TableHost`.
 pub(crate) struct RegistryHost {
     pub(crate) me: Incarnation,
@@ -329,10 +341,6 @@ impl RegistryHost {
     /// Makes a table findable by its name.
     fn name(&self, table: &RawTable) {
         self.index.by_name.pin().insert(table.name().to_owned(), table.clone());
-        if table.is_strict() {
-            self.index.has_strict.cancel();
-            self.index.strict_table_created.notify_one();
-        }
     }
 
     /// Returns true if the table's name currently leads to this very table.
@@ -362,7 +370,8 @@ impl RegistryHost {
     /// Finds or creates a strict table, sets its configuration, and opens it. A new table cannot be
     /// found by name until [`RegistryHost::name_strict`].
     pub(crate) fn open_strict(&self, new: NewTable<'_>) -> RawTable {
-        let found = self.index.by_id.pin().get(&new.id).filter(|it| it.is_strict()).cloned();
+        let found = self.index.by_id.pin().get(&new.id).cloned();
+        let found = found.filter(|table| table.backend() == TableBackend::Raft);
         let table = found.unwrap_or_else(|| self.add(new));
         table.adopt(new.config, new.history.clone());
         if !table.is_writable() {
@@ -376,9 +385,9 @@ impl RegistryHost {
     /// found by name.
     pub(crate) fn retain_strict(&self, kept: &[&RawTable]) -> Vec<String> {
         let kept: BTreeSet<TableId> = kept.iter().map(|table| table.id()).collect();
-        let all: Vec<_> = self.index.by_id.pin().values().cloned().collect();
+        let strict = self.index.of_backend(TableBackend::Raft);
         let mut names = Vec::new();
-        for table in all.iter().filter(|it| it.is_strict() && !kept.contains(&it.id())) {
+        for table in strict.iter().filter(|it| !kept.contains(&it.id())) {
             names.extend(self.is_named(table).then(|| table.name().to_owned()));
             self.drop_table(table.id());
         }
@@ -387,13 +396,17 @@ impl RegistryHost {
 
     /// Makes strict tables findable by their names. Call [`RegistryHost::shadow`] afterwards.
     pub(crate) fn name_strict(&self, tables: &[&RawTable]) {
-        tables.iter().filter(|table| !self.is_named(table)).for_each(|table| self.name(table));
+        for table in tables.iter().filter(|table| !self.is_named(table)) {
+            self.name(table);
+            self.index.has_strict.cancel();
+            self.index.strict_table_created.notify_one();
+        }
     }
 
     /// Reserves `names` for strict tables. Other tables with these names are renamed to
     /// `NAME~shadowed`, and shadowed tables whose names are free again get them back.
     pub(crate) fn shadow(&self, names: BTreeSet<String>) {
-        for table in self.index.by_id.pin().values().filter(|table| !table.is_strict()) {
+        for table in &self.index.of_backend(TableBackend::Merging) {
             let is_shadowed = names.contains(table.original_name());
             if is_shadowed == (table.name() != table.original_name()) {
                 continue;
@@ -420,7 +433,7 @@ impl tombolo_core::TableHost for RegistryHost {
 
     fn create(&mut self, new: NewTable<'_>) {
         let table = self.add(new);
-        table.set_shadowed(!table.is_strict() && self.index.strict_names.lock().contains(new.name));
+        table.set_shadowed(self.index.strict_names.lock().contains(new.name));
         self.name(&table);
     }
 

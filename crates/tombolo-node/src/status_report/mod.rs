@@ -170,7 +170,9 @@ fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
 /// only the Raft log knows.
 fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();
-    logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
+    logged.retain(|table| {
+        table.backend().has_logged_catalog() && node.declared(table.id()).is_none()
+    });
     node.table_views()
         .into_iter()
         .chain(logged.iter().map(|it| engine.view_of_strict(it)))

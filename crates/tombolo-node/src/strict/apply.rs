@@ -19,6 +19,7 @@ use super::epochs::LeaderEpoch;
 use super::state::{Command, Strict, clocks, encode, executed_reply};
 use crate::registry::RegistryHost;
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -241,8 +242,7 @@ impl Strict {
         // results, because the snapshot skips the entries that have their replies.
         self.begin_epoch(LeaderEpoch::default(), &Reply::Uncertain);
         self.set_applied_index(0);
-        let mut before = self.engine().tables().all();
-        before.retain(|table| table.is_strict());
+        let before = self.engine().tables().of_backend(TableBackend::Raft);
         let mut installed = BTreeSet::new();
         let mut epoch = LeaderEpoch::default();
         if let Some(from) = snapshot {

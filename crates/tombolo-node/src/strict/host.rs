@@ -12,6 +12,7 @@ use crate::engine::Engine;
 use crate::error::{StartError, StopReason};
 use crate::leader::Job;
 use crate::links::StrictEndpoint;
+use crate::table::backend::TableBackend;
 use crate::transport::link::Link;
 use crate::transport::send_queue::FlowId;
 use std::collections::BTreeSet;
@@ -221,7 +222,7 @@ impl Host for GroupHost {
         // time in microseconds also passes the numbers of an earlier recovery that this node does
         // not know of.
         let least = now().0 * 1_000;
-        for table in strict.engine().tables().all().iter().filter(|table| table.is_strict()) {
+        for table in strict.engine().tables().of_backend(TableBackend::Raft) {
             table.peek_core(|it| {
                 it.skip_log_seqs(least.saturating_sub(it.last_log_seq()).max(MIN_SKIPPED_SEQS))
             });
@@ -230,8 +231,9 @@ impl Host for GroupHost {
     }
 
     fn state_bytes(&self) -> u64 {
-        let tables = self.0.upgrade().map(|it| it.engine().tables().all()).unwrap_or_default();
-        tables.iter().filter(|it| it.is_strict()).map(|it| it.records().bytes() as u64).sum()
+        let Some(strict) = self.0.upgrade() else { return 0 };
+        let tables = strict.engine().tables().of_backend(TableBackend::Raft);
+        tables.iter().map(|it| it.records().bytes() as u64).sum()
     }
 
     fn capture(&self) -> Capture {

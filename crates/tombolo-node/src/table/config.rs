@@ -7,6 +7,7 @@
 //! [`ResolutionPasses`] coordinates the background passes that apply the configured conflict
 //! policy.
 
+use super::backend::TableBackend;
 use crate::callback::functions::Functions;
 use crate::callback::policy::{ConflictResolver, has_function};
 use crate::receipt::Receipt;
@@ -47,6 +48,7 @@ pub(crate) struct TableIdentity {
     generation: u32,
     kind: Kind,
     encoding: Encoding,
+    backend: TableBackend,
 }
 
 impl TableIdentity {
@@ -61,6 +63,7 @@ impl TableIdentity {
             generation,
             kind,
             encoding: config.encoding,
+            backend: TableBackend::of(config),
         }
     }
 
@@ -98,6 +101,11 @@ impl TableIdentity {
         self.encoding
     }
 
+    #[inline]
+    pub(crate) fn backend(&self) -> TableBackend {
+        self.backend
+    }
+
     pub(crate) fn full_name(&self) -> String {
         full_name(self.original_name(), self.generation)
     }
@@ -111,7 +119,7 @@ impl TableIdentity {
 /// The current configuration of a table, and the values that are derived from it. Readers take no
 /// lock.
 ///
-/// Invariant: no alteration changes the table's kind, or whether it is strict.
+/// Invariant: no alteration changes the table's kind or its back end.
 pub(crate) struct LiveConfig {
     config: ArcSwap<TableConfig>,
     history: ArcSwap<ConfigHistory>,
@@ -151,7 +159,11 @@ impl LiveConfig {
         self.rules.store(Arc::new(TableRules { clock_offset, ..rules(config) }));
         let before = self.config.swap(Arc::new(config.clone()));
         debug_assert_eq!(before.kind, config.kind, "no alteration changes the kind");
-        debug_assert_eq!(before.is_strict(), config.is_strict(), "a table keeps its back end");
+        debug_assert_eq!(
+            TableBackend::of(&before),
+            TableBackend::of(config),
+            "a table keeps its back end"
+        );
         self.conflict_resolver.store(configure_records(name, config, functions, records));
         // Store the history last, so that a reader who sees the new history also sees the new
         // configuration.

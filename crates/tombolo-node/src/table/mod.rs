@@ -32,6 +32,7 @@
 
 pub(crate) mod access;
 pub(crate) mod acks;
+pub(crate) mod backend;
 mod bag;
 pub(crate) mod config;
 pub(crate) mod conflict;
@@ -71,6 +72,7 @@ use crate::timeouts::MULTI_TABLE_LOCK_TIMEOUT;
 use crate::transport::Mesh;
 use access::WriteAccess;
 use acks::AckTracker;
+use backend::TableBackend;
 use config::{LiveConfig, ResolutionPasses, TableIdentity, rules};
 use eviction::EvictableTables;
 use forwarding::UnsentRequests;
@@ -191,7 +193,7 @@ impl RawTable {
         let state = Arc::new(TableState {
             identity,
             live_config: LiveConfig::new(name, config, history, &resources.functions, &records),
-            clock: TableClock::new(config.is_strict()),
+            clock: TableClock::new(TableBackend::of(config).uses_log_time()),
             records,
             locked: NotifyingLock::new(locked, LockedState::before_unlock),
             hub: WatchHub::default(),
@@ -242,8 +244,11 @@ impl RawTable {
     /// Returns the back end that orders this table's requests through Raft, or `None` if the engine
     /// orders them under a leader lease. Only a handle with a node can reach the back end.
     #[inline]
-    fn raft_backend(&self) -> Option<&Arc<Strict>> {
-        self.is_strict().then(|| &self.node().strict)
+    pub(crate) fn raft_backend(&self) -> Option<&Arc<Strict>> {
+        match self.backend() {
+            TableBackend::Raft => Some(&self.node().strict),
+            TableBackend::Merging => None,
+        }
     }
 
     /// Returns the guard that restricts this handle's writes. Only the handles of a hook that
@@ -379,7 +384,7 @@ impl RawTable {
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
         let config = TableConfig { policy, owner_down, ttl: None, ..self.config() };
-        config.takes_collections() && !config.is_strict()
+        config.takes_collections() && self.backend().replicates_by_ops()
     }
 
     /// Returns the time that is left until `expires`.
@@ -392,17 +397,17 @@ impl RawTable {
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
-    /// Returns true if the table has `consistency=strict`, so that its writes go through Raft.
+    /// Returns the protocol that commits the table's writes. Ask it for the guarantee that you need.
     #[inline]
-    pub fn is_strict(&self) -> bool {
-        self.state.clock.follows_log()
+    pub fn backend(&self) -> TableBackend {
+        self.state.identity.backend()
     }
 
-    /// Returns true if a write commits on one node first, and then reaches the peers as an op that
-    /// they acknowledge, or by a sync. False if it commits through the Raft log.
+    /// Returns true if the table has `consistency=strict`. This is for the back ends themselves, and
+    /// for settings that name strict tables. Other code uses [`RawTable::backend`].
     #[inline]
-    pub(crate) fn is_replicated_by_ops(&self) -> bool {
-        !self.is_strict()
+    pub fn is_strict(&self) -> bool {
+        self.backend() == TableBackend::Raft
     }
 
     /// Returns the number of stored records: keys that have a value, or objects of a bag. It takes

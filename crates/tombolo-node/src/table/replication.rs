@@ -241,7 +241,7 @@ impl RawTable {
         }
         // A strict table issues a receipt only once a majority has the write, so there is nothing
         // to wait for.
-        if ack == Ack::Local || !self.is_replicated_by_ops() {
+        if ack == Ack::Local || !self.backend().replicates_by_ops() {
             self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
         }

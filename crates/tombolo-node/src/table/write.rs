@@ -822,7 +822,7 @@ impl RawTable {
             return Ok(ForwardOutcome::Propose(ProposalReason::Guarded));
         }
         let shared_reply = match remote.body {
-            CallBody::Operations(ops) if self.is_replicated_by_ops() => {
+            CallBody::Operations(ops) if self.backend().replicates_by_ops() => {
                 self.check_writable()?;
                 self.engine().request_shared(self, ops, ack, timeout).await
             }

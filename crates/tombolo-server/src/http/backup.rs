@@ -52,7 +52,7 @@ pub(super) async fn backup(
     // A backup of an unknown table would be an empty file.
     let only = query.table.as_ref().map(|name| admin::table(&state.node, name)).transpose()?;
     let permit = state.backups.take()?;
-    if only.is_none_or(|table| table.is_strict()) {
+    if only.is_none_or(|table| table.backend().has_logged_catalog()) {
         strict_tables::record_numbers(&state.node).await?;
     }
     let backup = state.node.backup(query.table.as_deref()).await;

@@ -379,7 +379,7 @@ async fn open_default(
                     | CreateError::CannotJoin(why),
                 ) => why,
                 Err(error @ CreateError::Uncertain(_)) => error.to_string(),
-                Ok(table) if !table.is_strict() && settings.strict_databases.contains(&0) => {
+                Ok(table) if settings.check_fixed(0, table.backend()).is_err() => {
                     let text = "the setting strict-databases includes 0, but database 0 already \
                                 exists and is not strict; remove 0 from the setting";
                     return Err(CreateError::Strict(text.to_owned()));

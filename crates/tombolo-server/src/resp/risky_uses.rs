@@ -195,7 +195,7 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
         let risky_use =
             [RiskyUse::Locks, RiskyUse::Queues].into_iter().find(|it| it.name() == name)?;
         // The table may have been dropped since, or replaced with a strict one.
-        node.raw_table(table).filter(|table| !table.is_strict())?;
+        node.raw_table(table).filter(|table| !table.backend().is_linearizable())?;
         Some(Risk {
             name: format!("{name}_not_strict"),
             danger: format!(

@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tombolo_node::status::Latencies;
-use tombolo_node::{Consistency, Node, RawTable, TableConfig, WriteError};
+use tombolo_node::{Node, RawTable, TableBackend, TableConfig, WriteError};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::{CommandTable, WaitQueues};
@@ -302,7 +302,7 @@ impl ServerState {
             Some(table) => table,
             None => self.open_database(number).await?,
         };
-        self.settings.check_fixed(number, table.is_strict())?;
+        self.settings.check_fixed(number, table.backend())?;
         Ok(self.after_initial_sync(table).await)
     }
 
@@ -336,15 +336,16 @@ impl ServerState {
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         let deadline = Instant::now() + ADMIN_TIMEOUT;
         let consistency = self.settings.consistency_of(number);
-        let is_logged = consistency == Consistency::Strict;
+        let config = TableConfig::database(consistency);
+        let backend = TableBackend::of(&config);
         let mut name = loop {
             let name = self.table_name(number);
             let known = match self.node.raw_table(&name) {
                 Some(table) if is_placeholder(&table, number) => {
-                    self.check_unclaimed(number, table.is_strict())
+                    self.check_unclaimed(number, table.backend())
                 }
-                Some(table) if table.is_strict() => break name,
-                None => self.check_unclaimed(number, is_logged),
+                Some(table) if table.backend().has_logged_catalog() => break name,
+                None => self.check_unclaimed(number, backend),
                 Some(_) if !knows_numbers(&self.node) => Err(Failure::Loading),
                 Some(_) if self.node.admin().is_reported_strict(number) => {
                     check_not_strict(&self.node, number).map_err(Failure::from)
@@ -357,8 +358,7 @@ impl ServerState {
                 Err(_) => tokio::time::sleep(TABLE_POLL_INTERVAL).await,
             }
         };
-        if is_logged && self.node.raw_table(&name).is_none() {
-            let config = TableConfig::database(consistency);
+        if backend.has_logged_catalog() && self.node.raw_table(&name).is_none() {
             let created = strict_tables::create(&self.node, &name, &config, Some(number)).await;
             // Another node may have taken the number first, perhaps for another table.
             name = self.table_name(number);
@@ -369,7 +369,7 @@ impl ServerState {
         let opened =
             open(&self.node, &name, consistency, self.eviction_policy(), ADMIN_TIMEOUT).await;
         let table = opened.map_err(failure::of_create)?;
-        self.settings.check_fixed(number, table.is_strict())?;
+        self.settings.check_fixed(number, table.backend())?;
         if self.lacks_logged_number(&table, number) {
             strict_tables::log_number(&self.node, &table, number).await?;
         }
@@ -378,9 +378,9 @@ impl ServerState {
     }
 
     /// Fails while the database `number`, whose default table is missing or has never been written,
-    /// may belong to another table. `is_strict` says whether the default table is, or would be,
-    /// strict.
-    fn check_unclaimed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
+    /// may belong to another table. `backend` is the back end that the default table has, or would
+    /// have.
+    fn check_unclaimed(&self, number: u8, backend: TableBackend) -> Result<(), Failure> {
         if !knows_numbers(&self.node) {
             return Err(Failure::Loading);
         }
@@ -388,7 +388,11 @@ impl ServerState {
         // The Raft log may have given the number to a strict table that this node does not know
         // yet. A strict default table needs no such check, because its own commands go through that
         // log.
-        if is_strict { Ok(()) } else { Ok(check_not_strict(&self.node, number)?) }
+        if backend.has_logged_catalog() {
+            Ok(())
+        } else {
+            Ok(check_not_strict(&self.node, number)?)
+        }
     }
 
     /// Returns true if `table` is the placeholder of `number`, and another table may own that
@@ -398,7 +402,7 @@ impl ServerState {
         // check once the sync has finished.
         table.is_writable()
             && is_placeholder(table, number)
-            && self.check_unclaimed(number, table.is_strict()).is_err()
+            && self.check_unclaimed(number, table.backend()).is_err()
     }
 
     /// Returns true if `table` certainly owns `number`, so that [`ServerState::open_database`] can
@@ -407,9 +411,9 @@ impl ServerState {
         if self.is_number_uncertain(table, number) {
             return false;
         }
-        match table.is_strict() {
-            true => !self.lacks_logged_number(table, number),
-            false => !self.node.admin().is_reported_strict(number),
+        match table.backend() {
+            TableBackend::Raft => !self.lacks_logged_number(table, number),
+            TableBackend::Merging => !self.node.admin().is_reported_strict(number),
         }
     }
 
@@ -417,7 +421,7 @@ impl ServerState {
     /// still give that number to another table.
     fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
         let admin = self.node.admin();
-        table.is_strict()
+        table.backend().has_logged_catalog()
             && number > 0
             && admin.strict_table_of(number).is_none()
             && !admin.is_promised_strict(number)
@@ -432,7 +436,9 @@ impl ServerState {
     /// the old table.
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
-        let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
+        let is_logged = |name: &str| {
+            self.node.raw_table(name).is_some_and(|it| it.backend().has_logged_catalog())
+        };
         for client in self.clients.registry().clients() {
             let details = client.details();
             let was = &details.table;
@@ -441,14 +447,14 @@ impl ServerState {
             // connection open. Its client should get errors, and not reconnect to an empty
             // database.
             let is_given = |number: u8, is: &str| {
-                is != default_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
+                is != default_name(number) || is_logged(is) || self.node.raw_table(was).is_some()
             };
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
                 // A strict placeholder is dropped before its number is reassigned, so it may be
                 // missing here.
                 let is_unwritten = self.node.raw_table(was).map_or_else(
-                    || details.is_strict && *was == default_name(number),
+                    || details.backend.has_logged_catalog() && *was == default_name(number),
                     |table| is_placeholder(&table, number),
                 );
                 if is_unwritten && details.cache.is_none() && !client.is_blocked() {
@@ -460,7 +466,8 @@ impl ServerState {
                     client.address
                 );
                 client.kill();
-            } else if !client.is_sentinel && !details.is_strict && is_strict(was) {
+            } else if !client.is_sentinel && !details.backend.has_logged_catalog() && is_logged(was)
+            {
                 tracing::warn!(
                     "closed the Redis connection of {}, because its table {was} is now a strict \
                      table; the client can reconnect",
@@ -514,7 +521,8 @@ impl ServerState {
         let databases = self.databases();
         let has_fixed = !self.settings.strict_databases.is_empty();
         let counts = |table: &RawTable| {
-            table.is_strict() && (has_fixed || databases.iter().any(|name| name == table.name()))
+            table.backend().has_logged_catalog()
+                && (has_fixed || databases.iter().any(|name| name == table.name()))
         };
         let Some(strict) = self.node.raw_tables().into_iter().find(counts) else { return Ok(()) };
         strict.barrier(self.settings.ack_timeout).await.map_err(|error| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tombolo_node::{Ack, Consistency, Evict};
+use tombolo_node::{Ack, Consistency, Evict, TableBackend};
 use tombolo_tls::Tls;
 
 use super::acl::{AclFile, AclLog};
@@ -87,8 +87,12 @@ impl Settings {
     }
 
     /// Fails if `number` is in `strict_databases`, and its table is not strict.
-    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), AdminFailure> {
-        if is_strict || !self.strict_databases.contains(&number) {
+    pub(crate) fn check_fixed(
+        &self,
+        number: u8,
+        backend: TableBackend,
+    ) -> Result<(), AdminFailure> {
+        if backend == TableBackend::Raft || !self.strict_databases.contains(&number) {
             return Ok(());
         }
         Err(AdminFailure::Conflict(format!(

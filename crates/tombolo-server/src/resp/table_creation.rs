@@ -39,7 +39,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tombolo_node::{
-    Ack, AtomicOp, AtomicResult, Consistency, Edit, Expect, Expiry, Node, RawTable, TableConfig,
+    Ack, AtomicOp, AtomicResult, Consistency, Edit, Expect, Expiry, Node, RawTable, TableBackend,
+    TableConfig,
 };
 use tombolo_redis::protocol::Failure;
 
@@ -104,29 +105,27 @@ pub(crate) async fn create_exactly(
     number: Option<u8>,
 ) -> Result<(), AdminFailure> {
     let request = CreateRequest { node, settings, name, config };
-    let Some(number) = number else { return request.without_number().await };
+    let Some(number) = number else { return request.dispatch(WantedNumber::None).await };
     if !wait_for_numbers(node).await {
         let why = "this node has not received the database numbers from its cluster yet; try again";
         return Err(AdminFailure::retry_later(why.to_owned()));
     }
     if table_name(node, number) == name {
-        return match config.is_strict() {
-            true => strict_tables::create(node, name, config, Some(number)).await,
-            false => request.without_number().await,
-        };
+        return request.dispatch(WantedNumber::Current(number)).await;
     }
-    settings.check_fixed(number, config.is_strict())?;
+    settings.check_fixed(number, TableBackend::of(config))?;
     if let Some(table) = request.placeholder(number) {
         // Wait for the placeholder's initial sync, because only then is it known to be unwritten.
         // After a timeout, `check_free` reports the error.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
     }
     for _ in 0..MAX_DROPS {
-        let strict_placeholder = || request.placeholder(number).filter(RawTable::is_strict);
+        let strict_placeholder =
+            || request.placeholder(number).filter(|it| it.backend().has_logged_catalog());
         if let Some(table) = strict_placeholder() {
             node.admin().drop_unwritten(&table).await?;
         }
-        let created = request.with_number(number).await;
+        let created = request.dispatch(WantedNumber::New(number)).await;
         if strict_placeholder().is_none() {
             return created.and_then(|()| request.confirm(number));
         }
@@ -135,6 +134,16 @@ pub(crate) async fn create_exactly(
         "cannot assign database number {number}, because clients keep selecting it, which creates \
          a strict table with that number; try again"
     )))
+}
+
+/// The database number that a new table is to have.
+#[derive(Clone, Copy)]
+enum WantedNumber {
+    None,
+    /// The number already selects the table's name.
+    Current(u8),
+    /// The number still has to be assigned to the table.
+    New(u8),
 }
 
 /// The arguments of one create.
@@ -159,21 +168,31 @@ impl CreateRequest<'_> {
         (owner.name() != self.name && is_placeholder(&owner, number)).then_some(owner)
     }
 
+    /// Has the back end of the new table create it.
+    async fn dispatch(&self, wanted: WantedNumber) -> Result<(), AdminFailure> {
+        let CreateRequest { node, name, config, .. } = *self;
+        match (TableBackend::of(config), wanted) {
+            (TableBackend::Raft, WantedNumber::None) => {
+                strict_tables::create(node, name, config, None).await
+            }
+            (TableBackend::Raft, WantedNumber::Current(number) | WantedNumber::New(number)) => {
+                strict_tables::create(node, name, config, Some(number)).await
+            }
+            (TableBackend::Merging, WantedNumber::New(number)) => self.with_number(number).await,
+            (TableBackend::Merging, _) => self.without_number().await,
+        }
+    }
+
     async fn without_number(&self) -> Result<(), AdminFailure> {
         let CreateRequest { node, name, config, .. } = *self;
-        if config.is_strict() {
-            return strict_tables::create(node, name, config, None).await;
-        }
+
         strict_tables::check_name(node, name, config, |number| self.is_fixed(number))?;
         declare(node, name, config.clone(), ADMIN_TIMEOUT).await?;
         Ok(())
     }
 
     async fn with_number(&self, number: u8) -> Result<(), AdminFailure> {
-        let CreateRequest { node, name, config, .. } = *self;
-        if config.is_strict() {
-            return strict_tables::create(node, name, config, Some(number)).await;
-        }
+        let CreateRequest { node, name, .. } = *self;
         strict_tables::check_free(node, number, name)?;
         check_not_strict(node, number)?;
         let _reserved = match self.is_fixed(number) {
@@ -304,7 +323,7 @@ async fn try_create(
         },
     };
     let is_refused = |number: u8| {
-        settings.check_fixed(number, config.is_strict()).is_err()
+        settings.check_fixed(number, TableBackend::of(&config)).is_err()
             || matches!(
                 strict_tables::check_free(node, number, name),
                 Err(AdminFailure::Conflict(_))

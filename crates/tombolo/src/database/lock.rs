@@ -89,7 +89,8 @@ impl Lock {
             guard.holder = None;
             return Ok(None);
         }
-        guard.fencing_token = acked.receipt.filter(|_| raw.is_strict()).map(|it| it.sequence());
+        guard.fencing_token =
+            acked.receipt.filter(|_| raw.backend().is_linearizable()).map(|it| it.sequence());
         // A slow node that neither leads nor holds the lock must not delay a renewal.
         let renewer =
             LockHolder { target: KeyHandle { ack: Ack::Local, ..holder.target }, ..holder };

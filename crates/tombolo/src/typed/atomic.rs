@@ -408,7 +408,9 @@ where
         key: &[u8],
         it: WriteOptions,
     ) -> Result<Option<Box<[u8]>>, WriteError> {
-        if self.raw.is_strict() && self.decoded(key, self.stored(&(), key).as_deref()).is_err() {
+        if self.raw.backend().needs_read_barrier()
+            && self.decoded(key, self.stored(&(), key).as_deref()).is_err()
+        {
             // Before a decoding error is returned, make sure that the key still contains that
             // value.
             self.raw.barrier(it.timeout).await?;

@@ -24,7 +24,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
-use tombolo_node::{Account, Node};
+use tombolo_node::{Account, Node, TableBackend};
 use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Protocol, Reply};
@@ -415,8 +415,8 @@ pub(crate) struct ClientDetails {
     pub(crate) library_version: String,
     pub(crate) protocol: Protocol,
     pub(crate) table: String,
-    /// True if that table is strict.
-    pub(crate) is_strict: bool,
+    /// The back end of `table` when it was selected.
+    pub(crate) backend: TableBackend,
     /// The database number by which the table was selected, unless that was by its name.
     pub(crate) number: Option<u8>,
     /// Numbers of subscriptions: to channels, patterns and shard channels.

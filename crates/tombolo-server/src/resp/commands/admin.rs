@@ -389,7 +389,7 @@ const MAX_PAUSES: usize = 1024;
 
 fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     let table = admin::table(session.server().node(), &name_from_arg(args.at(2)))?;
-    if table.is_strict() {
+    if !table.backend().can_pause() {
         let text = "ERR a strict table cannot be paused on one node; use CLIENT PAUSE to suspend \
                     the clients of this node";
         return Err(Failure::other(text));

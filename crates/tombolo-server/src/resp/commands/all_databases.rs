@@ -30,7 +30,7 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> C
         others.chain([session.table().clone()]).filter(|table| !table.is_typed()).collect();
     // Flush the strict tables first. A node without a majority then fails before it has emptied
     // anything.
-    tables.sort_by_key(|table| !table.is_strict());
+    tables.sort_by_key(|table| !table.backend().needs_majority());
     if tables.iter().any(|table| session.has_paused(table)) {
         // This connection has paused a table, so the flush would wait for itself.
         return Err(Failure::Paused);

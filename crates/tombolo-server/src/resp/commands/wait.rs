@@ -15,7 +15,6 @@ use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 use super::entry::{CommandEntry, boxed, now, waits};
 use crate::resp::failure;
 use crate::resp::session::Session;
-use crate::strict_tables::has_durable_writes;
 use crate::timeouts::MAX_WAIT_TIMEOUT;
 
 #[rustfmt::skip]
@@ -58,7 +57,7 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
         let holders = Ack::Count(peers.saturating_add(1));
         // The result is ignored, because WAIT replies with the count reached, also after a timeout.
         let _ = table.acknowledged(receipt, holders, left).await;
-        let by = match has_durable_writes(table) {
+        let by = match table.backend().has_durable_writes() {
             true => rest_of_majority(session.server().node()),
             false => table.acknowledged_by(receipt).len(),
         };
@@ -99,8 +98,8 @@ fn parse_for_disks(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), 
 /// voters. The reply reports one of these disks as the local disk, and the others as those of
 /// replicas.
 async fn wait_for_disks(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    let is_on_disk = has_durable_writes(session.table())
-        && session.writes().latest_of_each().all(|(table, _)| has_durable_writes(table));
+    let is_on_disk = session.table().backend().has_durable_writes()
+        && session.writes().latest_of_each().all(|(table, _)| table.backend().has_durable_writes());
     let (peers, timeout) = parse_for_disks(args, is_on_disk)?;
     // No peer will ever have these writes on disk. Wait for the timeout anyway, so that a client
     // that retries does not spin.
@@ -171,7 +170,7 @@ async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
     let Some((table, receipt)) = session.writes().latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));
     };
-    if has_durable_writes(table) {
+    if table.backend().has_durable_writes() {
         let text = "ERR there is nothing to wait for: a write to a strict table is already on the \
                     disks of a majority when its reply is sent";
         return Err(Failure::other(text));

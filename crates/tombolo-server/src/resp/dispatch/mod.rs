@@ -52,7 +52,6 @@ use super::server::ServerState;
 use super::session::multi::{MultiQueue, QueuedCommand};
 use super::session::{ReplyMode, Session};
 use super::statistics::RedactedArgs;
-use crate::strict_tables::needs_read_barrier;
 
 /// Size of a transaction's data commands, in bytes, above which it starts as a long run.
 const LONG_TRANSACTION_BYTES: usize = 256 << 10;
@@ -608,7 +607,7 @@ fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // Reading the time counts too: a strict table's clock advances only with the entries of its
     // log.
-    needs_read_barrier(session.table())
+    session.table().backend().needs_read_barrier()
         && spec.has(READ | WRITE | READS_TIME)
         && !may_write(session, spec, args)
 }

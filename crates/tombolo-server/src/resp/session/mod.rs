@@ -64,7 +64,6 @@ use super::risky_uses::RiskyUse;
 use super::server::ServerState;
 use crate::databases::{SelectedTable, default_name, is_placeholder};
 use crate::permissions::{RecordPermissions, key_name_of};
-use crate::strict_tables::needs_read_barrier;
 use crate::timeouts::{HANDOVER_TIMEOUT, POP_REPLY_LOAN, TABLE_POLL_INTERVAL, WRITE_REPLY_LOAN};
 use meter::CommandMeter;
 use multi::{MultiQueue, WatchedKeys};
@@ -128,7 +127,7 @@ impl Session {
         let table = server.default_table();
         let login = Login::new(&server, client.address);
         client.details().table = table.name().to_owned();
-        client.details().is_strict = table.is_strict();
+        client.details().backend = table.backend();
         Session {
             memory: MemoryCharge::new(client.open_account(server.node())),
             selection: Selection::new(&server, table),
@@ -191,7 +190,7 @@ impl Session {
             && !self.subscriptions.restricts(protocol)
             && !self.subscriptions.has_unconfirmed()
             && !self.selection.table.is_typed()
-            && !needs_read_barrier(&self.selection.table)
+            && !self.selection.table.backend().needs_read_barrier()
     }
 
     // Accessors. Each part keeps its own invariants, so it is safe to return a mutable reference.
@@ -459,7 +458,7 @@ impl Session {
         let mut details = self.client.details();
         table.name().clone_into(&mut details.table);
         details.number = number;
-        details.is_strict = table.is_strict();
+        details.backend = table.backend();
         drop(details);
 
         self.writes.selects_another();
@@ -525,7 +524,7 @@ impl Session {
         let uses = self.server.uses();
         let second = uses.second();
         let before = std::mem::replace(&mut self.selection.reported[risky_use as usize], second);
-        if before != second && !self.selection.table.is_strict() {
+        if before != second && !self.selection.table.backend().is_linearizable() {
             uses.report(self.server.node(), self.selection.table.name(), risky_use);
         }
     }
@@ -576,8 +575,8 @@ impl Session {
             let name = self.server.table_name(number);
             // A strict placeholder is dropped before its number is reassigned. So if it was dropped
             // without ever being written, the number counts as moved already.
-            let was_released =
-                self.selection.table.is_strict() && self.selection.table.is_dropped();
+            let was_released = self.selection.table.backend().has_logged_catalog()
+                && self.selection.table.is_dropped();
             name != self.selection.table.name()
                 || was_released && !self.selection.table.was_written()
         })
@@ -789,7 +788,7 @@ impl Session {
     /// table has its majority, and neither this node nor a linked one has ever stored a change of
     /// the users.
     fn is_served_early(&self, spec: &Spec) -> bool {
-        self.selection.table.is_strict()
+        self.selection.table.backend().needs_majority()
             && !spec.has(ADMIN)
             && self.selection.table.outage().is_none()
             && self.server.users().are_as_configured()
@@ -1445,7 +1444,7 @@ impl ReadBarrier {
     /// Waits until the current command may read `table`. A failure is cached like a success, so
     /// that without a majority a pipeline waits for one timeout, not for one per command.
     async fn pass(&mut self, table: &RawTable, timeout: Duration) -> Result<(), WriteError> {
-        if !needs_read_barrier(table) {
+        if !table.backend().needs_read_barrier() {
             return Ok(());
         }
         if let Some(result) = self.result(table) {
