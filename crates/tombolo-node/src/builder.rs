@@ -16,6 +16,7 @@
 //!
 //! The start does not wait until the node has joined its cluster. Opening a table does.
 
+use crate::acknowledgement::Ack;
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::functions::{Functions, Resolver};
 use crate::clock::{monotonic, now, unix_micros};
@@ -28,7 +29,6 @@ use crate::node::down_hooks::NodeDownEvent;
 use crate::node::{Node, shutdown};
 use crate::persistence::data_dir;
 use crate::persistence::snapshot::{CheckedSnapshots, SnapshotManager};
-use crate::receipt::Ack;
 use crate::registry::{RegistryHost, TableIndex};
 use crate::strict;
 use crate::table::NodeResources;

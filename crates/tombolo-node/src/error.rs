@@ -3,9 +3,9 @@
 //! They are defined here because several layers of the crate return them. The crate `tombolo`
 //! re-exports the public ones, so their documentation is written for applications.
 
+use crate::acknowledgement::AckTimeout;
 use crate::encoding::error::{DecodeError, EncodeError};
 use crate::memory::warnings::mebibytes;
-use crate::receipt::AckTimeout;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;

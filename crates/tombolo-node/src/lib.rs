@@ -14,25 +14,24 @@
 //!
 //! | Modules | Subject |
 //! |---|---|
-//! | `timeouts`, `clock`, `blocking` | time, and long waits on the threads of a runtime |
+//! | `timeouts`, `clock`, `scheduling` | time, and sharing the threads of a runtime |
 //! | `encoding`, `memory`, `callback` | stored formats, memory limits, the application's hooks |
 //! | `transport` | encrypted connections to a peer, send queues, flow control |
 //! | `table` | [`RawTable`]: reads, the write path, watches |
 //! | `leader`, `pubsub` | the order of requests on a leader; publish and subscribe |
-//! | `registry`, `driver`, `links`, `membership` | the state that the engine owns |
+//! | `registry`, `node_machine`, `links`, `membership` | the state that the engine owns |
 //! | `engine` | the tasks that feed events to the state machines and carry out their effects |
 //! | `persistence`, `strict`, `status_report` | snapshots, tables on Raft, the node's [`Status`] |
 //! | `node`, `backup`, `builder` | [`Node`] and its operations |
 #![deny(missing_docs)]
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod acknowledgement;
 pub mod backup;
-mod blocking;
 mod builder;
 mod callback;
 pub mod clock;
 mod debug;
-mod driver;
 pub mod encoding;
 mod engine;
 mod error;
@@ -45,13 +44,13 @@ mod links;
 mod membership;
 mod memory;
 mod node;
+mod node_machine;
 mod persistence;
 #[cfg(test)]
 mod protocol_tests;
 mod pubsub;
-mod receipt;
 mod registry;
-mod schedule;
+mod scheduling;
 mod status_report;
 #[cfg_attr(not(feature = "strict"), path = "strict/disabled.rs")]
 mod strict;
@@ -59,10 +58,10 @@ mod table;
 mod timeouts;
 mod transport;
 
+pub use acknowledgement::{Ack, AckTimeout, Acked, Receipt};
 pub use backup::format::BackupRecordCounter;
 pub use backup::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS};
 pub use backup::save::{TableExport, TableSnapshotReader};
-pub use blocking::{block_in_place, has_stayed_busy, runtime};
 pub use builder::NodeBuilder;
 pub use callback::events::{EventStream, NodeEvent};
 pub use clock::cluster_time;
@@ -75,7 +74,7 @@ pub use node::orphans::remove_orphans;
 pub use node::{CreateError, Node};
 pub use persistence::data_dir::check_data_dir;
 pub use pubsub::{LocalTopics, PublishError, Published, SubscribeError, Subscriber};
-pub use receipt::{Ack, AckTimeout, Acked, Receipt};
+pub use scheduling::{block_in_place, has_stayed_busy, runtime};
 #[cfg(feature = "strict")]
 pub use strict::Reservation;
 pub use table::access::Route;

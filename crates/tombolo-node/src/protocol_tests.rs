@@ -1,8 +1,8 @@
 //! Tests of real nodes against an *insider*: a fake peer that passes the handshake, and then sends
 //! hand-made frames. The insider can break the protocol, and can show which frames a node sends.
 
+use crate::acknowledgement::Ack;
 use crate::node::Node;
-use crate::receipt::Ack;
 use crate::table::RawTable;
 use crate::transport::handshake::{AuthenticatedPeer, HandshakeConfig, HandshakeError};
 use crate::transport::security::{self, Connection};

@@ -23,7 +23,7 @@ const INTERNAL: [&str; 8] = [
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 15] = [
+const OF_THE_NODE: [&str; 14] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -35,7 +35,6 @@ const OF_THE_NODE: [&str; 15] = [
     "persistence/snapshot.rs",
     "protocol_tests.rs",
     "registry/",
-    "schedule.rs",
     "strict/leader.rs",
     "transport/handshake/",
     "transport/security.rs",

@@ -27,7 +27,7 @@ const LIBRARY: &str = "crates/tombolo-node/src/";
 /// The modules whose state the engine owns, and the engine itself. Each may only use those before
 /// it.
 const COMPONENTS: [&str; 7] =
-    ["lifecycle", "callback", "registry", "driver", "links", "membership", "engine"];
+    ["lifecycle", "callback", "registry", "node_machine", "links", "membership", "engine"];
 
 /// The modules that `table/mod.rs` of that crate may import although they lie above it. The engine
 /// owns all tables, and the handle of a table refers back to the node to reach the leader, through

@@ -15,11 +15,11 @@
 use super::format::{self, Header, Item};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
 use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, TableRestore};
-use crate::blocking::yield_cpu;
 use crate::callback::policy::{describe_missing_function, registered_name};
 use crate::debug_as;
 use crate::node::Node;
 use crate::persistence::snapshot::{ContainerKind, ContainerReader, invalid_content};
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};
 use std::collections::BTreeSet;

@@ -6,12 +6,12 @@
 //!
 //! The writes are ordinary transactions, of limited size. A large collection spans several.
 
-use crate::blocking::yield_cpu;
+use crate::acknowledgement::Ack;
 use crate::clock::now;
 use crate::error::WriteError;
 use crate::node::CreateError;
 use crate::persistence::snapshot::{Damage, invalid_content};
-use crate::receipt::Ack;
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{RESTORE_CATCH_UP_TIMEOUT, RESTORE_WRITE_TIMEOUT};
 use serde::{Deserialize, Serialize};

@@ -27,8 +27,8 @@
 //! calls of a shared request go on.
 
 use super::Engine;
+use crate::acknowledgement::Ack;
 use crate::clock::monotonic;
-use crate::receipt::Ack;
 use crate::registry::RegistryHost;
 use crate::table::RawTable;
 use crate::table::forwarding::{Caller, SharedRequest, SingleRequest, UnsentRequest};

@@ -10,8 +10,8 @@
 //! the write, and those that are missing.
 
 use super::Engine;
+use crate::acknowledgement::{Ack, AckTimeout, Receipt};
 use crate::leader::{Backend, Job, JobBatch, Sequencer};
-use crate::receipt::{Ack, AckTimeout, Receipt};
 use crate::table::acks::DeferredReply;
 use crate::table::{Execution, RawTable};
 use std::convert::Infallible;

@@ -10,7 +10,7 @@
 //! effects of two steps never interleave, and code that runs for an effect must not lock the state
 //! machine again.
 //!
-//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `driver`, `links`
+//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `node_machine`, `links`
 //! and `membership`. Each of those may use only the ones before it, and none knows the engine. The
 //! files here do the work that needs several of them:
 //!
@@ -35,7 +35,6 @@ pub(crate) mod tasks;
 
 use crate::callback::Callbacks;
 use crate::clock::{self, monotonic};
-use crate::driver::Driver;
 use crate::error::StopReason;
 use crate::leader::Sequencer;
 use crate::leader::procedures::Procedures;
@@ -45,6 +44,7 @@ use crate::membership::admission::Admission;
 use crate::membership::discovery::DiscoveryState;
 use crate::membership::upgrade::Upgrade;
 use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
+use crate::node_machine::Driver;
 use crate::registry::{RegistryHost, TableIndex, TableRegistry};
 use crate::table::backend::TableBackend;
 use crate::table::{NodeResources, RawTable};

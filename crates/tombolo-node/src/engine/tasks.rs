@@ -7,21 +7,22 @@
 //! - The garbage collector drops stable tombstones and expired values.
 //! - The memory watcher measures the memory usage.
 //!
-//! Each task runs often while it has work, and rarely on an idle node; see [`schedule`]. A panic in
+//! Each task runs often while it has work, and rarely on an idle node; see [`next_run`]. A panic in
 //! any task stops the node.
 
 use super::failure_detection::{self, LinkMonitor};
 use super::{DialRequests, Engine, connections};
-use crate::blocking::yield_cpu;
 use crate::clock::{monotonic, wall};
 use crate::registry::maintenance::{IdleTables, MemoryMonitor};
-use crate::schedule;
+use crate::scheduling::yield_cpu;
+
 use crate::timeouts::{
     CONFLICT_FUNCTION_POLL_INTERVAL, GC_INTERVAL, JOINING_MEMORY_POLL_INTERVAL,
     MEMORY_POLL_INTERVAL, NAME_REFUSAL_EXPIRY, STALENESS_PING_INTERVAL, SYNC_TIME_SLICE,
 };
 use crate::transport::heartbeat::HeartbeatThread;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_discovery::Discovery;
@@ -73,6 +74,27 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
     engine.spawn_vital(task(Arc::clone(engine)));
 }
 
+/// Waits for the next run of a periodic task. Once `work` resolves, that is the next multiple of
+/// `period`. Without work, it is the next multiple of `idle_period`.
+///
+/// On an idle node, waking a thread costs more than the work itself. Tasks with the same period wake
+/// at the same multiples, and so share one wake-up.
+async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Output = ()>) {
+    tokio::select! {
+        // Check for work first, so that an overdue idle run does not start at once. It would delay
+        // the writes that have just ended the idle period.
+        biased;
+        () = work => multiple_of(period).await,
+        () = multiple_of(idle_period.max(period)) => {}
+    }
+}
+
+/// Waits until the monotonic time is the next multiple of `period`.
+async fn multiple_of(period: Duration) {
+    let begun = tombolo_platform::current().steady().as_nanos() % period.as_nanos();
+    tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
+}
+
 /// Sends `Event::Tick` to the state machine, and measures the links for its failure detector.
 async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
     let idle_period = engine.links.timeouts().idle_tick();
@@ -80,7 +102,7 @@ async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
     let mut last_function_check = Instant::now();
     let mut monitor = LinkMonitor::new();
     loop {
-        schedule::next(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
+        next_run(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
         pulse.note_tick();
         monitor.measure(&engine);
         if last_fresh.elapsed() >= STALENESS_PING_INTERVAL {
@@ -200,7 +222,7 @@ async fn run_garbage_collection(engine: Arc<Engine>) {
         if pass == CLEAR_CACHE_EVERY {
             tombolo_store::clear_cache();
         }
-        schedule::next(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
+        next_run(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
         let may_sweep = engine.driver.lock().may_sweep(monotonic());
         engine.tables.collect_garbage(&engine.life, &mut resting, may_sweep).await;
     }
@@ -214,7 +236,7 @@ async fn watch_memory(engine: Arc<Engine>) {
     loop {
         let interval = if is_joining { JOINING_MEMORY_POLL_INTERVAL } else { MEMORY_POLL_INTERVAL };
         // Measure often only while tables change, because they are what makes memory grow.
-        schedule::next(interval, idle_period, engine.tables.gc_due()).await;
+        next_run(interval, idle_period, engine.tables.gc_due()).await;
         is_joining = is_joining && !engine.driver.has_joined();
         engine.links.measure_memory(&engine.tables);
         let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);

@@ -10,9 +10,9 @@
 //! concurrent attempts to link, for example when two nodes dial each other at once.
 
 use crate::clock::{after_epoch, moment, now};
-use crate::driver::Driver;
 use crate::error::StopReason;
 use crate::links::Links;
+use crate::node_machine::Driver;
 use crate::timeouts::PEER_BAN_DURATION;
 use crate::transport::handshake::HandshakeConfig;
 use parking_lot::{Mutex, MutexGuard};

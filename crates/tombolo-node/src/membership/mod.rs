@@ -21,8 +21,8 @@ pub(crate) mod upgrade;
 
 use crate::callback::events::CleanupGuard;
 use crate::clock::{monotonic, monotonic_system_time};
-use crate::driver::Driver;
 use crate::links::Links;
+use crate::node_machine::Driver;
 use crate::registry::{RegistryHost, TableRegistry};
 use crate::table::RawTable;
 use crate::transport::handshake::{HandshakeConfig, NodeProfile};

@@ -16,9 +16,9 @@
 //! - A node without files starts with the lowest version of its release, so joining a cluster never
 //!   raises the version of that cluster.
 
-use crate::blocking::block_in_place;
-use crate::driver::Driver;
 use crate::links::Links;
+use crate::node_machine::Driver;
+use crate::scheduling::block_in_place;
 use crate::transport::handshake::HandshakeConfig;
 use crate::transport::link::Link;
 use parking_lot::Mutex;

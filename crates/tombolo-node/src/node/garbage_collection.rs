@@ -6,7 +6,7 @@
 //! work in short steps, so that writers get the table's lock in between.
 
 use crate::engine::Engine;
-use crate::schedule::TimeSlice;
+use crate::scheduling::TimeSlice;
 use crate::strict::Strict;
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;

@@ -5,8 +5,8 @@
 //! `status_report::readiness` writes those messages.
 
 use super::Node;
+use crate::acknowledgement::Ack;
 use crate::clock::monotonic;
-use crate::receipt::Ack;
 use crate::status_report::readiness;
 use crate::timeouts::HEALTH_POLL_INTERVAL;
 use crate::transport::link::Link;

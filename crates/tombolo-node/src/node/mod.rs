@@ -26,6 +26,7 @@ pub(crate) mod health;
 pub(crate) mod orphans;
 pub(crate) mod shutdown;
 
+use crate::acknowledgement::Ack;
 use crate::callback::events::EventStream;
 use crate::clock::{millis, monotonic};
 use crate::debug_as;
@@ -36,7 +37,6 @@ use crate::handle::Handle;
 use crate::memory::Account;
 use crate::persistence::snapshot::SnapshotManager;
 use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
-use crate::receipt::Ack;
 use crate::status_report::{self, readiness, risks};
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;

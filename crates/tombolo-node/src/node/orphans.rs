@@ -20,11 +20,11 @@
 //!
 //! Invariant: a record that is written again between the scan and the delete is not deleted.
 
+use crate::acknowledgement::Ack;
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::WriteError;
 use crate::membership;
-use crate::receipt::Ack;
 use crate::table::RawTable;
 use crate::table::read::record_of;
 use crate::table::write::WriteRequest;

@@ -10,7 +10,7 @@
 //!
 //! Throughout this module, the parameter `pattern` says whether `name` is a pattern or a topic.
 
-use crate::blocking::block_in_place;
+use crate::scheduling::block_in_place;
 use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeMap;

@@ -20,7 +20,7 @@ use crate::clock::now;
 use crate::error::StopReason;
 use crate::lifecycle::Lifecycle;
 use crate::memory::warnings::{WARN_PERCENT, warning, warning_while_joining};
-use crate::schedule::TimeSlice;
+use crate::scheduling::TimeSlice;
 use crate::table::RawTable;
 use crate::timeouts::{COMPACTION_TIME_SLICE, GC_TIME_SLICE, KEY_USE_REPORT_INTERVAL};
 use std::collections::VecDeque;

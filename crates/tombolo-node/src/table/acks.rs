@@ -14,7 +14,7 @@
 //! executed. [`DeferredReplies`] has the replies that it owes them.
 
 use super::work_lists::WorkListHandle;
-use crate::receipt::Receipt;
+use crate::acknowledgement::Receipt;
 use crate::transport::delegation::Delegation;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;

@@ -10,9 +10,9 @@
 
 use super::RawTable;
 use super::read::RawRecord;
+use crate::acknowledgement::Receipt;
 use crate::clock::now;
 use crate::error::WriteError;
-use crate::receipt::Receipt;
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 use std::time::SystemTime;

@@ -8,9 +8,9 @@
 //! policy.
 
 use super::backend::TableBackend;
+use crate::acknowledgement::Receipt;
 use crate::callback::functions::Functions;
 use crate::callback::policy::{ConflictResolver, has_function};
-use crate::receipt::Receipt;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -14,11 +14,11 @@
 
 use super::RawTable;
 use super::write::WriteRequest;
+use crate::acknowledgement::{Ack, Acked};
 use crate::callback::policy::common_expiry;
 use crate::clock::moment;
 use crate::encoding::field::Scalar;
 use crate::error::WriteError;
-use crate::receipt::{Ack, Acked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};

@@ -14,7 +14,7 @@
 //!
 //! Lock order: the core node, the queue, the content of a request.
 
-use crate::receipt::Ack;
+use crate::acknowledgement::Ack;
 use crate::transport::delegation::Delegation;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -204,8 +204,8 @@ impl SharedRequest {
     }
 }
 
-/// A task on this node that has registered with `Callers::join` (`leader/queue.rs`) for the reply
-/// to a request. It must go on to `Callers::wait`, or call `Callers::leave`.
+/// A task on this node that has registered with `Callers::join` (`leader/mod.rs`) for the reply to
+/// a request. It must go on to `Callers::wait`, or call `Callers::leave`.
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,
     /// Receives the reply, and a detail `N` from the sequencer's back end.

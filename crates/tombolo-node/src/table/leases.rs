@@ -6,8 +6,8 @@
 
 use super::RawTable;
 use super::write::WriteRequest;
+use crate::acknowledgement::{Ack, Acked};
 use crate::error::WriteError;
-use crate::receipt::{Ack, Acked};
 use std::time::Duration;
 use tombolo_core::{LeaseId, LeaseInfo, Millis};
 use tombolo_data::{Order, Transaction};

@@ -55,7 +55,7 @@ pub(crate) use config::FunctionState;
 pub use read::Value;
 pub(crate) use write::Execution;
 
-use crate::blocking::LockContention;
+use crate::acknowledgement::Receipt;
 use crate::callback::events::CleanupGuard;
 use crate::callback::functions::{Functions, Resolver, Version};
 use crate::callback::policy::ConflictResolver;
@@ -66,7 +66,7 @@ use crate::engine::Engine;
 use crate::error::WriteError;
 use crate::handle::Handle;
 use crate::memory::Memory;
-use crate::receipt::Receipt;
+use crate::scheduling::LockContention;
 use crate::strict::Strict;
 use crate::timeouts::MULTI_TABLE_LOCK_TIMEOUT;
 use crate::transport::Mesh;

@@ -18,10 +18,10 @@
 use super::long_transaction::supervised_meter;
 use super::write::{RecordsVersion, TransactionBatch};
 use super::{OPTIMISTIC_RUNS, RawTable};
+use crate::acknowledgement::Receipt;
 use crate::clock::{ClockOffset, now_and_nanos};
 use crate::encoding::json;
 use crate::error::{ReadError, WriteError};
-use crate::receipt::Receipt;
 use serde_json::value::{RawValue, to_raw_value};
 use std::borrow::Cow;
 use std::fmt;

@@ -13,8 +13,8 @@
 
 use super::state::LockedState;
 use super::{RawTable, Value};
-use crate::blocking::yield_cpu;
-use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::acknowledgement::{Ack, AckTimeout, Acked, Receipt};
+use crate::scheduling::yield_cpu;
 use crate::timeouts::SHORT_ACK_TIMEOUT;
 use crate::transport::FlushClaim;
 use crate::transport::link::Link;

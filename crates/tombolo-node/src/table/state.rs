@@ -14,7 +14,7 @@
 //! [`TableClock`], which readers use without the lock.
 
 use super::work_lists::{WorkListHandle, WorkLists};
-use crate::blocking::{LockContention, LongHeldMutex};
+use crate::scheduling::{LockContention, LongHeldMutex};
 use crate::transport::link::Link;
 use crate::transport::send_ops;
 use parking_lot::MutexGuard;

@@ -25,8 +25,8 @@
 //! consumer group. They can be claimed for a limited time.
 
 use super::RawTable;
+use crate::acknowledgement::Ack;
 use crate::error::WriteError;
-use crate::receipt::Ack;
 use crate::timeouts::{PUT_BACK_RETRY_DELAY, PUT_BACK_TIMEOUT, UNCLAIMED_ENTRIES_TTL};
 use foldhash::HashMap;
 use parking_lot::Mutex;

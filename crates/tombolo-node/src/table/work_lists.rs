@@ -7,7 +7,7 @@
 //!
 //! Invariant: a table is in a list at most once.
 
-use crate::blocking::LongSteps;
+use crate::scheduling::LongSteps;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

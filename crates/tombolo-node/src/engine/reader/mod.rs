@@ -17,9 +17,9 @@
 pub(crate) mod input;
 
 use super::Engine;
-use crate::blocking::yield_cpu;
 use crate::clock::millis;
 use crate::memory::Account;
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::transport::link::{Link, ReadingEnd};
 use input::{ConnectionError, InputBuffer, Reassembly, max_packet_size};

@@ -1,4 +1,4 @@
-//! Keeps long waits for locks from blocking the other tasks of a Tokio thread.
+//! Keeps one task from monopolising a thread of the Tokio runtime, by a long wait or by long work.
 //!
 //! A large transaction holds its table's lock for seconds. Suppose that one client trims a huge
 //! list in the table `jobs`, and a second client's task then waits for the lock of `jobs`. That
@@ -14,9 +14,11 @@
 //! - [`LongSteps`] tracks the long steps of all tables. The holder of the node's lock may need any
 //!   table's lock, so a task waits for those steps *before* it takes the node's lock.
 //!
+//! Background tasks that work for long yield between steps, with [`yield_cpu`] or a [`TimeSlice`].
+//!
 //! See "Work is metered" in `docs/internals/command-path.md`.
 
-use crate::timeouts::BLOCK_IN_PLACE_THRESHOLD;
+use crate::timeouts::{BLOCK_IN_PLACE_THRESHOLD, MAX_TIME_SLICE};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;
 use std::io;
@@ -27,6 +29,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 thread_local! {
     /// True on the threads of a [`runtime`]. On other threads, Tokio's `block_in_place` may panic.
@@ -71,6 +74,30 @@ pub fn has_stayed_busy() -> bool {
 pub(crate) async fn yield_cpu() {
     std::thread::yield_now();
     tokio::task::yield_now().await;
+}
+
+/// The time for which a task that frees memory may run before it yields.
+///
+/// Busy clients create garbage, and also keep the collecting task waiting for its thread. So each
+/// slice lasts as long as the task has waited for it, between `min_length` and [`MAX_TIME_SLICE`].
+pub(crate) struct TimeSlice {
+    min_length: Duration,
+    ends: Instant,
+}
+
+impl TimeSlice {
+    pub(crate) fn new(min_length: Duration) -> TimeSlice {
+        TimeSlice { min_length, ends: Instant::now() + min_length }
+    }
+
+    /// If the slice is over, yields to other tasks and begins the next slice.
+    pub(crate) async fn yield_if_over(&mut self) {
+        let ended = Instant::now();
+        if ended >= self.ends {
+            yield_cpu().await;
+            self.ends = Instant::now() + ended.elapsed().clamp(self.min_length, MAX_TIME_SLICE);
+        }
+    }
 }
 
 /// A mutex that may be held for seconds. A long wait for it runs in [`block_in_place`].

@@ -8,8 +8,8 @@
 //!
 //! Lock order: the state machine first, and then a table.
 
-use crate::blocking::{LongHeldMutex, LongSteps};
 use crate::registry::{RegistryHost, TableRegistry};
+use crate::scheduling::{LongHeldMutex, LongSteps};
 use crate::table::RawTable;
 use parking_lot::{MutexGuard, RwLockWriteGuard};
 use std::net::SocketAddr;
