@@ -495,7 +495,7 @@ impl NodeBuilder {
         let started = async {
             // Until the known addresses were tried, the node may learn that its name is taken, and
             // stop.
-            while !node.engine().driver().lock().has_started() {
+            while !node.engine().machine().lock().has_started() {
                 timer::sleep(Duration::from_millis(5)).await;
             }
             // Learn the peers' subscriptions, so that the application's first messages reach their
@@ -575,7 +575,7 @@ impl NodeBuilder {
         // Load the Raft log before any link exists. Otherwise a peer could conclude that there is
         // no strict table, and give its database number to another table.
         strict.loaded().await;
-        engine.driver().lock().begin_search(monotonic());
+        engine.machine().lock().begin_search(monotonic());
         engine.spawn_vital(crate::node::garbage_collection::run(Arc::clone(&engine), strict));
         let pulse = HeartbeatThread::start(Arc::clone(engine.mesh()), self.timeouts)
             .map_err(StartError::Thread)?;

@@ -3,7 +3,7 @@
 //! The *state machine* is [`tombolo_core::Node`]. All tables share it, and a step of it may lock
 //! any table. Suppose that a large transaction has locked the table `logs` for a second. A step
 //! that waited for `logs` with the state machine locked would stall the requests of all other
-//! tables. So [`Driver::lock`] waits for large transactions first, and [`Driver::lock_for`] skips
+//! tables. So [`NodeMachine::lock`] waits for large transactions first, and [`NodeMachine::lock_for`] skips
 //! that wait for a step that concerns only an unaffected table.
 //!
 //! Lock order: the state machine first, and then a table.
@@ -19,7 +19,7 @@ use tombolo_core::{Event, Incarnation, JoinState, Node, NodeId, NodeInfo};
 use tombolo_wire::hello::ConnectionKind;
 
 /// Owns the node's state machine.
-pub(crate) struct Driver {
+pub(crate) struct NodeMachine {
     node: LongHeldMutex<Node<RegistryHost>>,
     /// The running large transactions, for which a step waits before it locks `node`.
     long_transactions: LongSteps,
@@ -32,9 +32,9 @@ pub(crate) struct Driver {
     sync_needed: Notify,
 }
 
-impl Driver {
-    pub(crate) fn new(node: Node<RegistryHost>, long_transactions: LongSteps) -> Driver {
-        Driver {
+impl NodeMachine {
+    pub(crate) fn new(node: Node<RegistryHost>, long_transactions: LongSteps) -> NodeMachine {
+        NodeMachine {
             node: LongHeldMutex::new(node),
             long_transactions,
             request_queue: tokio::sync::Mutex::default(),
@@ -45,26 +45,26 @@ impl Driver {
 
     /// Locks the state machine for a step that may use any table. Waits for large transactions
     /// first.
-    pub(crate) fn lock(&self) -> NodeGuard<'_> {
+    pub(crate) fn lock(&self) -> NodeMachineGuard<'_> {
         loop {
             let exclusion = self.long_transactions.wait();
             let node = self.node.lock();
             // A large transaction may have begun during the wait for the lock. If so, start again.
             if exclusion.is_some() || !self.long_transactions.any_running() {
-                return NodeGuard { node, _exclusion: exclusion };
+                return NodeMachineGuard { node, _exclusion: exclusion };
             }
         }
     }
 
     /// Locks the state machine for a step that uses only `table`, or no table. Waits for large
     /// transactions only if `table` is affected by one.
-    pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeGuard<'_> {
+    pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeMachineGuard<'_> {
         let node = self.node.lock();
         if table.is_some_and(|table| table.congestion().is_contended()) {
             drop(node);
             return self.lock();
         }
-        NodeGuard { node, _exclusion: None }
+        NodeMachineGuard { node, _exclusion: None }
     }
 
     /// Waits until the caller may lock the state machine to submit a request to `table`. Keep the
@@ -82,7 +82,11 @@ impl Driver {
     }
 
     /// Locks the state machine for the step that handles `event`.
-    pub(crate) fn lock_to_handle(&self, tables: &TableRegistry, event: &Event) -> NodeGuard<'_> {
+    pub(crate) fn lock_to_handle(
+        &self,
+        tables: &TableRegistry,
+        event: &Event,
+    ) -> NodeMachineGuard<'_> {
         let table = match event {
             Event::Received { message, .. } => message.table(),
             Event::Replied { table, .. } => Some(*table),
@@ -155,12 +159,12 @@ impl Driver {
 
 /// The locked state machine. If the guard has waited for large transactions, no new one begins
 /// until it is dropped.
-pub(crate) struct NodeGuard<'a> {
+pub(crate) struct NodeMachineGuard<'a> {
     node: MutexGuard<'a, Node<RegistryHost>>,
     _exclusion: Option<RwLockWriteGuard<'a, ()>>,
 }
 
-impl Deref for NodeGuard<'_> {
+impl Deref for NodeMachineGuard<'_> {
     type Target = Node<RegistryHost>;
 
     fn deref(&self) -> &Node<RegistryHost> {
@@ -168,7 +172,7 @@ impl Deref for NodeGuard<'_> {
     }
 }
 
-impl DerefMut for NodeGuard<'_> {
+impl DerefMut for NodeMachineGuard<'_> {
     fn deref_mut(&mut self) -> &mut Node<RegistryHost> {
         &mut self.node
     }

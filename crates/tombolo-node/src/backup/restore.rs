@@ -400,7 +400,7 @@ impl Restore {
             tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
         let begun = current().steady();
         loop {
-            let mut lacking = self.node.engine().driver().other_nodes();
+            let mut lacking = self.node.engine().machine().other_nodes();
             lacking
                 .retain(|(peer, _)| wanted.iter().any(|(table, seen)| lacks(table, *peer, seen)));
             let names = lacking.into_iter().map(|(_, name)| name);

@@ -194,7 +194,7 @@ impl Engine {
         self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
         // Update this while the link is still there: since the last tick, the link may have shown
         // that this node knows all tables.
-        self.membership.may_miss_tables(&self.driver);
+        self.membership.may_miss_tables(&self.machine);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
@@ -283,7 +283,7 @@ fn is_refusal(error: &HandshakeError) -> bool {
 /// still consider an earlier process of this node to be up.
 async fn dial_with_retries(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     loop {
-        let offset = engine.driver.lock_for(None).clock().ahead();
+        let offset = engine.machine.lock_for(None).clock().ahead();
         let dialled = match dial(engine, address).await {
             Err(HandshakeError::Refused { refusal: Refusal::OneSelf, .. }) => {
                 Ok(engine.me().clone())
@@ -328,7 +328,8 @@ fn on_refused(engine: &Arc<Engine>, refusal: &Refusal) {
     if let Refusal::NameTaken { .. } = refusal {
         engine.handle(Event::NameTaken { taken: true });
     }
-    if let Some(reason) = engine.admission.refused_by_peer(&engine.driver, &engine.links, refusal) {
+    if let Some(reason) = engine.admission.refused_by_peer(&engine.machine, &engine.links, refusal)
+    {
         engine.stop(reason);
     }
 }
@@ -371,7 +372,7 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
             // The peer would close a connection that sends nothing during the wait.
             drop(first);
             let permit = engine.admission.gate().permit().await;
-            if let Some(peer) = engine.driver.linked_at(address) {
+            if let Some(peer) = engine.machine.linked_at(address) {
                 return Ok(peer);
             }
             (connect(engine, address).await?, permit)
@@ -390,7 +391,7 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
 async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> DialOutcome {
     // The number tells the peer which connections belong to one link.
     let number: u64 = random();
-    let nodes = |kind| move || Ok(engine.driver.nodes_for_handshake(kind));
+    let nodes = |kind| move || Ok(engine.machine.nodes_for_handshake(kind));
     let (data, peer) = security::dial(
         first,
         engine.admission.local(),
@@ -420,7 +421,7 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     )
     .await?;
     let confirm = || {
-        turn.confirm(is_linked).map(|()| engine.driver.nodes_for_handshake(ConnectionKind::Topics))
+        turn.confirm(is_linked).map(|()| engine.machine.nodes_for_handshake(ConnectionKind::Topics))
     };
     let last = dial_connection(engine, address, ConnectionKind::Topics, number, confirm).await;
     let (topics, third) = match last {
@@ -541,7 +542,7 @@ async fn accept_connection(
     stream: Stream,
 ) -> Result<(), HandshakeError> {
     crate::transport::tune(&stream, engine.links.timeouts().tcp_timeout());
-    let admit = |hello: &Hello| engine.admission.admit(&engine.driver, &engine.links, hello);
+    let admit = |hello: &Hello| engine.admission.admit(&engine.machine, &engine.links, hello);
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);
     let mut waiting = pending.lock();

@@ -176,14 +176,14 @@ impl Engine {
         }
         let sample = (Arc::clone(link), LinkSample::default());
         self.submit_samples(vec![sample], link.activity().received());
-        !self.driver.lock().liveness().is_unresponsive(link.incarnation())
+        !self.machine.lock().liveness().is_unresponsive(link.incarnation())
     }
 
     /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
     /// if the peer is in another site, because no writer ever waits for them.
     fn skipped_bytes(&self, link: &Link) -> u64 {
         let is_awaited =
-            |table: RawTable| !table.peek_core(|machine| machine.is_remote(link.incarnation()));
+            |table: RawTable| !table.peek_core(|core| core.is_remote(link.incarnation()));
         let backlogs = link.data().backlogs_of_ops().into_iter();
         let awaited = backlogs.filter(|(id, _)| self.table(*id).is_some_and(is_awaited));
         awaited.map(|(_, bytes)| bytes as u64).sum()
@@ -197,7 +197,7 @@ impl Engine {
         mut samples: Vec<(Arc<Link>, LinkSample)>,
         read_until: Millis,
     ) {
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         // The wait for the lock may have been long. So drop the samples of links that were replaced
         // meanwhile, and read the probes only now.
         samples.retain(|(link, _)| self.mesh().has(link));
@@ -295,7 +295,7 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
         engine.submit_samples(samples.collect(), probed_at);
         peers.retain(|peer| {
             let is_fresh = has_replied_since(engine, *peer, woken);
-            let is_current = is_fresh && engine.driver.lock().is_current_with(*peer);
+            let is_current = is_fresh && engine.machine.lock().is_current_with(*peer);
             is_awaited(engine, *peer, woken, probed_at, is_current)
         });
         if peers.is_empty()
@@ -374,7 +374,7 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
     let mut is_any_awaited = false;
     peers.retain(|peer, missing| {
         let is_fresh = has_replied_since(engine, *peer, woken);
-        if is_fresh && engine.driver.lock().has_writes_of(id, *peer, &mut missing.report) {
+        if is_fresh && engine.machine.lock().has_writes_of(id, *peer, &mut missing.report) {
             return false;
         }
         let is_responsive = is_awaited(engine, *peer, woken, now, false);
@@ -413,7 +413,7 @@ fn is_awaited(
     is_current: bool,
 ) -> bool {
     let link = engine.mesh().link(peer);
-    let node = engine.driver.lock();
+    let node = engine.machine.lock();
     match node.liveness().state(peer) {
         PeerState::Connected => !is_current,
         // The link is being replaced, which shows that the peer responds again.

@@ -51,7 +51,7 @@ impl Engine {
     /// Cancels a request whose caller has gone away, so that this node neither executes nor repeats
     /// it. A remote leader is told to drop the request, but may have begun it by then.
     fn cancel_abandoned(self: &Arc<Self>, table: TableId, id: RequestId) {
-        self.driver.lock_for(None).cancel_request(table, id);
+        self.machine.lock_for(None).cancel_request(table, id);
         self.spawn(Arc::clone(self).cancel_on_leader(table, id, None));
     }
 
@@ -60,7 +60,7 @@ impl Engine {
     async fn cancel_on_leader(self: Arc<Self>, table: TableId, id: RequestId, part: Option<usize>) {
         let Some(table) = self.table(table) else { return };
         table.congestion().released().await;
-        let mut node = self.driver.lock_for(Some(&table));
+        let mut node = self.machine.lock_for(Some(&table));
         // Send the cancellation twice. As a request, it survives a broken link, but may be queued
         // behind the very request that it cancels. So a direct message goes ahead of it.
         let call = Call::cancellation(id.number, part);
@@ -89,9 +89,9 @@ impl Engine {
         timeout: Duration,
     ) -> (Reply, Option<String>) {
         let sent = {
-            let mut turn = pin!(self.driver.request_turn(table));
+            let mut turn = pin!(self.machine.request_turn(table));
             if let Poll::Ready(_turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
-                let mut node = self.driver.lock_for(Some(table));
+                let mut node = self.machine.lock_for(Some(table));
                 self.send_unsent_requests(&mut node, table);
                 self.send_request(&mut node, table, call, ack, timeout)
             } else {
@@ -100,7 +100,7 @@ impl Engine {
                 let queued =
                     QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
                 let _turn = turn.await;
-                self.send_unsent_requests(&mut self.driver.lock_for(Some(table)), table);
+                self.send_unsent_requests(&mut self.machine.lock_for(Some(table)), table);
                 queued.into_caller()
             }
         };
@@ -154,7 +154,7 @@ impl Engine {
         // There is no reply only if the node has stopped.
         let Some((reply, executor)) = outcome else { return (Reply::Uncertain, None) };
         let name = executor.filter(|_| reply == Reply::Uncertain).and_then(|executor| {
-            self.driver.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
+            self.machine.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
         });
         (reply, name)
     }
@@ -336,7 +336,7 @@ impl Drop for SharedPart<'_> {
         let table = self.table.id();
         // The `SendTask` keeps the state machine locked from freezing the request until it has set
         // the id. So a request without an id here was not sent with this part.
-        let mut node = self.engine.driver.lock_for(None);
+        let mut node = self.engine.machine.lock_for(None);
         let Some(id) = self.request.id() else { return };
         node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
         self.engine.spawn(Arc::clone(self.engine).cancel_on_leader(table, id, Some(self.index)));
@@ -367,8 +367,8 @@ impl SendTask {
             tokio::task::yield_now().await;
         }
         let SendTask { engine, table, has_sent } = &mut self;
-        let _turn = engine.driver.request_turn(table).await;
-        engine.send_unsent_requests(&mut engine.driver.lock_for(Some(table)), table);
+        let _turn = engine.machine.request_turn(table).await;
+        engine.send_unsent_requests(&mut engine.machine.lock_for(Some(table)), table);
         *has_sent = true;
     }
 }

@@ -44,7 +44,7 @@ use crate::membership::admission::Admission;
 use crate::membership::discovery::DiscoveryState;
 use crate::membership::upgrade::Upgrade;
 use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
-use crate::node_machine::Driver;
+use crate::node_machine::NodeMachine;
 use crate::registry::{RegistryHost, TableIndex, TableRegistry};
 use crate::table::backend::TableBackend;
 use crate::table::{NodeResources, RawTable};
@@ -68,7 +68,7 @@ pub(crate) struct Engine {
     life: Lifecycle,
     callbacks: Callbacks,
     tables: TableRegistry,
-    driver: Driver,
+    machine: NodeMachine,
     links: Links,
     admission: Admission,
     upgrade: Upgrade,
@@ -113,7 +113,7 @@ impl Engine {
             life: Lifecycle::new(me, setup.predecessor, runtime, common.running.clone()),
             callbacks: Callbacks::new(Arc::clone(&common.functions.tasks)),
             tables: TableRegistry::new(setup.registry, &common),
-            driver: Driver::new(node, common.lists.long_locks),
+            machine: NodeMachine::new(node, common.lists.long_locks),
             links,
             admission,
             upgrade,
@@ -136,8 +136,8 @@ impl Engine {
         &self.tables
     }
 
-    pub(crate) fn driver(&self) -> &Driver {
-        &self.driver
+    pub(crate) fn machine(&self) -> &NodeMachine {
+        &self.machine
     }
 
     pub(crate) fn links(&self) -> &Links {
@@ -205,7 +205,7 @@ impl Engine {
     pub(crate) fn stop_if_out_of_memory(&self) -> bool {
         self.links.measure_memory(&self.tables);
         if let Some(reason) =
-            self.tables.out_of_memory_reason().filter(|_| !self.driver.has_joined())
+            self.tables.out_of_memory_reason().filter(|_| !self.machine.has_joined())
         {
             self.stop(reason);
         }
@@ -226,7 +226,7 @@ impl Engine {
 
     /// Passes an event to the state machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
-        let mut node = self.driver.lock_to_handle(&self.tables, &event);
+        let mut node = self.machine.lock_to_handle(&self.tables, &event);
         self.handle_in(&mut node, event);
     }
 
@@ -253,7 +253,7 @@ impl Engine {
         if let Some(table) = self.tables.named(name).filter(is_same) {
             return Ok(Some(table));
         }
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let id = node.id_of(name);
         if let Some(table) =
             self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
@@ -277,7 +277,7 @@ impl Engine {
 
     /// Returns the replication state of a table, or `None` if the table was dropped.
     pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
-        let node = self.driver.lock();
+        let node = self.machine.lock();
         let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_strict(table));
         (!table.is_dropped()).then(view)
     }
@@ -306,7 +306,7 @@ impl Engine {
         self: &Arc<Self>,
         command: impl FnOnce(&mut Node<RegistryHost>, Millis) -> Result<Vec<Effect>, E>,
     ) -> Result<(), E> {
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let effects = command(&mut node, monotonic())?;
         self.carry_out(&node, effects);
         Ok(())
@@ -373,7 +373,7 @@ impl Engine {
             }
         }
         self.links.flush(unflushed);
-        self.driver.wake_tasks(node);
+        self.machine.wake_tasks(node);
     }
 
     /// Tells pub/sub over which peers it can reach each node, and which peers a subscription need
@@ -392,7 +392,7 @@ impl Engine {
 
     /// Tells the peers that this node is leaving.
     pub(crate) fn say_goodbye(self: &Arc<Self>) {
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let effects = node.leave();
         self.carry_out(&node, effects);
     }

@@ -277,7 +277,7 @@ impl Engine {
             }
             if self.has_function_of(&table) {
                 note_available(&table);
-            } else if table.is_writable() && self.driver.has_joined() {
+            } else if table.is_writable() && self.machine.has_joined() {
                 note_absent(&table);
             }
         }
@@ -358,7 +358,7 @@ fn note_available(table: &RawTable) {
             return;
         }
         resolution_passes.set_function_state(FunctionState::Available);
-        table.with_core(|machine| machine.end_alarms());
+        table.with_core(|core| core.end_alarms());
         resolution_passes.finish(false);
     } else {
         resolution_passes.set_function_state(FunctionState::Available);

@@ -114,9 +114,9 @@ async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
             engine.check_functions();
         }
         engine.forget_name_refusal(NAME_REFUSAL_EXPIRY);
-        engine.membership.may_miss_tables(&engine.driver);
+        engine.membership.may_miss_tables(&engine.machine);
         let awaits_peers = {
-            let mut node = engine.driver.lock();
+            let mut node = engine.machine.lock();
             node.set_stalled(engine.mesh().has_stalled(monotonic()));
             // Read the wall clock under the lock. A reading from before a long wait would look like
             // a jump of the clock.
@@ -141,7 +141,7 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
         () = engine.tables.dirty() => {}
         () = engine.tables.awaiting_acks() => {}
         () = engine.links.topics().wait_began() => {}
-        () = engine.driver.needs_tick() => {}
+        () = engine.machine.needs_tick() => {}
     }
 }
 
@@ -150,7 +150,7 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
 async fn run_syncs(engine: Arc<Engine>) {
     loop {
         tokio::select! {
-            () = engine.driver.has_syncs() => {}
+            () = engine.machine.has_syncs() => {}
             () = engine.mesh().sync_capacity_noted() => {}
         }
         let mut turn = Instant::now();
@@ -170,7 +170,7 @@ async fn run_syncs(engine: Arc<Engine>) {
 fn advance_syncs(engine: &Arc<Engine>) -> bool {
     let mut busy = false;
     {
-        let mut node = engine.driver.lock();
+        let mut node = engine.machine.lock();
         // Finishing a sync that this node has requested sends no pieces, so it does not depend on
         // the links (rule "Syncs").
         if let Some(effects) = node.finish_sync_step(monotonic()) {
@@ -178,7 +178,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             busy = true;
         }
     }
-    let requesters = engine.driver.lock().requesting_peers();
+    let requesters = engine.machine.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
         // The send queue had overflowed, and accepts ops again. Each table whose ops were dropped
         // tells the peer with which op it continues.
@@ -193,7 +193,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             continue;
         }
         let Some(window) = engine.links.sync_window(link) else { continue };
-        let mut node = engine.driver.lock();
+        let mut node = engine.machine.lock();
         // Links and sync responses change together under this lock. Without the check, a piece for
         // a peer's new link could go to the link that it replaced.
         if !engine.mesh().has(link) {
@@ -223,7 +223,7 @@ async fn run_garbage_collection(engine: Arc<Engine>) {
             tombolo_store::clear_cache();
         }
         next_run(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
-        let may_sweep = engine.driver.lock().may_sweep(monotonic());
+        let may_sweep = engine.machine.lock().may_sweep(monotonic());
         engine.tables.collect_garbage(&engine.life, &mut resting, may_sweep).await;
     }
 }
@@ -237,7 +237,7 @@ async fn watch_memory(engine: Arc<Engine>) {
         let interval = if is_joining { JOINING_MEMORY_POLL_INTERVAL } else { MEMORY_POLL_INTERVAL };
         // Measure often only while tables change, because they are what makes memory grow.
         next_run(interval, idle_period, engine.tables.gc_due()).await;
-        is_joining = is_joining && !engine.driver.has_joined();
+        is_joining = is_joining && !engine.machine.has_joined();
         engine.links.measure_memory(&engine.tables);
         let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);
         if is_limited && is_joining {

@@ -12,7 +12,7 @@
 use crate::clock::{after_epoch, moment, now};
 use crate::error::StopReason;
 use crate::links::Links;
-use crate::node_machine::Driver;
+use crate::node_machine::NodeMachine;
 use crate::timeouts::PEER_BAN_DURATION;
 use crate::transport::handshake::HandshakeConfig;
 use parking_lot::{Mutex, MutexGuard};
@@ -91,7 +91,7 @@ impl Admission {
     /// send to it, or the refusal.
     pub(crate) fn admit(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         hello: &Hello,
     ) -> Result<Vec<NodeInfo>, Refusal> {
@@ -106,7 +106,7 @@ impl Admission {
             return Err(taken(self.local.id.started, &self.local.address, 0));
         }
         self.gate.admit(&id.name)?;
-        let node = driver.lock();
+        let node = machine.lock();
         if let Some(newer) = node.nodes().successor(id) {
             return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
         }
@@ -125,7 +125,7 @@ impl Admission {
             }
         }
         drop(node);
-        Ok(driver.nodes_for_handshake(hello.connection))
+        Ok(machine.nodes_for_handshake(hello.connection))
     }
 
     /// Refuses new links from a peer for [`PEER_BAN_DURATION`], because it has violated the
@@ -150,7 +150,7 @@ impl Admission {
     /// been taken for too long, or if the peer knows a newer process of the same name.
     pub(crate) fn refused_by_peer(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         refusal: &Refusal,
     ) -> Option<StopReason> {
@@ -168,7 +168,7 @@ impl Admission {
                 // `links_version` counts the changes of this node's links, so 0 means that the node
                 // has just started. The process that seems newer is then really an earlier one,
                 // whose clock was ahead.
-                let was_linked = driver.lock().nodes().me().node.links_version > 0;
+                let was_linked = machine.lock().nodes().me().node.links_version > 0;
                 // A start time in the future cannot be that of a real successor: it is left from an
                 // earlier process whose clock was ahead.
                 let is_in_future = *by / 1_000 > now().0 + self.local.max_drift;

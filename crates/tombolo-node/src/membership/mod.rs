@@ -22,7 +22,7 @@ pub(crate) mod upgrade;
 use crate::callback::events::CleanupGuard;
 use crate::clock::{monotonic, monotonic_system_time};
 use crate::links::Links;
-use crate::node_machine::Driver;
+use crate::node_machine::NodeMachine;
 use crate::registry::{RegistryHost, TableRegistry};
 use crate::table::RawTable;
 use crate::transport::handshake::{HandshakeConfig, NodeProfile};
@@ -191,12 +191,12 @@ impl Membership {
     ///
     /// Refused connections do not prove that the other nodes are stopped, because a firewall may be
     /// rejecting them.
-    pub(crate) fn may_lack_nodes(&self, driver: &Driver) -> bool {
+    pub(crate) fn may_lack_nodes(&self, machine: &NodeMachine) -> bool {
         if !self.has_restarted_site.load(Relaxed) {
             return false;
         }
-        let has_majority = self.is_linked_with_majority(&driver.lock_for(None));
-        if !has_majority || self.may_miss_tables(driver) {
+        let has_majority = self.is_linked_with_majority(&machine.lock_for(None));
+        if !has_majority || self.may_miss_tables(machine) {
             return true;
         }
         self.has_restarted_site.store(false, Relaxed);
@@ -214,11 +214,11 @@ impl Membership {
     ///
     /// The result becomes false for good once the node has synced with a majority. Syncing with all
     /// running nodes is enough too, unless this node may have lost its disk.
-    pub(crate) fn may_miss_tables(&self, driver: &Driver) -> bool {
+    pub(crate) fn may_miss_tables(&self, machine: &NodeMachine) -> bool {
         if !self.may_miss_tables.load(Relaxed) {
             return false;
         }
-        let node = driver.lock();
+        let node = machine.lock();
         let has_majority = self.is_linked_with_majority(&node);
         let has_all = self.past == PriorKnowledge::Outdated && !node.may_miss_nodes();
         let may_miss_tables = !has_majority && !has_all
@@ -247,13 +247,13 @@ impl Membership {
     pub(crate) fn absent_majority<'m>(
         &self,
         tables: &TableRegistry,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         me: &str,
         nodes: &'m [String],
     ) -> Option<Vec<&'m str>> {
         let mut present: Vec<String> = {
-            let node = driver.lock_for(None);
+            let node = machine.lock_for(None);
             let awaited = node.liveness().awaited();
             let own_side = awaited.filter(|peer| !node.is_on_other_side(peer.incarnation()));
             // While two sides of this site merge, a peer in another site belongs to neither. Only
@@ -268,7 +268,7 @@ impl Membership {
             // A node that has stopped no longer tells its failure detector that links end.
             present.clear();
         } else if self.was_cut_off.load(Relaxed) {
-            let peers = self.watch_freshness(driver, links, &tables.synced()).nodes;
+            let peers = self.watch_freshness(machine, links, &tables.synced()).nodes;
             let synced = peers.iter().filter(|peer| peer.reachable && peer.age.is_some());
             present.retain(|name| synced.clone().any(|peer| peer.node == *name));
         }
@@ -304,12 +304,12 @@ impl Membership {
     /// again soon, so the peers are pinged more often for [`FRESHNESS_WATCH_MILLIS`].
     pub(crate) fn watch_freshness(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         tables: &[RawTable],
     ) -> Freshness {
         self.freshness_read.store(monotonic().0, Relaxed);
-        self.freshness(driver, links, tables)
+        self.freshness(machine, links, tables)
     }
 
     /// Returns for each other node the age of its data in `tables`. An age of 300 ms means that
@@ -319,13 +319,13 @@ impl Membership {
     /// table.
     pub(crate) fn freshness(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         tables: &[RawTable],
     ) -> Freshness {
         // Read the times of the pongs before the tables. The tables can then only be fresher than
         // the reported age.
-        let peers = self.peers(driver, links);
+        let peers = self.peers(machine, links);
         let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
         for table in tables {
             // A pong does not show how much of the Raft log this node has applied.
@@ -333,15 +333,15 @@ impl Membership {
                 ages.fill(None);
             }
             // Lock the node before the table, as the lock order demands.
-            let unsynced = driver.lock().unsynced_peers(table.id());
-            table.with_core(|machine| {
+            let unsynced = machine.lock().unsynced_peers(table.id());
+            table.with_core(|core| {
                 for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
-                    let is_relayed = machine.gateway_to(peer.incarnation).is_some();
-                    let current = is_relayed || machine.is_current(peer.incarnation);
+                    let is_relayed = core.gateway_to(peer.incarnation).is_some();
+                    let current = is_relayed || core.is_current(peer.incarnation);
                     let known = current && !unsynced.contains(&peer.incarnation);
                     // The peer may have reported writes whose ops have not arrived here. `behind`
                     // is the time since that report.
-                    let behind = machine.behind(peer.incarnation, monotonic());
+                    let behind = core.behind(peer.incarnation, monotonic());
                     // The ops of a remote peer may be relayed by a site's leader. The peer's pong
                     // does not follow those ops, so only its reports prove their arrival.
                     let pinged = peer
@@ -366,8 +366,8 @@ impl Membership {
         Freshness { nodes: nodes.collect() }
     }
 
-    fn peers(&self, driver: &Driver, links: &Links) -> Vec<PeerFreshness> {
-        let node = driver.lock();
+    fn peers(&self, machine: &NodeMachine, links: &Links) -> Vec<PeerFreshness> {
+        let node = machine.lock();
         let others = node.nodes().others().filter(|known| !known.node.left);
         let peers = others.map(|known| {
             let id = &known.node.id;

@@ -17,7 +17,7 @@
 //!   raises the version of that cluster.
 
 use crate::links::Links;
-use crate::node_machine::Driver;
+use crate::node_machine::NodeMachine;
 use crate::scheduling::block_in_place;
 use crate::transport::handshake::HandshakeConfig;
 use crate::transport::link::Link;
@@ -130,12 +130,12 @@ impl Upgrade {
     /// Handles the active version and the releases that a peer has sent.
     pub(crate) fn on_releases(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         link: &Link,
         received: Releases,
     ) {
-        let node = driver.lock();
+        let node = machine.lock();
         let nodes = node.nodes().others().map(|known| known.node.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = nodes.collect();
         wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
@@ -155,8 +155,8 @@ impl Upgrade {
     }
 
     /// See [`Admin::finish_upgrade`](crate::Admin::finish_upgrade).
-    pub(crate) fn finish(&self, driver: &Driver, links: &Links) -> Result<u16, String> {
-        let node = driver.lock();
+    pub(crate) fn finish(&self, machine: &NodeMachine, links: &Links) -> Result<u16, String> {
+        let node = machine.lock();
         if node.join_state() != JoinState::Joined {
             return Err(
                 "this node has not joined its cluster yet; send the request to a node that has \

@@ -92,8 +92,8 @@ impl<'n> Admin<'n> {
     /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
     /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
     fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
-        let up = self.node.engine().driver().lock().liveness().up();
-        match table.peek_core(|machine| machine.records_of_absent_owners(&up)) {
+        let up = self.node.engine().machine().lock().liveness().up();
+        match table.peek_core(|core| core.records_of_absent_owners(&up)) {
             0 => Ok(()),
             records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
         }
@@ -192,7 +192,7 @@ impl<'n> Admin<'n> {
     /// partition. **The changes that only the other side made are discarded.**
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
-            let keys = raw.peek_core(|machine| machine.keys_with_siblings());
+            let keys = raw.peek_core(|core| core.keys_with_siblings());
             if let Some(key) =
                 keys.iter().find(|it| raw.records().conflict(it, raw.now()).is_some())
             {
@@ -226,7 +226,7 @@ impl<'n> Admin<'n> {
     /// the new release supports. **Afterwards no node can go back to the old release.**
     pub fn finish_upgrade(self) -> Result<u16, AdminError> {
         let engine = self.node.engine();
-        engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)
+        engine.upgrade().finish(engine.machine(), engine.links()).map_err(AdminError::Cluster)
     }
 
     /// Makes the strict tables available again after a majority of their voters is permanently

@@ -85,7 +85,7 @@ struct UnseenDowns {
 
 impl UnseenDowns {
     fn new(engine: &Engine) -> UnseenDowns {
-        let saved = membership::node_states(&engine.driver().lock(), engine.me()).into_keys();
+        let saved = membership::node_states(&engine.machine().lock(), engine.me()).into_keys();
         UnseenDowns { waiting: saved.map(|id| (id, 0)).collect(), notified: BTreeSet::new() }
     }
 
@@ -96,7 +96,7 @@ impl UnseenDowns {
 
     /// Updates the counts, and returns a guard for each process for which the hook is now due.
     fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
-        let machine = engine.driver().lock();
+        let machine = engine.machine().lock();
         let mut presence = membership::node_states(&machine, engine.me());
         let predecessor = machine.nodes().predecessor().max(engine.life().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));

@@ -38,7 +38,7 @@ impl Node {
         }
         let scope = engine.admission().local().profile.failover_scope;
         let counts_all_nodes = voters.is_none() && scope == FailoverScope::Cluster;
-        if counts_all_nodes && engine.membership().may_lack_nodes(engine.driver()) {
+        if counts_all_nodes && engine.membership().may_lack_nodes(engine.machine()) {
             engine.membership().note_cut_off();
             let why = "no majority: this node has restarted from its snapshots, and has not \
                        reached most nodes of its cluster since; start those nodes, or wait for \
@@ -46,7 +46,7 @@ impl Node {
                        this node with --bootstrap";
             return Some(why.to_owned());
         }
-        if engine.driver().lock_for(None).defers_to_other_side(site.is_some()) {
+        if engine.machine().lock_for(None).defers_to_other_side(site.is_some()) {
             engine.membership().note_cut_off();
             return Some("this node is catching up with writes that it has missed".to_owned());
         }
@@ -54,7 +54,7 @@ impl Node {
         electorate.sort();
         let absent = engine.membership().absent_majority(
             engine.tables(),
-            engine.driver(),
+            engine.machine(),
             engine.links(),
             self.name(),
             &electorate,
@@ -68,7 +68,7 @@ impl Node {
         let engine = self.engine();
         let has_stopped = engine.links().mesh().has_ended();
         let (syncing, unreached): (Vec<&str>, Vec<&str>) = {
-            let node = engine.driver().lock_for(None);
+            let node = engine.machine().lock_for(None);
             let is_reached = |name: &str| node.liveness().awaited().any(|peer| peer.name == name);
             absent.iter().copied().partition(|name| !has_stopped && is_reached(name))
         };
@@ -116,7 +116,7 @@ impl Node {
     /// Returns the names of this node and of all others that may still be running, in `site` or
     /// else in the entire cluster.
     fn possibly_running(&self, site: Option<&[String]>) -> Vec<String> {
-        let node = self.engine().driver().lock_for(None);
+        let node = self.engine().machine().lock_for(None);
         let others = node.nodes().others().map(|known| &known.node.id);
         let running = others.filter(|id| !node.liveness().has_surely_ended(id));
         let in_scope = running.filter(|id| site.is_none_or(|site| site.contains(&id.name)));
@@ -134,7 +134,7 @@ impl Node {
 
     /// Returns the nodes of this node's site, if the cluster has a zonal table and several sites.
     pub fn site_nodes(&self) -> Option<Vec<String>> {
-        let has_zonal_tables = self.engine().driver().lock_for(None).has_zonal_tables();
+        let has_zonal_tables = self.engine().machine().lock_for(None).has_zonal_tables();
         self.own_site_among_several().filter(|_| has_zonal_tables)
     }
 
@@ -148,7 +148,7 @@ impl Node {
         let near: Vec<String> = near.collect();
         // A node that joined during a partition does not know the sites of the unreachable nodes.
         // If it has a site itself, it assumes that they are in another one.
-        let node = engine.driver().lock_for(None);
+        let node = engine.machine().lock_for(None);
         let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let has_others = node.nodes().others().any(|known| is_far(&known.node.id.name));
         has_others.then_some(near)

@@ -48,7 +48,7 @@ impl Node {
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
-            engine.driver(),
+            engine.machine(),
             engine.links(),
             &engine.tables().synced(),
         )
@@ -69,7 +69,7 @@ impl Node {
     }
 
     pub(super) fn other_nodes_where(&self, counts: impl Fn(NodeState) -> bool) -> Vec<String> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let others =
             node.nodes().others().filter(|known| counts(node.liveness().report(&known.node).state));
         others.map(|known| known.node.id.name.clone()).collect()
@@ -78,7 +78,7 @@ impl Node {
     /// Returns the name of the default leader, which is the lowest name among this node and its
     /// connected peers.
     pub fn leader(&self) -> String {
-        self.engine().driver().lock().leader_name().to_owned()
+        self.engine().machine().lock().leader_name().to_owned()
     }
 
     /// Returns the last 256 times that a node went down, oldest first. Each entry has the node's
@@ -168,7 +168,7 @@ impl Node {
     /// Returns true once the node has joined a cluster or bootstrapped one. The node then knows all
     /// tables that its peers had. It may serve strict tables even before that.
     pub fn has_joined(&self) -> bool {
-        self.engine().driver().has_joined()
+        self.engine().machine().has_joined()
     }
 
     /// Returns a reason if the cluster may have a table that this node does not know yet. With
@@ -212,7 +212,7 @@ impl Node {
     /// none.
     pub fn catching_up(&self) -> Vec<String> {
         let tables = self.engine().tables().all().into_iter();
-        let late = tables.filter(|table| table.peek_core(|machine| machine.is_catching_up()));
+        let late = tables.filter(|table| table.peek_core(|core| core.is_catching_up()));
         let names: BTreeSet<String> = late.map(|table| table.name().to_owned()).collect();
         names.into_iter().collect()
     }

@@ -303,7 +303,7 @@ impl Node {
     async fn prepare_strict(&self) -> Result<(), CreateError> {
         let engine = self.engine();
         let joined = async {
-            while !engine.driver().has_joined() {
+            while !engine.machine().has_joined() {
                 timer::sleep(NODE_POLL_INTERVAL).await;
             }
         };

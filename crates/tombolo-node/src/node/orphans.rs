@@ -166,7 +166,7 @@ impl CleanupPlanner {
 fn is_majority(engine: &Engine) -> bool {
     // The failure detector of a stopped node does not learn that its links have closed.
     !engine.mesh().has_ended()
-        && engine.driver().lock().liveness().is_linked_with_majority(&engine.me().name)
+        && engine.machine().lock().liveness().is_linked_with_majority(&engine.me().name)
 }
 
 /// The task that removes the orphans of one table.
@@ -207,7 +207,7 @@ impl OrphanCleaner {
         let seen = Arc::new(self.raw.peek_core(|table| table.seen()));
         Observation {
             seen,
-            presence: membership::node_states(&engine.driver().lock(), engine.me()),
+            presence: membership::node_states(&engine.machine().lock(), engine.me()),
         }
     }
 

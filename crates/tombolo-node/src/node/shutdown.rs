@@ -96,7 +96,7 @@ impl Node {
         engine.say_goodbye();
         // If this node stopped with a peer's request still open, that peer could not tell whether
         // the request took effect.
-        self.flush_while(SHUTDOWN_FLUSH_TIMEOUT, || !engine.driver().lock().is_released()).await;
+        self.flush_while(SHUTDOWN_FLUSH_TIMEOUT, || !engine.machine().lock().is_released()).await;
         if self.snapshots.is_none() {
             warn_if_data_is_lost(engine, linked.iter().map(|link| link.peer()));
         }
@@ -115,7 +115,7 @@ impl Node {
     /// is no majority without B, so its clients would wait until the link to B has timed out.
     async fn lead_until_peers_reply(&self, limit: Duration) {
         let engine = self.engine();
-        let leads = engine.driver().lock().leads_any_table();
+        let leads = engine.machine().lock().leads_any_table();
         if leads {
             let since = monotonic();
             self.flush_while(limit, || engine.probe_peers_unseen_since(since)).await;
@@ -125,9 +125,9 @@ impl Node {
     /// Waits, for a limited time, until the peers have all of this node's writes.
     async fn hand_over_writes(&self) {
         let engine = self.engine();
-        let mut unshared = engine.driver().lock().unshared();
+        let mut unshared = engine.machine().lock().unshared();
         let mut is_alone_with_writes = || {
-            engine.driver().lock().drop_shared(&mut unshared);
+            engine.machine().lock().drop_shared(&mut unshared);
             !unshared.is_empty()
         };
         let is_ahead = || engine.tables().all().iter().any(|table| table.is_ahead());
@@ -249,7 +249,7 @@ pub(crate) fn check_not_removed(dir: &Path) -> Result<(), StartError> {
 /// lost.
 fn warn_if_data_is_lost<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
-        let node = engine.driver().lock();
+        let node = engine.machine().lock();
         node.nodes().named(&peer.name).is_some_and(|known| !known.node.left)
     };
     let tables = engine.tables().all();

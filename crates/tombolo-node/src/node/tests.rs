@@ -54,7 +54,7 @@ async fn catching_up(dir: &std::path::Path, config: TableConfig) -> (Node, Node,
         EntryRef { dot, timestamp: Timestamp(1), meta, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
-        table.with_core(|machine| machine.apply_op(dot.origin, &op));
+        table.with_core(|core| core.apply_op(dot.origin, &op));
         node.engine().handle(Event::Gap { from: dot.origin, table: table.id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -198,7 +198,7 @@ impl SnapshotManager {
     pub(crate) async fn finish(self: &Arc<Self>, engine: &Arc<Engine>) {
         self.save(engine).await;
         // A table may have been dropped while the last snapshots were written.
-        if !engine.driver().lock().dropped().is_empty() {
+        if !engine.machine().lock().dropped().is_empty() {
             self.note_dropped(engine).await;
         }
         // Release the lock last, so that the next process reads only complete snapshots.
@@ -314,7 +314,7 @@ impl SnapshotManager {
         let mut useless =
             files_ending_with(&self.dir, TEMP_ENDING).map_err(|error| self.failed(error))?;
         {
-            let mut node = engine.driver().lock();
+            let mut node = engine.machine().lock();
             // The drops come first, so that the snapshots of dropped tables are refused below.
             let effects = node.restore_dropped(found.dropped);
             engine.carry_out(&node, effects);
@@ -324,7 +324,7 @@ impl SnapshotManager {
             // The size is only shown in the status.
             let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
             if let Some(name) = strict_name(&checked) {
-                let mut node = engine.driver().lock();
+                let mut node = engine.machine().lock();
                 let effects = node.restore_nodes(monotonic(), &checked.nodes);
                 engine.carry_out(&node, effects);
                 let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
@@ -367,7 +367,7 @@ impl SnapshotManager {
     fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
         let _saving = task::block_on(self.saving.write());
         self.errors.lock().retain(|id, _| engine.table(*id).is_some());
-        let dropped = engine.driver().lock().dropped();
+        let dropped = engine.machine().lock().dropped();
         let mut file = SnapshotWriter::create(dropped_list_path(&self.dir), &header(engine))?;
         file.push(&Message::Dropped(dropped))?;
         file.finish()?;
@@ -459,7 +459,7 @@ fn save_table(
         let forgotten = gone.fold(0, |all, node| all ^ node.id.incarnation().0);
         // Read the state under the same lock that begins the snapshot. Otherwise a change between
         // the two could count as saved.
-        let (state, stream) = table.peek_core(|machine| {
+        let (state, stream) = table.peek_core(|core| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
             if is_config_only(table) {
                 let state = SavedState {
@@ -472,8 +472,8 @@ fn save_table(
                 return (state, is_due.then(SnapshotStream::empty));
             }
             let state = SavedState {
-                seen: machine.seen(),
-                fingerprint: machine.fingerprint(),
+                seen: core.seen(),
+                fingerprint: core.fingerprint(),
                 config_version,
                 forgotten,
             };
@@ -484,10 +484,10 @@ fn save_table(
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || config.is_zonal()
-                || engine.life().has_ended() && machine.last_written() > saved;
-            let is_due = before != Some(&state) && (machine.is_consistent() || must);
-            let copy_budget = MIN_COPY_BUDGET + 2 * machine.store().bytes();
-            (state, is_due.then(|| SnapshotStream::begin(machine, copy_budget)))
+                || engine.life().has_ended() && core.last_written() > saved;
+            let is_due = before != Some(&state) && (core.is_consistent() || must);
+            let copy_budget = MIN_COPY_BUDGET + 2 * core.store().bytes();
+            (state, is_due.then(|| SnapshotStream::begin(core, copy_budget)))
         });
         let Some(stream) = stream else { return Ok(None) };
         // Start again if the table was altered meanwhile: its records could have a configuration
@@ -522,7 +522,7 @@ fn config_and_nodes(
     engine: &Engine,
     table: &RawTable,
 ) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
-    let node = engine.driver().lock();
+    let node = engine.machine().lock();
     // The state machine does not know the configuration of a strict table, so take it from the
     // table.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
@@ -572,7 +572,7 @@ fn load(
 ) -> Result<(RawTable, u64), SnapshotError> {
     let CheckedSnapshot { name, config, history, nodes, header } = checked;
     let id = {
-        let mut node = engine.driver().lock();
+        let mut node = engine.machine().lock();
         let restored = node.restore(monotonic(), &name, config, history, &nodes);
         let (id, effects) = restored.map_err(SnapshotError::TableConfig)?;
         engine.carry_out(&node, effects);
@@ -588,7 +588,7 @@ fn load(
             return Ok(());
         }
         if let Message::Sync { body, .. } = message {
-            match table.with_core(|machine| machine.replay(monotonic(), body)) {
+            match table.with_core(|core| core.replay(monotonic(), body)) {
                 ReplayStep::More => {}
                 ReplayStep::Complete(report) => complete = Some(report.brought),
                 ReplayStep::Refused => return Err(SnapshotError::Order),
@@ -596,7 +596,7 @@ fn load(
         }
         Ok(())
     });
-    table.with_core(|machine| machine.drop_replay());
+    table.with_core(|core| core.drop_replay());
     walked.map(|_| (table, complete.unwrap_or_default()))
 }
 

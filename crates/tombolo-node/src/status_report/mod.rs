@@ -52,7 +52,7 @@ pub(crate) fn build(
 ) -> Status {
     // Take the lock only once, so that the nodes, links and tables are consistent with each other.
     let (known, link_views, table_views, nodes_in_initial_sync, leader, rehearsing, joined) = {
-        let node = engine.driver().lock();
+        let node = engine.machine().lock();
         let all = listed_nodes(engine, &node);
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
@@ -189,7 +189,7 @@ fn nodes_in_initial_sync(node: &Node<RegistryHost>) -> Vec<String> {
 }
 
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
-    engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
+    engine.membership().freshness(engine.machine(), engine.links(), &engine.tables().synced())
 }
 
 /// Returns the cluster state `stuck` and its summary line, if a procedure hangs on this node.
@@ -217,7 +217,7 @@ fn joining(engine: &Engine) -> (ClusterState, String) {
 
 /// The clocks of this node and the linked ones, this node's first.
 fn clocks(engine: &Engine) -> Vec<ClockStatus> {
-    let node = engine.driver().lock();
+    let node = engine.machine().lock();
     let errors = node.clock_errors().into_iter();
     let clocks = errors.map(|(id, ahead)| ClockStatus {
         node: id.name,
@@ -511,7 +511,7 @@ fn summarize_membership(
 
 /// Returns the peers whose links keep breaking, and the linked peers that reply slowly.
 fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
-    let flapping = engine.driver().lock().liveness().flapping_nodes();
+    let flapping = engine.machine().lock().liveness().flapping_nodes();
     let broken = flapping.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().down_history().cause(&peer).unwrap_or_default();
         let problem = format!(
@@ -551,7 +551,7 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     let Some(own) = site_of.get(me).filter(|own| !own.is_empty()) else { return Vec::new() };
     // For each site: its nodes, and the smallest lag among them.
     let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
-    let node = engine.driver().lock();
+    let node = engine.machine().lock();
     for known in node.nodes().others().filter(|known| !known.node.left) {
         let id = &known.node.id;
         let Some(site) = site_of.get(&id.name) else { continue };

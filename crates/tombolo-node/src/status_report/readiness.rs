@@ -34,7 +34,7 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     let mut since = current().steady();
     loop {
         timer::sleep(JOIN_POLL_INTERVAL).await;
-        let obstacles = engine.driver().lock().obstacles(crate::clock::monotonic());
+        let obstacles = engine.machine().lock().obstacles(crate::clock::monotonic());
         // Keep waiting if the node's site will start serving from its snapshots after a timeout.
         let will_restart =
             obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
@@ -51,7 +51,7 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
 /// Lists the reasons why the node does not serve clients. Empty if the node is ready. `is_led` is
 /// true if the node has strict tables and can serve them.
 pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
-    let mut unready = engine.driver().lock().unready(crate::clock::monotonic());
+    let mut unready = engine.machine().lock().unready(crate::clock::monotonic());
     // A node that has only strict tables needs a Raft leader, but need not sync with its peers.
     if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
         unready.clear();

@@ -93,7 +93,7 @@ impl Strict {
     }
 
     fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         let mut catalog = Arc::unwrap_or_clone(self.applied_catalog().ok_or_else(malformed)?);
         let altered = match &change {
             Change::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
@@ -120,7 +120,7 @@ impl Strict {
         data: CatalogData,
         tables: &[&[u8]],
     ) -> io::Result<Vec<RawTable>> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let mut catalog = Catalog { data, ..Catalog::default() };
         let mut opened = Vec::new();
         for frame in tables {
@@ -133,7 +133,7 @@ impl Strict {
     }
 
     pub(super) fn publish_if_current(&self) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         if self.is_current() {
             self.publish(&mut node);
         }
@@ -149,7 +149,7 @@ impl Strict {
     /// Records how far the Raft group has caught up. Publishes the catalog once when the files are
     /// loaded, and again when the node has caught up with the log.
     pub(super) fn set_stage(&self, stage: Stage) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         let is_first = self.visible().borrow().catalog().is_none();
         let is_published = stage == Stage::Current || stage == Stage::Loaded && is_first;
         if is_published {
@@ -177,7 +177,7 @@ impl Strict {
     /// Handles a peer's hints: names and database numbers that entries beyond the applied one may
     /// have.
     pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         if !self.is_current() {
             if self.visible().add_peer_hints(names, numbers) {
                 // Pass the hints on, because a peer may have no link with their sender.
@@ -295,11 +295,11 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
             SyncBody::End(_) => break,
             SyncBody::Chunk(chunk) => {
                 let chunk = chunk.without_pages::<ConcurrentStore>().or(Err(malformed()))?;
-                table.peek_core(|machine| {
+                table.peek_core(|core| {
                     for ChunkKey { key, entries, .. } in &chunk.keys {
                         entries
                             .iter()
-                            .for_each(|it| machine.install(&mut installed, key, it.as_ref()));
+                            .for_each(|it| core.install(&mut installed, key, it.as_ref()));
                     }
                 });
             }

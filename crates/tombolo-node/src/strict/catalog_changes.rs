@@ -114,7 +114,7 @@ impl Strict {
 
     /// Returns the names of the other nodes, except those that have shut down cleanly.
     fn remaining_nodes(&self) -> Vec<String> {
-        let node = self.engine().driver().lock_for(None);
+        let node = self.engine().machine().lock_for(None);
         let staying = node.nodes().others().filter(|known| !known.node.left);
         staying.map(|known| known.node.id.name.clone()).collect()
     }
@@ -194,7 +194,7 @@ impl Strict {
     /// when they return. Such a node may still have a table that was dropped since, or a data
     /// directory that does not know of the Raft group.
     fn uninformed_stopped_nodes(&self) -> Vec<String> {
-        let node = self.engine().driver().lock_for(None);
+        let node = self.engine().machine().lock_for(None);
         let has_dropped = !node.dropped().is_empty();
         let left = node.nodes().others().filter(|known| known.node.left);
         let mut names: Vec<_> = left.map(|known| known.node.id.name.clone()).collect();

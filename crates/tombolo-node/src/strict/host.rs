@@ -51,7 +51,7 @@ pub(crate) fn start(
     });
     if !names.is_empty() {
         strict.visible().set_hints_from_files(names);
-        strict.reserve_strict_names(&mut engine.driver().lock());
+        strict.reserve_strict_names(&mut engine.machine().lock());
         strict.group().need();
     }
     engine.links().set_strict(Box::new(GroupHost(Arc::downgrade(&strict))));
@@ -160,7 +160,7 @@ impl Host for GroupHost {
         let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
         let engine = strict.engine();
         // Reading the membership uses no table, so it need not wait for a large transaction.
-        let node = engine.driver().lock_for(None);
+        let node = engine.machine().lock_for(None);
         let nodes = node.nodes();
         // Count the nodes that have shut down too, if they can keep a log. Otherwise they could
         // form a second majority when they return.

@@ -329,7 +329,7 @@ impl Strict {
         let mut member_ids = catalog.data.member_ids.clone();
         member_ids.retain(|_, name| !present.values().any(|other| other == name));
         if !member_ids.is_empty() {
-            let node = self.engine().driver().lock_for(None);
+            let node = self.engine().machine().lock_for(None);
             let mut slots = 0..MAX_ABSENT_IDS;
             member_ids.retain(|_, name| node.nodes().knows_name(name) && slots.next().is_some());
         }

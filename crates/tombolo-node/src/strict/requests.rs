@@ -390,7 +390,7 @@ impl Strict {
         drop(visible);
         let remedy = if !is_current && (has_group || self.group().is_bound()) {
             "start a majority of the voters, or wait for the network partition to heal"
-        } else if self.engine().membership().may_miss_tables(self.engine().driver()) {
+        } else if self.engine().membership().may_miss_tables(self.engine().machine()) {
             "start a majority of the nodes, or wait for the network partition to heal. Only if \
              they are permanently gone, restart this node with --bootstrap"
         } else {

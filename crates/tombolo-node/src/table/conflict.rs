@@ -300,7 +300,7 @@ impl RawTable {
     }
 
     fn formatter(&self) -> VersionFormatter<'_> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let nodes = node.nodes();
         let all = std::iter::once(nodes.me()).chain(nodes.others());
         let named = all.map(|known| (known.node.id.incarnation(), known.node.id.name.clone()));

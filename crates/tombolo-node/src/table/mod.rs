@@ -464,7 +464,7 @@ impl RawTable {
     /// Returns the table's configuration, size and peers. It briefly locks the node and the table.
     pub fn info(&self) -> TableInfo {
         let view = self.engine().view_of(self);
-        let leader = self.engine().driver().lock().leader_name().to_owned();
+        let leader = self.engine().machine().lock().leader_name().to_owned();
         let (carried, missing) =
             view.map(|view| (view.carried_by, view.missing)).unwrap_or_default();
         let joined: Vec<Incarnation> =

@@ -403,7 +403,7 @@ impl RawTable {
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
-            engine.driver(),
+            engine.machine(),
             engine.links(),
             std::slice::from_ref(self),
         )
@@ -462,7 +462,7 @@ impl RawTable {
     /// For a strict table it compares the nodes' positions in the Raft log, which all strict tables
     /// share.
     pub fn converged(&self) -> Convergence {
-        let others = self.engine().driver().other_nodes();
+        let others = self.engine().machine().other_nodes();
         let start = |(_, node): &(Incarnation, String)| {
             let node = node.clone();
             NodeConvergence { node, known: true, lacks: 0, ahead: 0, differs: false }

@@ -172,7 +172,7 @@ fn process_frames(
     }
     // Acknowledgements are cumulative, so one for each table covers all of its ops.
     for table in &touched {
-        if let Some(seq) = table.with_core(|machine| machine.ack_for(link.incarnation())) {
+        if let Some(seq) = table.with_core(|core| core.ack_for(link.incarnation())) {
             link.send(&Message::Ack { table: table.id(), seq });
         }
     }
@@ -281,7 +281,7 @@ fn on_frame(
             }
         }
         Frame::Releases(releases) => {
-            engine.upgrade.on_releases(&engine.driver, &engine.links, link, releases)
+            engine.upgrade.on_releases(&engine.machine, &engine.links, link, releases)
         }
         Frame::Busy => note_busy(engine, link),
         Frame::Memory { used, limit } => link.set_peer_memory(used, limit),

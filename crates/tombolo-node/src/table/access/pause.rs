@@ -73,7 +73,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
-        self.pause_queue().add_guard(|| self.engine().driver().lock().pause(self.id()));
+        self.pause_queue().add_guard(|| self.engine().machine().lock().pause(self.id()));
         PauseGuard { table: self.clone() }
     }
 
