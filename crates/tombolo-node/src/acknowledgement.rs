@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_tells_too_few_nodes_from_slow_ones() {
+    fn a_timeout_distinguishes_too_few_nodes_from_slow_nodes() {
         let few = text(Ack::Count(3), &["n2"], &[]);
         assert!(few.contains("in time; 3 nodes are required and only 2 are linked"), "{few}");
         let slow = text(Ack::Count(3), &["n2"], &["n3"]);

@@ -98,13 +98,13 @@ debug_as!(NodeBuilder, node, name: node.name, listen: node.listen, join: node.jo
 struct CertificateFiles {
     certificate: PathBuf,
     key: PathBuf,
-    authority: PathBuf,
+    ca: PathBuf,
 }
 
 #[cfg(feature = "tls")]
 impl CertificateFiles {
     fn open(self) -> Result<tombolo_tls::MutualTls, StartError> {
-        let opened = tombolo_tls::MutualTls::open(&self.certificate, &self.key, &self.authority);
+        let opened = tombolo_tls::MutualTls::open(&self.certificate, &self.key, &self.ca);
         opened.map_err(|error| StartError::Certificate(error.to_string()))
     }
 }
@@ -267,12 +267,12 @@ impl NodeBuilder {
         mut self,
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
-        authority: impl Into<PathBuf>,
+        ca: impl Into<PathBuf>,
     ) -> Self {
         self.certificate = Some(CertificateFiles {
             certificate: certificate.into(),
             key: key.into(),
-            authority: authority.into(),
+            ca: ca.into(),
         });
         self
     }
@@ -507,7 +507,7 @@ impl NodeBuilder {
             reason = node.stopped() => {
                 // The caller may retry at once, and needs the port for that. The wait has a
                 // timeout, because the runtime that owns the port may be blocked.
-                let _ = timer::timeout(PORT_RELEASE_TIMEOUT, node.engine().life().port_freed())
+                let _ = timer::timeout(PORT_RELEASE_TIMEOUT, node.engine().lifecycle().port_freed())
                     .await;
                 return Err(StartError::Stopped(reason));
             }
@@ -549,7 +549,7 @@ impl NodeBuilder {
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
         let dir = self.data_dir.clone();
-        let level = self.initial_protocol_version(runtime).await?;
+        let protocol_version = self.initial_protocol_version(runtime).await?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
@@ -560,7 +560,8 @@ impl NodeBuilder {
         };
         let strict_names = found.as_ref().map(CheckedSnapshots::strict_names).unwrap_or_default();
         let (predecessor, id) = predecessor_and_id(name, found.as_ref(), self.started_after);
-        let local = self.local(runtime, id, clusters, address, level, lacks_expect).await?;
+        let local =
+            self.local(runtime, id, clusters, address, protocol_version, lacks_expect).await?;
         let setup = self.setup(local, predecessor, expected, past);
         let (engine, dial_requests) = Engine::new(setup, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
@@ -577,12 +578,12 @@ impl NodeBuilder {
         strict.loaded().await;
         engine.machine().lock().begin_search(monotonic());
         engine.spawn_vital(crate::node::garbage_collection::run(Arc::clone(&engine), strict));
-        let pulse = HeartbeatThread::start(Arc::clone(engine.mesh()), self.timeouts)
+        let heartbeat = HeartbeatThread::start(Arc::clone(engine.mesh()), self.timeouts)
             .map_err(StartError::Thread)?;
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
         node.leave_when_removed(dir);
         spawn_hooks(&node, self.hooks, self.down_hooks);
-        tasks::start(&engine, listener, dial_requests, pulse, backends);
+        tasks::start(&engine, listener, dial_requests, heartbeat, backends);
         Ok(node)
     }
 
@@ -605,7 +606,7 @@ impl NodeBuilder {
         let HandshakeConfig { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
         let mesh = Mesh::new(!self.on_current_runtime);
-        let common = NodeResources::new(mesh, Arc::clone(&self.functions), self.max_memory);
+        let resources = NodeResources::new(mesh, Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(TableIndex::default());
         let limits = TableLimits {
             max_drift,
@@ -618,7 +619,7 @@ impl NodeBuilder {
             scan_seed: secrets.first().map_or(0, |secret| secret.derive("tombolo scan order 1")),
             limits,
             index: Arc::clone(&registry),
-            resources: common.clone(),
+            resources: resources.clone(),
         };
         let bootstrap_timeout = self.bootstrap.after.map(Duration::from_millis);
         let settings = Settings {
@@ -637,7 +638,7 @@ impl NodeBuilder {
         EngineSetup {
             predecessor,
             local,
-            common,
+            resources,
             registry,
             node,
             throttle,
@@ -667,7 +668,7 @@ impl NodeBuilder {
         id: NodeId,
         clusters: Vec<String>,
         address: String,
-        level: u16,
+        protocol_version: u16,
         lacks_expect: bool,
     ) -> Result<HandshakeConfig, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
@@ -686,7 +687,7 @@ impl NodeBuilder {
         };
         Ok(HandshakeConfig {
             id,
-            protocol: Arc::new(level.into()),
+            protocol: Arc::new(protocol_version.into()),
             speaks: self.protocols.clone(),
             profile: NodeProfile {
                 zone: self.zone.take(),
@@ -756,7 +757,7 @@ fn predecessor_and_id(
 
 fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<NodeDownEvent>>) {
     let engine = node.engine();
-    all.into_iter().for_each(|hook| engine.callbacks().spawn_hook(engine.life(), hook));
+    all.into_iter().for_each(|hook| engine.callbacks().spawn_hook(engine.lifecycle(), hook));
     down.into_iter().for_each(|hook| node.call_when_down(hook));
 }
 

@@ -135,12 +135,12 @@ pub enum WriteError {
     /// The write was sent to the leader, which failed or did not reply in time. The write may or
     /// may not take effect, now or later, but at most once. Read the key before you retry.
     #[error(
-        "no reply from {asked}; the write may or may not take effect; read the key before trying \
+        "no reply from {leader}; the write may or may not take effect; read the key before trying \
          again"
     )]
     Uncertain {
         /// The name of the node that the write was last sent to.
-        asked: String,
+        leader: String,
     },
     /// The write was applied, but its result is lost: the leader failed, and the result was too
     /// large to be kept for that case. Do not repeat the write.
@@ -394,7 +394,7 @@ impl From<WriteError> for CatalogError {
     fn from(error: WriteError) -> CatalogError {
         match error {
             WriteError::NoMajority(why) => CatalogError::NoMajority(why),
-            WriteError::Uncertain { asked: leader } => CatalogError::Uncertain(leader),
+            WriteError::Uncertain { leader } => CatalogError::Uncertain(leader),
             WriteError::Stopped => CatalogError::Stopped,
             other => CatalogError::Refused(other.to_string()),
         }

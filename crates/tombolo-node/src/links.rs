@@ -58,17 +58,17 @@ pub(crate) struct Links {
 impl Links {
     pub(crate) fn new(
         me: Incarnation,
-        common: &NodeResources,
+        resources: &NodeResources,
         timeouts: LivenessTimeouts,
         throttle: Option<Throttle>,
     ) -> Links {
         assert!(timeouts.is_valid(), "the builder has checked the timeouts");
         Links {
-            mesh: Arc::clone(&common.mesh),
+            mesh: Arc::clone(&resources.mesh),
             topics: Arc::new(Topics::new(
                 me.0,
-                &common.mesh,
-                &common.memory,
+                &resources.mesh,
+                &resources.memory,
                 timeouts.probe_timeout(),
             )),
             timeouts,
@@ -139,12 +139,19 @@ impl Links {
     /// Tells Pub/Sub that a peer process has ended. Subscribers that have received its messages are
     /// disconnected, because they may have missed the last ones. The exception is a process that
     /// has `left` in an orderly way while it was reachable.
-    pub(crate) fn end_source(&self, life: &Lifecycle, process: Incarnation, left: bool) {
+    pub(crate) fn note_publisher_ended(
+        &self,
+        lifecycle: &Lifecycle,
+        process: Incarnation,
+        left: bool,
+    ) {
         let may_have_lost = !(left && self.topics.reaches(process.0));
         let topics = Arc::clone(&self.topics);
         // Use a task, because the caller has locked the node, and waking a subscriber may run code
         // of the application.
-        life.runtime().spawn(async move { topics.end_source(process.0, may_have_lost) });
+        lifecycle
+            .runtime()
+            .spawn(async move { topics.note_publisher_ended(process.0, may_have_lost) });
     }
 
     /// Measures the memory usage of the node, including the bytes that wait in send queues. Also

@@ -23,9 +23,9 @@ use tombolo_wire::{
     Frame, OpsBuffer, OpsEncoder, OpsFrame, PACKET_HEAD, decode_frame, decode_ops, encode_message,
 };
 
-pub(crate) async fn until(what: &str, holds: impl Fn() -> bool) {
+pub(crate) async fn until(what: &str, is_met: impl Fn() -> bool) {
     let start = Instant::now();
-    while !holds() {
+    while !is_met() {
         assert!(start.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -41,7 +41,7 @@ pub(crate) async fn pair() -> [Node; 2] {
 }
 
 /// A fake peer. A test reads and writes the connections of its link directly.
-struct Insider {
+struct FakePeer {
     id: NodeId,
     connections: Vec<(Connection, AuthenticatedPeer)>,
 }
@@ -64,10 +64,10 @@ fn local(id: &NodeId) -> HandshakeConfig {
     }
 }
 
-impl Insider {
-    async fn link(node: &Node, name: &str) -> Result<Insider, HandshakeError> {
+impl FakePeer {
+    async fn link(node: &Node, name: &str) -> Result<FakePeer, HandshakeError> {
         let id = NodeId { name: name.to_owned(), started: crate::clock::unix_micros() };
-        Insider::link_as(node, id, &[]).await
+        FakePeer::link_as(node, id, &[]).await
     }
 
     /// Links with `node` as the process `id`, and tells it of `nodes`.
@@ -75,7 +75,7 @@ impl Insider {
         node: &Node,
         id: NodeId,
         nodes: &[NodeInfo],
-    ) -> Result<Insider, HandshakeError> {
+    ) -> Result<FakePeer, HandshakeError> {
         let mut connections = Vec::new();
         for kind in ConnectionKind::ALL {
             let stream = TcpStream::connect(node.status().address).await.unwrap();
@@ -83,7 +83,7 @@ impl Insider {
             connections.push(security::dial(stream.into(), &local(&id), kind, 7, confirm).await?);
         }
         until("it is linked", || node.status().links.iter().any(|link| link.peer == id.name)).await;
-        Ok(Insider { id, connections })
+        Ok(FakePeer { id, connections })
     }
 
     async fn send(&mut self, kind: ConnectionKind, write: impl FnOnce(&mut Vec<u8>)) {
@@ -149,14 +149,14 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     ];
     let insiders = nonsense.len();
     for (name, kind, frame) in nonsense {
-        let mut insider = Insider::link(&a, name).await.unwrap();
-        insider.send(kind, |out| out.extend_from_slice(&frame)).await;
+        let mut fake = FakePeer::link(&a, name).await.unwrap();
+        fake.send(kind, |out| out.extend_from_slice(&frame)).await;
         let named = || {
             let refusals = a.status().refusals;
             refusals.iter().any(|it| it.peer == name && it.reason.starts_with("blocked for"))
         };
         until(name, named).await;
-        let again = Insider::link(&a, name).await.err();
+        let again = FakePeer::link(&a, name).await.err();
         let refusal = again.as_ref().and_then(HandshakeError::refusal);
         assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
@@ -178,7 +178,7 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let address = listener.local_addr().unwrap().to_string();
     let peer = NodeInfo { address, ..node_info(id.clone()) };
     let friend = NodeId { name: "friend".to_owned(), started: now };
-    let _friend = Insider::link_as(&a, friend, &[peer]).await.unwrap();
+    let _friend = FakePeer::link_as(&a, friend, &[peer]).await.unwrap();
 
     // The node dials the peer. The peer sets up a link of its own before the node's last connection
     // is complete.
@@ -189,32 +189,31 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
         connections.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
     }
     let (last, _) = listener.accept().await.unwrap();
-    let _linked = Insider::link_as(&a, id.clone(), &[]).await.unwrap();
+    let _linked = FakePeer::link_as(&a, id.clone(), &[]).await.unwrap();
     let refused = security::accept(last.into(), &local(&id), admit).await.err();
     let refusal = refused.as_ref().and_then(HandshakeError::refusal);
     assert_eq!(refusal, Some(&Refusal::AlreadyLinked));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_insider_cannot_take_the_names_of_living_nodes() {
+async fn a_malicious_peer_cannot_take_the_names_of_running_nodes() {
     let [a, b] = pair().await;
-    let mut insider = Insider::link(&a, "insider").await.unwrap();
+    let mut fake = FakePeer::link(&a, "insider").await.unwrap();
     let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
     // The insider claims that both it and `b` are linked with the rivals.
-    let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer().clone()];
+    let peers = [fake.id.clone(), a.engine().mesh().named("b").unwrap().peer().clone()];
     let mut gossip: Vec<NodeInfo> = rivals.iter().cloned().map(node_info).collect();
     gossip.extend(peers.map(|id| NodeInfo {
         linked_to: rivals.iter().map(NodeId::incarnation).collect(),
         links_version: 1_000,
         ..node_info(id)
     }));
-    insider
-        .send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(gossip)))
+    fake.send(ConnectionKind::Control, |out| encode_message(out, &Message::Membership(gossip)))
         .await;
     // A connection keeps its order. So once the node has refused this invalid frame, it has also
     // handled the gossip before it.
-    insider.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
+    fake.send(ConnectionKind::Control, |out| out.extend_from_slice(&[1, 0, 0, 0, 200])).await;
     until("it is cut off", || !a.status().refusals.is_empty()).await;
     for (node, other) in [(&a, "b"), (&b, "a")] {
         let status = node.status();
@@ -232,11 +231,11 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let [a, b] = pair().await;
     let table = a.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     until("both have the table", || b.raw_table("t").is_some()).await;
-    let mut insider = Insider::link(&a, "insider").await.unwrap();
+    let mut fake = FakePeer::link(&a, "insider").await.unwrap();
     let id = TableId::of("t");
     let key = b"key";
     let entry = EntryRef {
-        dot: Dot { origin: insider.id.incarnation(), seq: 1 },
+        dot: Dot { origin: fake.id.incarnation(), seq: 1 },
         timestamp: Timestamp(u64::MAX),
         meta: WriteMeta::default(),
         expires: None,
@@ -255,7 +254,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
         ops.add(&op);
         out.extend_from_slice(&ops.finish()[PACKET_HEAD..]);
     };
-    insider.send(ConnectionKind::Data, write).await;
+    fake.send(ConnectionKind::Data, write).await;
     until("the record came", || table.get(key).is_some()).await;
     for (node, value) in [(&a, b"one"), (&b, b"two"), (&a, b"now")] {
         node.raw_table("t").unwrap().insert(key, value, None).unwrap();
@@ -270,14 +269,14 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_invents_nodes_in_small_frames_is_cut_off_and_they_are_forgotten() {
     let [a, _b] = pair().await;
-    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let mut fake = FakePeer::link(&a, "liar").await.unwrap();
     let invented = |number| node_info(NodeId { name: format!("nobody-{number}"), started: 1 });
     let frames = |out: &mut Vec<u8>| {
         for first in (0..6_500).step_by(500) {
             encode_message(out, &Message::Membership((first..first + 500).map(invented).collect()));
         }
     };
-    insider.send(ConnectionKind::Control, frames).await;
+    fake.send(ConnectionKind::Control, frames).await;
     let is_named = || a.status().refusals.iter().any(|it| it.peer == "liar");
     until("it is named", is_named).await;
     until("it is cut off", || a.status().links.iter().all(|link| link.peer == "b")).await;
@@ -289,13 +288,13 @@ async fn a_peer_that_invents_nodes_in_small_frames_is_cut_off_and_they_are_forgo
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     let [a, _b] = pair().await;
-    let mut insider = Insider::link(&a, "liar").await.unwrap();
+    let mut fake = FakePeer::link(&a, "liar").await.unwrap();
     let late = NodeId { name: "c".to_owned(), started: tombolo_core::LATEST_START };
     let marker = NodeId { name: "marker".to_owned(), started: 1 };
     let rumour = Message::Membership(vec![node_info(late), node_info(marker)]);
-    insider.send(ConnectionKind::Control, |out| encode_message(out, &rumour)).await;
+    fake.send(ConnectionKind::Control, |out| encode_message(out, &rumour)).await;
     until("the rumour is there", || a.status().nodes.iter().any(|it| it.name == "marker")).await;
-    Insider::link(&a, "c").await.unwrap();
+    FakePeer::link(&a, "c").await.unwrap();
 }
 
 // The frames of ops that a node sends, as the insider receives them
@@ -319,22 +318,22 @@ struct FrameShape {
 }
 
 /// An insider that is attached to a table of a node.
-struct Listener {
-    insider: Insider,
+struct AttachedPeer {
+    fake: FakePeer,
     table: RawTable,
     _nodes: [Node; 2],
 }
 
-impl Listener {
-    async fn start() -> Listener {
+impl AttachedPeer {
+    async fn start() -> AttachedPeer {
         let nodes = pair().await;
         let config = TableConfig::database(Consistency::Eventual);
         let table = nodes[0].raw_table_with("t", config.clone()).await.unwrap();
-        let mut insider = Insider::link(&nodes[0], "listener").await.unwrap();
+        let mut fake = FakePeer::link(&nodes[0], "listener").await.unwrap();
         let declare =
             Message::Declare { name: "t".to_owned(), config, history: ConfigHistory::default() };
-        insider.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
-        let mut listener = Listener { insider, table, _nodes: nodes };
+        fake.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
+        let mut listener = AttachedPeer { fake, table, _nodes: nodes };
         while !matches!(
             decode_frame(&listener.next_frame().await).unwrap(),
             Frame::Message(Message::Attach { .. })
@@ -345,7 +344,7 @@ impl Listener {
     /// Reads the next packet of the data connection, and returns its first frame. Ops share their
     /// packet with no other frame.
     async fn next_frame(&mut self) -> Vec<u8> {
-        let connections = &mut self.insider.connections;
+        let connections = &mut self.fake.connections;
         let ((stream, _), _) =
             connections.iter_mut().find(|(_, it)| it.kind == ConnectionKind::Data).unwrap();
         let mut packet = vec![0; PACKET_HEAD];
@@ -388,14 +387,14 @@ fn hset_of_four(writer: &mut Writer<'_, '_>, key: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_hset_of_four_fields_is_one_op() {
-    let mut listener = Listener::start().await;
+    let mut listener = AttachedPeer::start().await;
     listener.table.with_writer(|writer| hset_of_four(writer, b"h"));
     assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![4] });
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commits_under_one_lock_share_a_frame_until_it_is_full() {
-    let mut listener = Listener::start().await;
+    let mut listener = AttachedPeer::start().await;
     listener.table.with_writer(|writer| {
         set(writer, b"x");
         hset_of_four(writer, b"h");
@@ -411,7 +410,7 @@ async fn the_commits_under_one_lock_share_a_frame_until_it_is_full() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
-    let mut listener = Listener::start().await;
+    let mut listener = AttachedPeer::start().await;
     let write = |writer: &mut Writer<'_, '_>| {
         hset_of_four(writer, b"h");
         panic!("the next command has a bug");

@@ -213,7 +213,7 @@ pub(crate) const MAX_TIME_SLICE: Duration = Duration::from_millis(10);
 pub(crate) const GC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay before each garbage collection pass over the collections; see `node::garbage_collection`.
-pub(crate) const NODE_GC_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const COLLECTION_GC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval at which memory usage is measured.
 pub(crate) const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -144,10 +144,13 @@ pub(crate) fn cluster_to_adopt<'p>(
 mod tests {
     use super::*;
 
-    fn present(seats: &[(&str, MemberId)]) -> LinkedNodes {
+    fn present(member_ids: &[(&str, MemberId)]) -> LinkedNodes {
         let node_state =
             |member_id| NodeState { member_id, can_vote: true, ..NodeState::default() };
-        seats.iter().map(|(name, member_id)| ((*name).to_owned(), node_state(*member_id))).collect()
+        member_ids
+            .iter()
+            .map(|(name, member_id)| ((*name).to_owned(), node_state(*member_id)))
+            .collect()
     }
 
     #[test]

@@ -39,7 +39,7 @@ use crate::types::{Command, MemberId};
 /// still be committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this node is not the leader of the strict tables")]
-pub struct Deposed;
+pub struct NotLeader;
 
 /// A leader that has a majority.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,8 +82,8 @@ pub struct Group {
     /// True if [`Group::want`] was called since the manager's last tick.
     pub(crate) is_wanted: AtomicBool,
     pub(crate) recovery: Mutex<Option<Recovery>>,
-    /// The time of the latest call of `hurry`.
-    pub(crate) hurried_at: Mutex<Instant>,
+    /// The time of the latest call of `tick_faster`.
+    pub(crate) fast_ticks_since: Mutex<Instant>,
     /// Wakes the manager before its next tick.
     pub(crate) wakeup: Notify,
 }
@@ -106,7 +106,7 @@ impl Group {
             is_needed: false.into(),
             is_wanted: false.into(),
             recovery: Mutex::default(),
-            hurried_at: Mutex::new(Instant::now()),
+            fast_ticks_since: Mutex::new(Instant::now()),
             wakeup: Notify::new(),
         }
     }
@@ -161,7 +161,7 @@ impl Group {
             }
             Some(Message::RpcRequest(number, member_id, call)) => {
                 if matches!(call, RpcRequest::Transfer(_)) {
-                    self.hurry();
+                    self.tick_faster();
                 }
                 // Fail the request while the disk hangs. Otherwise requests would pile up.
                 let replica =
@@ -183,8 +183,8 @@ impl Group {
     }
 
     /// Makes the manager tick faster for a while, because a new leader is about to take over.
-    pub(crate) fn hurry(&self) {
-        *self.hurried_at.lock() = Instant::now();
+    pub(crate) fn tick_faster(&self) {
+        *self.fast_ticks_since.lock() = Instant::now();
         self.wakeup.notify_one();
     }
 
@@ -216,7 +216,7 @@ impl Group {
     }
 
     /// Returns this node's member id if it is a learner.
-    pub fn seat_as_learner(&self) -> Option<u64> {
+    pub fn learner_id(&self) -> Option<u64> {
         self.replica().map(|replica| replica.member_id).filter(|member_id| !self.votes(*member_id))
     }
 
@@ -230,41 +230,45 @@ impl Group {
 
     /// Returns the member ids of all voters and learners, with the node names under which they
     /// joined.
-    pub fn seats(&self) -> BTreeMap<u64, String> {
+    pub fn members_by_id(&self) -> BTreeMap<u64, String> {
         let members = self.replica().map(|replica| replica.metrics().membership_config);
         let all = members.iter().flat_map(|members| members.nodes());
         all.map(|(member_id, name)| (*member_id, name.clone())).collect()
     }
 
     /// Returns the member ids of the node `name`, for
-    /// [`Surroundings::retired`](crate::Surroundings::retired). A node may have several, because it
+    /// [`ClusterView::retired`](crate::ClusterView::retired). A node may have several, because it
     /// gets a new one whenever it starts with an empty directory. The result never has this node's
     /// own id.
-    pub fn seats_of(&self, name: &str) -> BTreeSet<u64> {
-        let own = self.seats().into_iter().filter(|(_, known)| known == name);
-        let mut seats: BTreeSet<MemberId> = own.map(|(member_id, _)| member_id).collect();
+    pub fn member_ids_of(&self, name: &str) -> BTreeSet<u64> {
+        let own = self.members_by_id().into_iter().filter(|(_, known)| known == name);
+        let mut member_ids: BTreeSet<MemberId> = own.map(|(member_id, _)| member_id).collect();
         // A data directory may have been restarted under another node name, so the hellos override
         // the names in the membership.
         for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
             let Some(member_id) = hello.as_ref().map(|hello| hello.node_state.member_id) else {
                 continue;
             };
-            let _ = if peer == name { seats.insert(member_id) } else { seats.remove(&member_id) };
+            let _ = if peer == name {
+                member_ids.insert(member_id)
+            } else {
+                member_ids.remove(&member_id)
+            };
         }
-        self.replica().inspect(|replica| _ = seats.remove(&replica.member_id));
-        seats
+        self.replica().inspect(|replica| _ = member_ids.remove(&replica.member_id));
+        member_ids
     }
 
     /// Returns true if the group would keep a majority without the members whose ids are in
-    /// `seats`: enough other nodes are linked and able to vote to form a majority of the remaining
+    /// `member_ids`: enough other nodes are linked and able to vote to form a majority of the remaining
     /// voters.
-    pub fn can_spare(&self, seats: &BTreeSet<u64>) -> bool {
+    pub fn has_majority_without(&self, member_ids: &BTreeSet<u64>) -> bool {
         let Some(replica) = self.replica() else { return false };
         let members = replica.metrics().membership_config;
         let own = replica.state_machine.dir().map(|_| replica.member_id);
         let eligible =
-            self.eligible_peers().into_iter().chain(own).filter(|it| !seats.contains(it));
-        2 * eligible.count() > members.voter_ids().filter(|it| !seats.contains(it)).count()
+            self.eligible_peers().into_iter().chain(own).filter(|it| !member_ids.contains(it));
+        2 * eligible.count() > members.voter_ids().filter(|it| !member_ids.contains(it)).count()
     }
 
     /// Returns the member ids of the linked nodes that are able to vote: each has a working disk,
@@ -313,13 +317,13 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`Deposed`] if this node is not the leader, or stops being it. The command may still be
+    /// [`NotLeader`] if this node is not the leader, or stops being it. The command may still be
     /// committed.
-    pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<u64, Deposed>> {
+    pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<u64, NotLeader>> {
         Box::pin(async move {
-            let replica = self.replica().ok_or(Deposed)?;
+            let replica = self.replica().ok_or(NotLeader)?;
             let written = replica.raft.client_write(Command(command.into())).await;
-            Ok(written.or(Err(Deposed))?.log_id.index)
+            Ok(written.or(Err(NotLeader))?.log_id.index)
         })
     }
 
@@ -329,16 +333,16 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// [`Deposed`] if this node is not the leader.
-    pub fn confirm(&self) -> BoxFuture<'_, Result<u64, Deposed>> {
+    /// [`NotLeader`] if this node is not the leader.
+    pub fn confirm(&self) -> BoxFuture<'_, Result<u64, NotLeader>> {
         Box::pin(async move {
-            let replica = self.replica().ok_or(Deposed)?;
+            let replica = self.replica().ok_or(NotLeader)?;
             let was_monotonic = replica.is_clock_monotonic();
             match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
                 Ok(read) if was_monotonic && replica.is_clock_monotonic() => Ok(read.index()),
                 // The heartbeats have timed out, or the clock has gone backwards. Commit an empty
                 // entry instead, which has no time limit and needs no clock.
-                _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
+                _ => Ok(replica.raft.write_blank().await.or(Err(NotLeader))?.log_id.index),
             }
         })
     }

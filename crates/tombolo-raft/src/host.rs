@@ -7,24 +7,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
 /// Writes a copy-on-write snapshot of the host's state. It is called on a thread that may block.
-pub type Capture = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The host's current view of the cluster.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
+pub struct ClusterView {
     /// The names of the linked nodes, each with the number of its link. A newer link has a higher
     /// number.
     pub links: BTreeMap<String, u64>,
     /// Number of nodes that the cluster is known or expected to have, this one included.
     pub expected: usize,
     /// True if this node is linked with every known node, including those that have left cleanly.
-    pub is_whole: bool,
+    pub is_fully_linked: bool,
     /// The names of the nodes whose processes are known to have ended.
     pub ended: BTreeSet<String>,
     /// The zone of each node that has one, including this node.
     pub zones: BTreeMap<String, String>,
     /// The *retired* member ids: those of nodes that an operator has removed, which must never vote
-    /// again. See [`Group::seats_of`](crate::Group::seats_of).
+    /// again. See [`Group::member_ids_of`](crate::Group::member_ids_of).
     pub retired: BTreeSet<u64>,
 }
 
@@ -45,7 +45,7 @@ pub enum Stage {
 /// of the node's disk: the node stops voting, and copies the state from the leader.
 pub trait Host: Send + Sync + 'static {
     /// Returns the cluster as it is now.
-    fn surroundings(&self) -> Surroundings;
+    fn cluster_view(&self) -> ClusterView;
 
     /// Queues a message for the [`Group::receive`](crate::Group::receive) of a linked node. An
     /// `urgent` message is small, and must not wait behind large ones. A message may be lost when
@@ -55,14 +55,14 @@ pub trait Host: Send + Sync + 'static {
     /// Applies a committed command. Returns an error if the command does not fit the current state.
     fn apply(&self, command: &[u8]) -> io::Result<()>;
 
-    /// Returns true if applying `command` would [retire](Surroundings::retired) the member.
+    /// Returns true if applying `command` would [retire](ClusterView::retired) the member.
     fn retires(&self, command: &[u8], member_id: u64) -> bool;
 
     /// Reports that all entries up to `index` are applied.
     fn applied(&self, index: u64);
 
     /// Reports that the state has reached another [`Stage`].
-    fn reach(&self, stage: Stage);
+    fn set_stage(&self, stage: Stage);
 
     /// Called during a recovery, which may lose commands. The host must ensure that later commands
     /// cannot be mistaken for lost ones. For example, it skips sequence numbers, so that no fencing
@@ -74,9 +74,9 @@ pub trait Host: Send + Sync + 'static {
     fn state_bytes(&self) -> u64;
 
     /// Begins a copy-on-write snapshot of the state after the last applied command.
-    fn capture(&self) -> Capture;
+    fn begin_snapshot(&self) -> SnapshotWriter;
 
-    /// Replaces the state by the one that a [`Capture`] has written, or with `None` by the empty
+    /// Replaces the state by the one that a [`SnapshotWriter`] has written, or with `None` by the empty
     /// state. It is called on a thread that may block.
-    fn install(&self, captured: Option<&mut dyn Read>) -> io::Result<()>;
+    fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()>;
 }

@@ -55,5 +55,5 @@ mod types;
 mod voters;
 
 pub use directory::Directory;
-pub use group::{Deposed, Group, Leader};
-pub use host::{Capture, Host, Stage, Surroundings};
+pub use group::{Group, Leader, NotLeader};
+pub use host::{ClusterView, Host, SnapshotWriter, Stage};

@@ -243,15 +243,15 @@ impl Peer {
 }
 
 /// The connection to one member, as `openraft` sees it.
-pub(crate) struct Client(Arc<Network>, MemberId);
+pub(crate) struct MemberClient(Arc<Network>, MemberId);
 
-pub(crate) struct Clients(pub(crate) Arc<Network>);
+pub(crate) struct ClientFactory(pub(crate) Arc<Network>);
 
-impl RaftNetworkFactory<TypeConfig> for Clients {
-    type Network = Client;
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = MemberClient;
 
-    async fn new_client(&mut self, member_id: MemberId, _: &String) -> Client {
-        Client(Arc::clone(&self.0), member_id)
+    async fn new_client(&mut self, member_id: MemberId, _: &String) -> MemberClient {
+        MemberClient(Arc::clone(&self.0), member_id)
     }
 }
 
@@ -261,7 +261,7 @@ pub(crate) fn unreachable<T, E: From<Unreachable<TypeConfig>>>() -> Result<T, E>
     Err(Unreachable::new(&io::Error::from(io::ErrorKind::NotConnected)).into())
 }
 
-impl RaftNetworkV2<TypeConfig> for Client {
+impl RaftNetworkV2<TypeConfig> for MemberClient {
     type SnapshotData = Snapshot;
 
     async fn append_entries(
@@ -328,7 +328,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     }
 }
 
-impl Client {
+impl MemberClient {
     async fn call(&self, call: RpcRequest) -> Option<RpcResponse> {
         let is_urgent = !matches!(call, RpcRequest::Piece(..));
         self.0.call(self.1, is_urgent, call).await.ok()?

@@ -21,7 +21,9 @@ use crate::bootstrap::ClusterId;
 use crate::directory::{Directory, blocking};
 use crate::host::Host;
 use crate::log::Log;
-use crate::network::{AppendRange, Clients, Network, RpcRequest, RpcResponse, WireAppendResult};
+use crate::network::{
+    AppendRange, ClientFactory, Network, RpcRequest, RpcResponse, WireAppendResult,
+};
 use crate::state_machine::{Snapshot, StateMachine};
 use crate::timeouts::{HEARTBEAT_INTERVAL, leader_lease, min_election_timeout};
 use crate::types::{LogId, MemberId, Metrics, SnapshotMeta, TypeConfig, Vote};
@@ -84,7 +86,7 @@ impl Replica {
         })
         .await?;
         let config = Arc::new(config(network.has_zone).validate().expect("the times are in order"));
-        let clients = Clients(Arc::clone(network));
+        let clients = ClientFactory(Arc::clone(network));
         let raft = Raft::new(member_id, config, clients, log.clone(), state_machine.clone()).await;
         let raft = raft.map_err(io::Error::other)?;
         Ok(Replica {
@@ -192,7 +194,7 @@ impl Replica {
                 }
             }
         }
-        Ok(host.surroundings().retired.contains(&self.member_id))
+        Ok(host.cluster_view().retired.contains(&self.member_id))
     }
 
     /// Stops the replica, and applies the rest of its log for a recovery. This node does not know
@@ -234,15 +236,15 @@ pub(crate) async fn create_member_files(
         log.save_vote(&vote).await?;
     }
     log.close().await;
-    let capture = host.map(Host::capture);
+    let write_state = host.map(Host::begin_snapshot);
     blocking(move || {
-        if let Some(capture) = capture {
+        if let Some(write_state) = write_state {
             let members =
                 Membership::new(vec![[member_id].into()], cluster_id.initial_voters.clone());
             let members = members.map_err(io::Error::other)?;
             let last_membership = StoredMembership::new(last_log_id, members);
             let mut snapshot = Snapshot::create(Some(&directory.of(member_id)))?;
-            snapshot.fill(&SnapshotMeta { last_log_id, last_membership }, capture)?;
+            snapshot.write_content(&SnapshotMeta { last_log_id, last_membership }, write_state)?;
             snapshot.keep()?;
         }
         directory.bind(member_id, &cluster_id)

@@ -30,7 +30,7 @@ use tombolo_platform::task::block_on;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::directory::{SNAPSHOT, blocking};
-use crate::host::{Capture, Host};
+use crate::host::{Host, SnapshotWriter};
 use crate::types::{Entry, LogId, SnapshotMeta, TypeConfig};
 
 /// Size of a command from which it is applied on a thread that may block.
@@ -223,8 +223,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> PendingSnapshot {
         self.0.grown.store(0, Relaxed);
         // A node without a directory never leads, so nobody would read its snapshot.
-        let capture = Mutex::new(self.dir().map(|_| self.0.host.capture()));
-        PendingSnapshot { state_machine: self.clone(), meta: self.position().await, capture }
+        let write_state = Mutex::new(self.dir().map(|_| self.0.host.begin_snapshot()));
+        PendingSnapshot { state_machine: self.clone(), meta: self.position().await, write_state }
     }
 
     async fn install_snapshot(
@@ -251,7 +251,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub(crate) struct PendingSnapshot {
     state_machine: StateMachine,
     meta: SnapshotMeta,
-    capture: Mutex<Option<Capture>>,
+    write_state: Mutex<Option<SnapshotWriter>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
@@ -260,11 +260,11 @@ impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, Snapshot>> {
         let state_machine = self.state_machine.clone();
         let meta = self.meta.clone();
-        let capture = self.capture.get_mut().take();
+        let write_state = self.write_state.get_mut().take();
         blocking(move || {
             let mut snapshot = Snapshot::create(state_machine.dir())?;
-            if let Some(capture) = capture {
-                snapshot.fill(&meta, capture)?;
+            if let Some(write_state) = write_state {
+                snapshot.write_content(&meta, write_state)?;
                 state_machine.keep(&mut snapshot, &meta)?;
             }
             Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot })
@@ -283,21 +283,21 @@ const TRAILER: u64 = 16;
 const START: u64 = SNAPSHOT.len() as u64;
 
 /// The storage of a snapshot: a file, or memory on a node without a directory.
-trait Medium: Read + Write + Seek + Send + Sync {}
+trait SnapshotStorage: Read + Write + Seek + Send + Sync {}
 
-impl<T: Read + Write + Seek + Send + Sync> Medium for T {}
+impl<T: Read + Write + Seek + Send + Sync> SnapshotStorage for T {}
 
 /// The bytes of a snapshot.
 pub(crate) struct Snapshot {
-    bytes: Box<dyn Medium>,
+    bytes: Box<dyn SnapshotStorage>,
     /// The temporary file, until [`Snapshot::keep`] gives it its final name.
     temporary: Option<NewFile>,
 }
 
 /// Hashes and counts what is written through it.
-struct Hashing<W>(W, Xxh3, u64);
+struct HashingWriter<W>(W, Xxh3, u64);
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.0.write(bytes)?;
         self.1.update(&bytes[..count]);
@@ -314,7 +314,7 @@ impl Snapshot {
     /// Begins an empty snapshot: in `dir`, or in memory.
     pub(crate) fn create(dir: Option<&Path>) -> io::Result<Snapshot> {
         let temporary = dir.map(|dir| NewFile::create(&dir.join("snapshot"))).transpose()?;
-        let bytes: Box<dyn Medium> = match &temporary {
+        let bytes: Box<dyn SnapshotStorage> = match &temporary {
             Some(new) => Box::new(new.reopen()?),
             None => Box::new(Cursor::new(Vec::new())),
         };
@@ -332,12 +332,12 @@ impl Snapshot {
     }
 
     /// Writes the content of an empty snapshot. Returns the length of the state in bytes.
-    pub(crate) fn fill(
+    pub(crate) fn write_content(
         &mut self,
         meta: &SnapshotMeta,
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<u64> {
-        let mut out = Hashing(BufWriter::new(&mut self.bytes), Xxh3::new(), 0);
+        let mut out = HashingWriter(BufWriter::new(&mut self.bytes), Xxh3::new(), 0);
         out.write_all(SNAPSHOT)?;
         state(&mut out)?;
         let length = out.2;
@@ -371,7 +371,7 @@ impl Snapshot {
     /// Verifies the checksum, and returns the snapshot's log position and membership.
     pub(crate) fn check(&mut self) -> io::Result<SnapshotMeta> {
         let (length, end, checksum) = self.trailer()?;
-        let mut hashed = Hashing(io::sink(), Xxh3::new(), 0);
+        let mut hashed = HashingWriter(io::sink(), Xxh3::new(), 0);
         self.bytes.rewind()?;
         io::copy(&mut (&mut self.bytes).take(end + TRAILER / 2), &mut hashed)?;
         if hashed.1.digest() != checksum || self.piece(0, START)? != SNAPSHOT {
@@ -406,7 +406,7 @@ mod tests {
     fn every_changed_or_missing_byte_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let mut snapshot = Snapshot::create(Some(dir.path())).unwrap();
-        snapshot.fill(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
+        snapshot.write_content(&SnapshotMeta::default(), |out| out.write_all(b"state")).unwrap();
         snapshot.keep().unwrap();
         let (mut read, _) = Snapshot::open(dir.path()).unwrap().unwrap();
         assert_eq!(io::read_to_string(read.state().unwrap().1).unwrap(), "state");

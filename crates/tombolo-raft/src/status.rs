@@ -67,12 +67,12 @@ pub(crate) fn fault(dir: &Path, error: &str) -> String {
 }
 
 /// The alarm of a node whose disk hangs.
-pub(crate) const HANGING: &str =
+pub(crate) const DISK_HANGS: &str =
     "this node does not serve strict tables, because a write to its disk hangs; check the disk";
 
 /// Why the strict tables are unavailable on a node that has a leader, but lacks some of its
 /// entries.
-pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
+pub(crate) const CATCHING_UP: &str = "this node is catching up with the leader; try again";
 
 /// Returns a warning if the loss of one zone would leave the voters without a majority.
 pub(crate) fn critical_zone(members: &[StrictNode]) -> Option<String> {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_is_advised_once_most_voters_have_lost_their_files() {
+    fn a_recovery_is_advised_once_a_majority_of_voters_has_lost_its_files() {
         let text = reason(&[("n2", false), ("n3", false)]);
         assert!(text.contains("n2, n3 came back without the files"), "{text}");
         assert!(text.contains("`tombolo recover`, which can lose acknowledged writes"), "{text}");

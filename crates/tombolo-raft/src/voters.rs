@@ -5,7 +5,7 @@
 //! the current voters.
 //!
 //! For example, n1, n2 and n3 vote, and n4 is a learner. If n3 stops replying, it is first
-//! `Missed`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If there
+//! `BrieflyAbsent`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If there
 //! were no learner, n3 would stay a voter.
 //!
 //! The choice follows these rules:
@@ -34,7 +34,7 @@ pub(crate) enum Fitness {
     /// Linked, with a disk that works and a log that has caught up.
     Fit,
     /// Absent, but too briefly to be replaced.
-    Missed,
+    BrieflyAbsent,
     /// Absent, leaving, lagging or unable to vote. A voter keeps its vote until a learner can
     /// replace it.
     Unfit,
@@ -81,7 +81,8 @@ pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> 
     let largest = size_for(staying.count().max(members.keys().filter(is_fit).count()));
     let is_healthy = is_healthy && voters.iter().all(|member_id| is_fit(&member_id));
     let of_size = |size| {
-        let is_sound = voters.iter().all(|member_id| members[member_id].fitness <= Fitness::Missed);
+        let is_sound =
+            voters.iter().all(|member_id| members[member_id].fitness <= Fitness::BrieflyAbsent);
         let has_vacancy = size != voters.len() || !is_sound;
         choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Stable })
     };
@@ -153,7 +154,7 @@ mod tests {
         let member = |word: &str| {
             let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));
             let at = "vlmud".find(&letter.to_lowercase()).unwrap();
-            let fitness = [Stable, Fit, Missed, Unfit, Dismissed][at];
+            let fitness = [Stable, Fit, BrieflyAbsent, Unfit, Dismissed][at];
             Member { votes: letter != letter.to_lowercase(), fitness, zone: zone.map(Into::into) }
         };
         (1..).zip(words.split(' ').map(member)).collect()

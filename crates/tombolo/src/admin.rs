@@ -29,8 +29,8 @@ impl Admin<'_> {
     /// # Cancel safety
     ///
     /// If the future is dropped, a strict table may or may not have been altered.
-    pub async fn alter(self, name: &str, declaration: TableConfig) -> Result<(), AdminError> {
-        self.0.alter(name, declaration).await
+    pub async fn alter(self, name: &str, config: TableConfig) -> Result<(), AdminError> {
+        self.0.alter(name, config).await
     }
 
     /// Makes this node the preferred leader of its tables, until it stops. It takes precedence over

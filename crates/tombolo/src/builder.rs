@@ -182,7 +182,7 @@ impl NodeBuilder {
     ///
     /// - `certificate` is this node's certificate, followed by any intermediate certificates.
     /// - `key` is its private key.
-    /// - `authority` is the certificate of the CA that must have issued the other nodes'
+    /// - `ca` is the certificate of the CA that must have issued the other nodes'
     ///   certificates.
     ///
     /// Anyone with a certificate from this CA can join the cluster, so use a CA that issues no
@@ -196,9 +196,9 @@ impl NodeBuilder {
         self,
         certificate: impl Into<PathBuf>,
         key: impl Into<PathBuf>,
-        authority: impl Into<PathBuf>,
+        ca: impl Into<PathBuf>,
     ) -> Self {
-        NodeBuilder(self.0.certificate(certificate, key, authority))
+        NodeBuilder(self.0.certificate(certificate, key, ca))
     }
 
     /// Allows the node to listen on an address other than loopback without a secret or a

@@ -80,13 +80,13 @@ const fn typed(kind: Kind) -> TableConfig {
 pub struct Definition<'a, H: Handle> {
     name: &'a str,
     config: TableConfig,
-    named: NamedSettings,
+    named: ExplicitSettings,
     function: Option<(&'a str, FunctionOf<H>)>,
 }
 
 /// The settings that an application has chosen, although it may have chosen their default values.
 #[derive(Clone, Copy)]
-struct NamedSettings {
+struct ExplicitSettings {
     /// True if the definition was made from a complete configuration.
     all: bool,
     policy: bool,
@@ -94,9 +94,9 @@ struct NamedSettings {
     consistency: bool,
 }
 
-impl NamedSettings {
-    const NONE: NamedSettings =
-        NamedSettings { all: false, policy: false, owner_down: false, consistency: false };
+impl ExplicitSettings {
+    const NONE: ExplicitSettings =
+        ExplicitSettings { all: false, policy: false, owner_down: false, consistency: false };
 
     /// Returns `ours`, with the values of the existing table `theirs` for all settings that the
     /// program has not named. `sorts_as_bytes` is true if the keys are text or bytes.
@@ -147,10 +147,10 @@ impl NamedSettings {
     }
 }
 
-type FunctionOf<H> = Function<<H as Opens>::Key, <H as Opens>::Value>;
+type FunctionOf<H> = PolicyFunction<<H as SealedHandle>::Key, <H as SealedHandle>::Value>;
 
 /// The function of a policy.
-enum Function<K, V> {
+enum PolicyFunction<K, V> {
     Resolve(fn(&K, Vec<V>) -> Option<V>),
     Version(fn(&V) -> Version),
 }
@@ -171,14 +171,19 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Creates a definition for the table `name`, with the default settings for the handle type
     /// `H`.
     pub const fn new(name: &'a str) -> Self {
-        Definition { name, config: H::USUAL, named: NamedSettings::NONE, function: None }
+        Definition {
+            name,
+            config: H::DEFAULT_CONFIG,
+            named: ExplicitSettings::NONE,
+            function: None,
+        }
     }
 
     /// Creates a definition from a complete table configuration, for example one that you read from
     /// a file. An existing table must match all of its settings. The field `encoding` is ignored.
     pub fn from_config(name: &'a str, config: TableConfig) -> Self {
-        let config = TableConfig { encoding: H::USUAL.encoding, ..config };
-        let named = NamedSettings { all: true, ..NamedSettings::NONE };
+        let config = TableConfig { encoding: H::DEFAULT_CONFIG.encoding, ..config };
+        let named = ExplicitSettings { all: true, ..ExplicitSettings::NONE };
         Definition { name, config, named, function: None }
     }
 
@@ -188,8 +193,8 @@ impl<'a, H: Handle> Definition<'a, H> {
     pub fn config(&self) -> TableConfig {
         let policy = match self.function {
             None => self.config.policy.clone(),
-            Some((name, Function::Resolve(_))) => Policy::Resolve(name.to_owned()),
-            Some((name, Function::Version(_))) => {
+            Some((name, PolicyFunction::Resolve(_))) => Policy::Resolve(name.to_owned()),
+            Some((name, PolicyFunction::Version(_))) => {
                 Policy::LastVersion(Versioned { field: name.to_owned(), per: None })
             }
         };
@@ -223,7 +228,7 @@ impl<'a, H: Handle> Definition<'a, H> {
         name: &'a str,
         resolve: fn(&H::Key, Vec<H::Value>) -> Option<H::Value>,
     ) -> Self {
-        self.function = Some((name, Function::Resolve(resolve)));
+        self.function = Some((name, PolicyFunction::Resolve(resolve)));
         self.named.policy = true;
         self
     }
@@ -232,7 +237,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// The value for which `version` returns the greatest result wins. This sets the policy
     /// `last_version(NAME)`, where `NAME` is `name`.
     pub const fn version(mut self, name: &'a str, version: fn(&H::Value) -> Version) -> Self {
-        self.function = Some((name, Function::Version(version)));
+        self.function = Some((name, PolicyFunction::Version(version)));
         self.named.policy = true;
         self
     }
@@ -294,11 +299,11 @@ impl<'a, H: Handle> Definition<'a, H> {
         let codec = Codec::of(raw);
         match self.function {
             None => {}
-            Some((name, Function::Version(version))) => {
+            Some((name, PolicyFunction::Version(version))) => {
                 let of = move |value: &[u8]| Some(version(&codec.decode_value(&[], value).ok()?));
                 raw.add_versioner(name, of);
             }
-            Some((name, Function::Resolve(resolve))) => {
+            Some((name, PolicyFunction::Resolve(resolve))) => {
                 let of = move |key: &[u8], all: &[Sibling<'_>]| resolved(&codec, key, all, resolve);
                 raw.add_resolver(name, of);
             }
@@ -325,18 +330,18 @@ fn resolved<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>(
 }
 
 /// The types that [`Node::open`] can return: [`Table`], [`Bag`] and [`Database`].
-pub trait Handle: Opens {}
+pub trait Handle: SealedHandle {}
 
-impl<H: Opens> Handle for H {}
+impl<H: SealedHandle> Handle for H {}
 
 /// The part of [`Handle`] that applications cannot implement.
-pub trait Opens: Sized {
+pub trait SealedHandle: Sized {
     /// The type of the keys.
     type Key: Serialize + DeserializeOwned + 'static;
     /// The type of the values.
     type Value: Serialize + DeserializeOwned + 'static;
     /// The configuration of a definition that has only a name.
-    const USUAL: TableConfig;
+    const DEFAULT_CONFIG: TableConfig;
 
     /// Returns the handle of an open table, unless that has other types.
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError>;
@@ -385,14 +390,14 @@ fn check_shapes<H: Handle>(raw: &RawTable) -> Result<(), CreateError> {
     Ok(())
 }
 
-impl<K, V> Opens for Table<K, V>
+impl<K, V> SealedHandle for Table<K, V>
 where
     K: Serialize + DeserializeOwned + 'static,
     V: Serialize + DeserializeOwned + 'static,
 {
     type Key = K;
     type Value = V;
-    const USUAL: TableConfig = typed(Kind::Set);
+    const DEFAULT_CONFIG: TableConfig = typed(Kind::Set);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
         let (ack, timeout) = node.0.default_ack();
@@ -401,14 +406,14 @@ where
     }
 }
 
-impl<K, V> Opens for Bag<K, V>
+impl<K, V> SealedHandle for Bag<K, V>
 where
     K: Serialize + DeserializeOwned + 'static,
     V: Serialize + DeserializeOwned + 'static,
 {
     type Key = K;
     type Value = V;
-    const USUAL: TableConfig = typed(Kind::Bag);
+    const DEFAULT_CONFIG: TableConfig = typed(Kind::Bag);
 
     fn of(raw: RawTable, node: &Node) -> Result<Self, DecodeError> {
         let (ack, timeout) = node.0.default_ack();
@@ -417,10 +422,10 @@ where
     }
 }
 
-impl Opens for Database {
+impl SealedHandle for Database {
     type Key = ();
     type Value = ();
-    const USUAL: TableConfig = {
+    const DEFAULT_CONFIG: TableConfig = {
         let mut default_config = typed(Kind::Set);
         default_config.consistency = Consistency::Ordered;
         default_config.encoding = Encoding::Bytes;
@@ -480,7 +485,7 @@ impl Node {
         let Definition { name, named, .. } = definition;
         let sorts_as_bytes = plain::is_verbatim::<H::Key>();
         let config = definition.config();
-        let raw = self.open_raw(name, config, H::USUAL, named, sorts_as_bytes).await?;
+        let raw = self.open_raw(name, config, H::DEFAULT_CONFIG, named, sorts_as_bytes).await?;
         let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;
         check_shapes::<H>(&raw)?;
         // Register the function only after the type checks. A function for the wrong types would
@@ -491,7 +496,7 @@ impl Node {
 
     /// Performs the steps of [`Node::open`] that do not depend on the types of keys and values.
     /// `default_config` is the default configuration of the handle type. For `named` and
-    /// `sorts_as_bytes`, see [`NamedSettings::complete`].
+    /// `sorts_as_bytes`, see [`ExplicitSettings::complete`].
     ///
     /// The function is not generic and returns a boxed future, so that it is compiled once, here.
     /// As a part of `open`, it would be compiled in the application for each type of table.
@@ -500,7 +505,7 @@ impl Node {
         name: &'a str,
         config: TableConfig,
         default_config: TableConfig,
-        named: NamedSettings,
+        named: ExplicitSettings,
         sorts_as_bytes: bool,
     ) -> Pin<Box<dyn Future<Output = Result<RawTable, CreateError>> + Send + 'a>> {
         Box::pin(async move {

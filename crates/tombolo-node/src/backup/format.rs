@@ -1,6 +1,6 @@
 //! The content of a backup file, inside the blocks of its container.
 //!
-//! A [`Header`] comes first, then the name and configuration of each table, and then the keys. A
+//! A [`BackupHeader`] comes first, then the name and configuration of each table, and then the keys. A
 //! key is saved as one or more *pieces*: a string is one piece, and a large collection is many. The
 //! pieces of different tables alternate, so each begins with the number of its table. Within a
 //! table, the pieces of one key follow each other. No piece spans two blocks.
@@ -16,7 +16,7 @@ const TABLE: u8 = 1;
 const PIECE: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct BackupHeader {
     pub(super) cluster: String,
     pub(super) node: String,
     /// Time of the backup, in milliseconds since the Unix epoch.
@@ -26,7 +26,7 @@ pub(super) struct Header {
 }
 
 /// An item of a backup after its header.
-pub(super) enum Item<'a> {
+pub(super) enum BackupItem<'a> {
     /// A table. Tables are numbered in their order, from 0.
     Table(tombolo_wire::BackupTable),
     /// A piece of a key: the number of its table, the decoded piece, and its encoded bytes.
@@ -46,7 +46,7 @@ pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
 }
 
 /// Decodes the first item in `bytes`. Returns it with the remaining bytes.
-pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+pub(super) fn read(bytes: &[u8]) -> Result<(BackupItem<'_>, &[u8]), Damage> {
     match bytes.split_first() {
         Some((&TABLE, rest)) => read_table(rest),
         Some((&PIECE, rest)) => {
@@ -56,19 +56,19 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     }
 }
 
-fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+fn read_table(bytes: &[u8]) -> Result<(BackupItem<'_>, &[u8]), Damage> {
     let frame =
         tombolo_wire::split_frame(bytes, tombolo_wire::MAX_FRAME).map_err(invalid_content)?;
     let (frame, length) = frame.ok_or_else(|| invalid_content("a table has no configuration"))?;
     let table = tombolo_wire::decode_backup_config(frame).map_err(invalid_content)?;
-    Ok((Item::Table(table), &bytes[length..]))
+    Ok((BackupItem::Table(table), &bytes[length..]))
 }
 
-fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {
+fn read_piece(bytes: &[u8]) -> Option<(BackupItem<'_>, &[u8])> {
     let (table, bytes) = bytes.split_first_chunk()?;
     let (piece, rest) = Piece::decode(bytes)?;
     let encoded = &bytes[..bytes.len() - rest.len()];
-    Some((Item::Piece(u32::from_le_bytes(*table) as usize, piece, encoded), rest))
+    Some((BackupItem::Piece(u32::from_le_bytes(*table) as usize, piece, encoded), rest))
 }
 
 /// Counts the records of a backup while its bytes are transferred, for example to show progress.
@@ -102,12 +102,12 @@ impl BackupRecordCounter {
         while let Some(block) = self.reader.next()? {
             let mut rest = &block[..];
             if !std::mem::replace(&mut self.has_header, true) {
-                rest = postcard::take_from_bytes::<Header>(rest).map_err(invalid_content)?.1;
+                rest = postcard::take_from_bytes::<BackupHeader>(rest).map_err(invalid_content)?.1;
             }
             while !rest.is_empty() {
                 let (item, after) = read(rest)?;
                 rest = after;
-                if let Item::Piece(_, piece, _) = item {
+                if let BackupItem::Piece(_, piece, _) = item {
                     records += piece.records() as u64;
                 }
             }

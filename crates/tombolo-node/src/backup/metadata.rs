@@ -74,9 +74,9 @@ pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, V
     let piece = texts.read_transaction(|at| {
         at.value(digest, |text| {
             let mut piece = Vec::new();
-            let is_contended = !text.is_missing();
+            let exists = !text.is_missing();
             CollectionSaver::begin(digest, text, &mut piece);
-            is_contended.then_some(piece)
+            exists.then_some(piece)
         })
     })?;
     Some((texts.config(), piece))

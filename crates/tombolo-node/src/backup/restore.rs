@@ -12,7 +12,7 @@
 //! - The texts of Lua functions go with the tables that name them; see `metadata.rs`.
 //! - The database numbers go with their tables too; see `metadata.rs`.
 
-use super::format::{self, Header, Item};
+use super::format::{self, BackupHeader, BackupItem};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
 use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, TableRestore};
 use crate::callback::policy::{describe_missing_function, registered_name};
@@ -78,7 +78,7 @@ pub struct Restore {
     node: Node,
     options: RestoreOptions,
     reader: ContainerReader,
-    header: Option<Header>,
+    header: Option<BackupHeader>,
     /// The tables of the backup by their numbers. `None` for those that are not being restored.
     targets: Vec<Option<TableRestore>>,
     texts: RestoredTexts,
@@ -214,25 +214,25 @@ impl Restore {
             let (item, after) = format::read(rest)?;
             rest = after;
             match item {
-                Item::Table(table) if table.name == FUNCTION_TEXTS => {
+                BackupItem::Table(table) if table.name == FUNCTION_TEXTS => {
                     self.texts.unopened = Some((self.targets.len(), table));
                     self.targets.push(None);
                 }
-                Item::Table(table)
+                BackupItem::Table(table)
                     if table.name == DATABASE_NUMBERS && self.is_of_other_table() =>
                 {
                     self.reported_numbers = Some(self.targets.len());
                     self.targets.push(None);
                 }
-                Item::Table(table) if self.wants(&table.name) => {
+                BackupItem::Table(table) if self.wants(&table.name) => {
                     let target = self.open(table).await?;
                     self.targets.push(Some(target));
                 }
-                Item::Table(_) => self.targets.push(None),
-                Item::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
+                BackupItem::Table(_) => self.targets.push(None),
+                BackupItem::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
                     self.report_number(&piece);
                 }
-                Item::Piece(number, piece, encoded) => {
+                BackupItem::Piece(number, piece, encoded) => {
                     self.open_texts().await?;
                     self.take_piece(number, &piece, encoded).await?;
                 }

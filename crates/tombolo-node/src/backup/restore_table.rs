@@ -58,20 +58,20 @@ pub(super) struct TableRestore {
     /// which ends early leaves no key half replaced.
     open: Option<PartialKey>,
     /// Pieces that wait for their transaction.
-    unwritten: Pieces,
+    unwritten: EncodedPieces,
     ack: Ack,
 }
 
 /// A key whose last piece has not arrived yet.
 struct PartialKey {
     comparison: Comparison,
-    pieces: Vec<Pieces>,
+    pieces: Vec<EncodedPieces>,
     bytes: usize,
 }
 
 /// Encoded pieces of keys.
 #[derive(Default)]
-struct Pieces {
+struct EncodedPieces {
     bytes: Vec<u8>,
     writes: usize,
 }
@@ -93,7 +93,7 @@ impl TableRestore {
             mode,
             saved: (mode == RestoreMode::Exact).then(HashSet::new),
             open: None,
-            unwritten: Pieces::default(),
+            unwritten: EncodedPieces::default(),
             ack: Ack::All,
         }
     }
@@ -134,7 +134,7 @@ impl TableRestore {
         }
         open.bytes += encoded.len();
         if !self.dry_run {
-            open.pieces.push(Pieces { bytes: encoded.to_vec(), writes: piece.writes() });
+            open.pieces.push(EncodedPieces { bytes: encoded.to_vec(), writes: piece.writes() });
         }
         if !piece.is_last {
             self.open = Some(open);
@@ -201,7 +201,7 @@ impl TableRestore {
             // A scan may show a key twice, and it must count once.
             for key in keys.into_iter().filter(|key| known.insert(xxh3_128(key))) {
                 self.report.deleted += 1;
-                let mut delete = Pieces { bytes: Vec::new(), writes: 1 };
+                let mut delete = EncodedPieces { bytes: Vec::new(), writes: 1 };
                 CollectionSaver::begin(&key, Value::Missing, &mut delete.bytes);
                 self.write(delete).await?;
             }
@@ -214,7 +214,7 @@ impl TableRestore {
     }
 
     /// Adds pieces to the next transaction, and runs that once it is full.
-    async fn write(&mut self, pieces: Pieces) -> Result<(), RestoreError> {
+    async fn write(&mut self, pieces: EncodedPieces) -> Result<(), RestoreError> {
         if self.dry_run {
             return Ok(());
         }
@@ -230,7 +230,7 @@ impl TableRestore {
 
     /// Writes all pieces that wait.
     pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
-        let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten);
+        let EncodedPieces { bytes, .. } = std::mem::take(&mut self.unwritten);
         let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
         match table.restore_pieces(&bytes, self.ack, RESTORE_WRITE_TIMEOUT).await {
             Ok(()) => {}

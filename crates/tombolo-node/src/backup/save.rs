@@ -7,7 +7,7 @@
 //!
 //! [`TableExport`] reads the same kind of snapshot as the keys of a Redis database.
 
-use super::format::{self, Header};
+use super::format::{self, BackupHeader};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text};
 use crate::clock::{ClockOffset, now};
 use crate::debug_as;
@@ -70,7 +70,7 @@ impl Node {
         let snapshots = self.snapshot_tables(&tables).await?;
         let source = |(number, snapshot)| TableBackup { number, snapshot, saving: None };
         let sources = (0..).zip(snapshots).map(source).collect();
-        let header = Header {
+        let header = BackupHeader {
             cluster: self.engine().admission().local().cluster().to_owned(),
             node: self.name().to_owned(),
             at: now().0,

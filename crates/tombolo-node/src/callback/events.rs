@@ -95,7 +95,7 @@ pub enum NodeEvent {
         /// Name of the table.
         table: String,
         /// The new table configuration, as text.
-        declaration: String,
+        config: String,
     },
     /// A table was dropped, on this node or another.
     Dropped {

@@ -28,7 +28,7 @@ const LONG_CALL_MILLIS: u64 = 1_000;
 const MAX_FAULTS: usize = 64;
 
 /// Returns the version of a value, or `None` if it has none.
-pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
+pub(crate) type VersionFunction = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
 
 /// The name of a function, and the table that it is registered for. `None` stands for all tables.
 type FunctionKey = (String, Option<String>);
@@ -46,7 +46,7 @@ pub(crate) struct Functions {
     /// Running calls of these functions, and their faults.
     pub(crate) tasks: Arc<CallbackRunner>,
     resolvers: RwLock<BTreeMap<FunctionKey, Arc<dyn Resolver>>>,
-    versioners: RwLock<BTreeMap<FunctionKey, Versioner>>,
+    versioners: RwLock<BTreeMap<FunctionKey, VersionFunction>>,
     interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
 }
 
@@ -55,7 +55,7 @@ impl Functions {
         self.resolvers.write().insert((name.to_owned(), table.map(str::to_owned)), it);
     }
 
-    pub(crate) fn add_versioner(&self, name: &str, table: &str, versioner: Versioner) {
+    pub(crate) fn add_versioner(&self, name: &str, table: &str, versioner: VersionFunction) {
         self.versioners.write().insert((name.to_owned(), Some(table.to_owned())), versioner);
     }
 
@@ -76,7 +76,7 @@ impl Functions {
         self.resolvers.read().keys().map(|(name, _)| name.clone()).collect()
     }
 
-    pub(crate) fn versioner(&self, name: &str, table: &str) -> Option<Versioner> {
+    pub(crate) fn versioner(&self, name: &str, table: &str) -> Option<VersionFunction> {
         find(&self.versioners, name, table)
     }
 }

@@ -50,27 +50,27 @@ impl Callbacks {
     }
 
     /// Returns the events from now until the node ends.
-    pub(crate) fn events(&self, life: &Lifecycle) -> EventStream {
-        self.tasks.events.listen(life.running())
+    pub(crate) fn events(&self, lifecycle: &Lifecycle) -> EventStream {
+        self.tasks.events.listen(lifecycle.running())
     }
 
     /// Returns a listener that gets a guard for each node that goes down, from now until this node
     /// stops.
-    pub(crate) fn node_downs(&self, life: &Lifecycle) -> Listener<Arc<CleanupGuard>> {
-        self.tasks.events.node_downs(life.running())
+    pub(crate) fn node_downs(&self, lifecycle: &Lifecycle) -> Listener<Arc<CleanupGuard>> {
+        self.tasks.events.node_downs(lifecycle.running())
     }
 
     /// Calls a hook with every event from now on.
-    pub(crate) fn spawn_hook(&self, life: &Lifecycle, hook: Hook<NodeEvent>) {
-        let events = self.tasks.events.all(life.running());
-        life.runtime().spawn(run_hook(events, hook, Arc::clone(&self.tasks)));
+    pub(crate) fn spawn_hook(&self, lifecycle: &Lifecycle, hook: Hook<NodeEvent>) {
+        let events = self.tasks.events.all(lifecycle.running());
+        lifecycle.runtime().spawn(run_hook(events, hook, Arc::clone(&self.tasks)));
     }
 
     /// Tells a table's resolver that a sync begins or has ended. The call runs on a thread that may
     /// block.
     pub(crate) fn notify_sync(
         &self,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         resolver: Arc<dyn Resolver>,
         (table, peer): (String, String),
         begins: bool,
@@ -83,7 +83,7 @@ impl Callbacks {
             tasks.fault(SYNC_CALLBACK_NAME, Some(&table), cause);
             return;
         }
-        life.runtime().spawn_blocking(move || {
+        lifecycle.runtime().spawn_blocking(move || {
             // `CallbackRunner::call` has already reported a panic.
             let _ = tasks.call(SYNC_CALLBACK_NAME, Some(&table), || {
                 if begins { resolver.begin(&table, &peer) } else { resolver.finish(&table, &peer) }

@@ -37,7 +37,7 @@ pub fn is_verbatim<T: DeserializeOwned>() -> bool {
 
 /// Returns the form in which values of type `T` are stored.
 pub fn form<'v, T: Deserialize<'v>>() -> Form {
-    T::deserialize(Probe).err().unwrap_or(Form::Json)
+    T::deserialize(FormProbe).err().unwrap_or(Form::Json)
 }
 
 /// A deserializer that passes text or bytes on unchanged.
@@ -78,7 +78,7 @@ impl<'de> Deserializer<'de> for Verbatim<'de> {
 
 /// A deserializer that always fails. Its error is the [`Form`] that the type's `Deserialize` asked
 /// for.
-struct Probe;
+struct FormProbe;
 
 impl de::Error for Form {
     fn custom<T: fmt::Display>(_: T) -> Form {
@@ -94,7 +94,7 @@ macro_rules! answers {
     };
 }
 
-impl<'de> Deserializer<'de> for Probe {
+impl<'de> Deserializer<'de> for FormProbe {
     type Error = Form;
 
     answers! {
@@ -120,23 +120,23 @@ impl<'de> Deserializer<'de> for Probe {
     }
 }
 
-impl<'de> SeqAccess<'de> for Probe {
+impl<'de> SeqAccess<'de> for FormProbe {
     type Error = Form;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, Form> {
-        let is_byte = seed.deserialize(Element).err() == Some(Form::Byte);
+        let is_byte = seed.deserialize(ElementProbe).err() == Some(Form::Byte);
         Err(if is_byte { Form::Bytes } else { Form::Json })
     }
 }
 
-/// Like [`Probe`], for the element type of a list. It does not descend further, so that probing a
+/// Like [`FormProbe`], for the element type of a list. It does not descend further, so that probing a
 /// recursive type terminates.
-struct Element;
+struct ElementProbe;
 
-impl<'de> Deserializer<'de> for Element {
+impl<'de> Deserializer<'de> for ElementProbe {
     type Error = Form;
 
     answers! { deserialize_any => Json, deserialize_u8 => Byte }

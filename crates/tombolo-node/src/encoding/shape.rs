@@ -33,7 +33,7 @@ pub enum Shape {
 impl Shape {
     /// Returns the shape of `T`, by the first request of its `Deserialize`.
     pub fn of<T: DeserializeOwned>() -> Shape {
-        T::deserialize(Probe).err().unwrap_or(Shape::Any)
+        T::deserialize(ShapeProbe).err().unwrap_or(Shape::Any)
     }
 }
 
@@ -44,7 +44,7 @@ impl de::Error for Shape {
 }
 
 /// A deserializer that fails with the shape that it is asked for.
-struct Probe;
+struct ShapeProbe;
 
 macro_rules! fail_with {
     ($shape:ident: $($method:ident($($argument:ty),*)),*) => {$(
@@ -54,7 +54,7 @@ macro_rules! fail_with {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Probe {
+impl<'de> Deserializer<'de> for ShapeProbe {
     type Error = Shape;
 
     fail_with!(Any: deserialize_any());

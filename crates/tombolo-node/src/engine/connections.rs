@@ -75,7 +75,7 @@ impl Engine {
             self.end_link(&old, "a newer connection replaced it");
         }
         // The handshake may have begun before fault injection cut the link.
-        if self.life.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
+        if self.lifecycle.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
             return;
         }
         let link = Arc::new(link);
@@ -119,7 +119,7 @@ impl Engine {
         });
         let engine = Arc::clone(self);
         let dump_link = Arc::clone(link);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             let replies = engine.links.serve_dumps(&engine.tables, &dump_link);
             dump_link.run_until_closing(replies).await;
         });
@@ -135,7 +135,7 @@ impl Engine {
         let task = task(Arc::clone(self), Arc::clone(link));
         let engine = Arc::clone(self);
         let link = Arc::clone(link);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             // However this task ends, even by a panic, the other tasks of the link end with it.
             let _closes = link.close_on_drop();
             let ended = tokio::select! {
@@ -143,7 +143,7 @@ impl Engine {
                 // cause.
                 biased;
                 () = link.closing() => "the link was closed".to_owned(),
-                () = engine.life.ended() => "this node is shutting down".to_owned(),
+                () = engine.lifecycle.ended() => "this node is shutting down".to_owned(),
                 why = task => why,
             };
             engine.link_down(&link, &ended);
@@ -467,8 +467,8 @@ pub(crate) struct PeerPort {
 }
 
 impl PeerPort {
-    pub(crate) fn new(life: &Lifecycle, listener: Listener) -> PeerPort {
-        PeerPort { listener, _freed: life.port_guard() }
+    pub(crate) fn new(lifecycle: &Lifecycle, listener: Listener) -> PeerPort {
+        PeerPort { listener, _freed: lifecycle.port_guard() }
     }
 }
 
@@ -496,7 +496,7 @@ pub(crate) async fn accept_links(engine: Arc<Engine>, port: PeerPort) {
         let engine = Arc::clone(&engine);
         let pending = Arc::clone(&pending);
         let handshaking = Arc::clone(&handshaking);
-        let runtime = engine.life.runtime().clone();
+        let runtime = engine.lifecycle.runtime().clone();
         let waits = runtime.clone().spawn(async move {
             // A node sends its hello at once. A port scan sends nothing, and must not use up a
             // handshake slot.
@@ -557,7 +557,7 @@ async fn accept_connection(
         assemble_link(engine, key.0, connections);
     } else if is_first {
         let pending = Arc::clone(pending);
-        engine.life.runtime().spawn(async move {
+        engine.lifecycle.runtime().spawn(async move {
             tokio::time::sleep(LINK_COMPLETION_TIMEOUT).await;
             // A completed link has already left the map. Link numbers are random, so this removes
             // no other link.
@@ -624,7 +624,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn only_a_node_that_knows_the_secret_can_tell_the_time() {
+    fn only_an_authenticated_node_can_report_a_clock_difference() {
         let refusal = Refusal::ClockDrift { millis: 5_000, ahead: false, max: 1_000 };
         let ahead = |proved| {
             let refusal = refusal.clone();
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_connection_takes_the_place_of_the_oldest() {
+    async fn a_new_connection_replaces_the_oldest() {
         let unauthenticated = UnauthenticatedTasks::new(4, 2);
         let [one, other] = [1, 2].map(|last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last)));
         let third = IpAddr::from(Ipv4Addr::new(10, 0, 0, 3));

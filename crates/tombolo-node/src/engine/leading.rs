@@ -80,7 +80,9 @@ impl Engine {
                 Ok(waiting) => {
                     self.mesh().batching().note(waiting);
                     if waiting == 1 {
-                        self.life.runtime().spawn(Arc::clone(self).reply_to_all(table.clone()));
+                        self.lifecycle
+                            .runtime()
+                            .spawn(Arc::clone(self).reply_to_all(table.clone()));
                     }
                     return;
                 }
@@ -89,7 +91,7 @@ impl Engine {
         };
         let engine = Arc::clone(self);
         let table = table.clone();
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             let (by, missing) = wait_for_acks(&table, receipt, ack, deadline).await;
             engine.reply_to_executed(&table, &[deferred], &by, &missing);
         });
@@ -171,7 +173,7 @@ impl Engine {
             // reply. Use another task, because this thread may have locked the state machine.
             let engine = Arc::clone(self);
             let event = Event::Replied { table, id, attempt, reply };
-            self.life.runtime().spawn(async move { engine.handle(event) });
+            self.lifecycle.runtime().spawn(async move { engine.handle(event) });
             return;
         };
         link.send(&Message::Atomic { table, body: AtomicMessage::Reply { id, attempt, reply } });

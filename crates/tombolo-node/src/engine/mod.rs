@@ -65,7 +65,7 @@ use tombolo_platform::task::Runtime;
 
 /// The runtime state of one node. Each field may use only the fields above it.
 pub(crate) struct Engine {
-    life: Lifecycle,
+    lifecycle: Lifecycle,
     callbacks: Callbacks,
     tables: TableRegistry,
     machine: NodeMachine,
@@ -81,7 +81,7 @@ pub(crate) struct Engine {
 pub(crate) struct EngineSetup {
     pub(crate) predecessor: Option<NodeId>,
     pub(crate) local: HandshakeConfig,
-    pub(crate) common: NodeResources,
+    pub(crate) resources: NodeResources,
     pub(crate) registry: Arc<TableIndex>,
     pub(crate) node: Node<RegistryHost>,
     pub(crate) throttle: Option<Throttle>,
@@ -100,20 +100,20 @@ pub(crate) struct DialRequests {
 impl Engine {
     /// Creates an engine. It does nothing until the caller passes it to [`tasks::start`].
     pub(crate) fn new(setup: EngineSetup, runtime: Runtime) -> (Arc<Engine>, DialRequests) {
-        let EngineSetup { local, common, node, .. } = setup;
+        let EngineSetup { local, resources, node, .. } = setup;
         let me = local.id.clone();
         assert_eq!(node.nodes().me().node.id, me, "machine and handshakes name one process");
-        let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
+        let links = Links::new(me.incarnation(), &resources, setup.timeouts, setup.throttle);
         let membership = Membership::new(&local, setup.expected, setup.past);
         let upgrade = Upgrade::new(&local);
         let (admission, addresses) = Admission::new(local);
         let overdue_after = setup.timeouts.overdue_after();
-        let procedures = Procedures::new(Arc::clone(&common.functions.tasks), overdue_after);
+        let procedures = Procedures::new(Arc::clone(&resources.functions.tasks), overdue_after);
         let engine = Engine {
-            life: Lifecycle::new(me, setup.predecessor, runtime, common.running.clone()),
-            callbacks: Callbacks::new(Arc::clone(&common.functions.tasks)),
-            tables: TableRegistry::new(setup.registry, &common),
-            machine: NodeMachine::new(node, common.lists.long_locks),
+            lifecycle: Lifecycle::new(me, setup.predecessor, runtime, resources.running.clone()),
+            callbacks: Callbacks::new(Arc::clone(&resources.functions.tasks)),
+            tables: TableRegistry::new(setup.registry, &resources),
+            machine: NodeMachine::new(node, resources.lists.long_locks),
             links,
             admission,
             upgrade,
@@ -124,8 +124,8 @@ impl Engine {
         (Arc::new(engine), DialRequests { addresses })
     }
 
-    pub(crate) fn life(&self) -> &Lifecycle {
-        &self.life
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
     }
 
     pub(crate) fn callbacks(&self) -> &Callbacks {
@@ -167,11 +167,11 @@ impl Engine {
     // Shortcuts for the most frequent uses of the parts.
 
     pub(crate) fn me(&self) -> &NodeId {
-        self.life.me()
+        self.lifecycle.me()
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
-        self.life.runtime()
+        self.lifecycle.runtime()
     }
 
     pub(crate) fn mesh(&self) -> &Arc<Mesh> {
@@ -184,7 +184,7 @@ impl Engine {
 
     /// Runs a task until it ends or the node stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.life.spawn(task);
+        self.lifecycle.spawn(task);
     }
 
     /// Runs a task whose panic stops the node. Otherwise the node would keep its links and its
@@ -209,16 +209,16 @@ impl Engine {
         {
             self.stop(reason);
         }
-        self.life.has_ended()
+        self.lifecycle.has_ended()
     }
 
     /// Stops the node. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: StopReason) {
-        self.life.note_stop(reason);
+        self.lifecycle.note_stop(reason);
         // Mark the mesh as ended first. Links close as soon as the tasks end, and without peers all
         // writes would seem acknowledged.
         self.mesh().end();
-        self.life.end();
+        self.lifecycle.end();
         self.sequencer.callers().end();
         self.tables.release_all();
         self.links.topics().end();
@@ -351,7 +351,7 @@ impl Engine {
                     }
                 }
                 Effect::ResolveConflicts { table, rank } => {
-                    self.tables.resolve_conflicts(&self.life, &self.callbacks, table, rank)
+                    self.tables.resolve_conflicts(&self.lifecycle, &self.callbacks, table, rank)
                 }
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {

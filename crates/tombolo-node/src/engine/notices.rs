@@ -95,7 +95,7 @@ impl Engine {
                 tracing::info!(table, config = %config, "the table was altered");
                 self.tables.save_soon(&table);
                 let config = config.to_string();
-                self.callbacks.emit(NodeEvent::Altered { table, declaration: config });
+                self.callbacks.emit(NodeEvent::Altered { table, config });
             }
             Notice::Dropped { table } => {
                 tracing::info!(table, "the table was dropped");
@@ -142,7 +142,7 @@ impl Engine {
         self.discovery.recheck();
         let left = cause == DownCause::Left;
         if machine.liveness().has_ended(node.incarnation()) {
-            self.links.end_source(&self.life, node.incarnation(), left);
+            self.links.note_publisher_ended(&self.lifecycle, node.incarnation(), left);
         }
         self.callbacks.emit(NodeEvent::NodeDown { node: node.name, left });
     }
@@ -237,7 +237,7 @@ impl Engine {
         // Use another task, because the caller has locked the state machine, which `view_of` needs
         // too.
         let engine = Arc::clone(self);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             let view = engine.table(id).and_then(|it| engine.view_of(&it));
             if view.is_some_and(|view| view.missing.is_empty()) {
                 engine.callbacks.emit(NodeEvent::Complete { table });
@@ -258,7 +258,7 @@ impl Engine {
         if let Some(resolver) =
             self.table(id).and_then(|table| table.conflict_resolver().resolver())
         {
-            self.callbacks.notify_sync(&self.life, resolver, self.names(id, peer), begins);
+            self.callbacks.notify_sync(&self.lifecycle, resolver, self.names(id, peer), begins);
         }
     }
 

@@ -36,15 +36,15 @@ pub(crate) fn start(
     engine: &Arc<Engine>,
     listener: Listener,
     dial_requests: DialRequests,
-    pulse: HeartbeatThread,
+    heartbeat: HeartbeatThread,
     backends: Vec<Box<dyn Discovery>>,
 ) {
-    let port = connections::PeerPort::new(&engine.life, listener);
+    let port = connections::PeerPort::new(&engine.lifecycle, listener);
     spawn(engine, |engine| connections::accept_links(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
     spawn(engine, |engine| connections::dial_addresses(engine, dial_requests.addresses));
-    spawn(engine, |engine| run_ticker(engine, pulse));
+    spawn(engine, |engine| run_ticker(engine, heartbeat));
     spawn(engine, failure_detection::catch_up_after_pauses);
     spawn(engine, run_syncs);
     spawn(engine, run_garbage_collection);
@@ -55,7 +55,7 @@ pub(crate) fn start(
     let local = engine.admission.local();
     #[cfg(feature = "tls")]
     if let Some(certificate) = local.certificate.clone() {
-        let running = engine.life.running();
+        let running = engine.lifecycle.running();
         let mesh = Arc::clone(engine.mesh());
         // Only a handshake checks a certificate. So close all links, and let the peers whose
         // certificates are still valid link again.
@@ -64,7 +64,7 @@ pub(crate) fn start(
     }
     let receiver = Arc::clone(engine);
     let report = move |event| receiver.handle(event);
-    engine.discovery.start(&engine.life, &engine.callbacks, local, backends, report);
+    engine.discovery.start(&engine.lifecycle, &engine.callbacks, local, backends, report);
 }
 
 fn spawn<F: Future<Output = ()> + Send + 'static>(
@@ -96,14 +96,14 @@ async fn multiple_of(period: Duration) {
 }
 
 /// Sends `Event::Tick` to the state machine, and measures the links for its failure detector.
-async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
+async fn run_ticker(engine: Arc<Engine>, heartbeat: HeartbeatThread) {
     let idle_period = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();
     let mut last_function_check = Instant::now();
     let mut monitor = LinkMonitor::new();
     loop {
         next_run(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
-        pulse.note_tick();
+        heartbeat.note_tick();
         monitor.measure(&engine);
         if last_fresh.elapsed() >= STALENESS_PING_INTERVAL {
             last_fresh = Instant::now();
@@ -199,8 +199,8 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
         if !engine.mesh().has(link) {
             continue;
         }
-        let has_room = |table| link.data().can_queue_piece(table);
-        match node.respond_step_within(link.incarnation(), window, has_room) {
+        let can_queue = |table| link.data().can_queue_piece(table);
+        match node.respond_step_within(link.incarnation(), window, can_queue) {
             ResponseProgress::Idle => continue,
             ResponseProgress::Walked => busy = true,
             ResponseProgress::Send(message) => {
@@ -217,14 +217,14 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 /// Drops stable tombstones, and frees expired values.
 async fn run_garbage_collection(engine: Arc<Engine>) {
     let idle_period = engine.links.timeouts().idle_tick();
-    let mut resting = IdleTables::default();
+    let mut idle = IdleTables::default();
     for pass in (1..=CLEAR_CACHE_EVERY).cycle() {
         if pass == CLEAR_CACHE_EVERY {
             tombolo_store::clear_cache();
         }
         next_run(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
         let may_sweep = engine.machine.lock().may_sweep(monotonic());
-        engine.tables.collect_garbage(&engine.life, &mut resting, may_sweep).await;
+        engine.tables.collect_garbage(&engine.lifecycle, &mut idle, may_sweep).await;
     }
 }
 
@@ -239,7 +239,7 @@ async fn watch_memory(engine: Arc<Engine>) {
         next_run(interval, idle_period, engine.tables.gc_due()).await;
         is_joining = is_joining && !engine.machine.has_joined();
         engine.links.measure_memory(&engine.tables);
-        let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);
+        let is_limited = engine.tables.watch_memory(&engine.lifecycle, &mut watch, is_joining);
         if is_limited && is_joining {
             engine.stop_if_out_of_memory();
         }

@@ -406,9 +406,9 @@ impl<B: Backend> JobBatch<B> {
     /// queues while the other commits. That would double the number of commits.
     async fn gather(&self) {
         if self.executed >= B::GATHER_THRESHOLD
-            && let Some(have_come) = self.with_queue(|it| it.await_jobs(self.executed * 3 / 4))
+            && let Some(arrived) = self.with_queue(|it| it.await_jobs(self.executed * 3 / 4))
         {
-            _ = timeout(GROUP_COMMIT_WINDOW, have_come).await;
+            _ = timeout(GROUP_COMMIT_WINDOW, arrived).await;
         } else {
             tokio::task::yield_now().await;
         }
@@ -558,9 +558,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
     /// Returns a receiver that resolves once `more` further jobs have arrived.
     fn await_jobs(&mut self, more: usize) -> oneshot::Receiver<()> {
         assert!(!self.runs_long_job, "jobs are gathered between two rounds");
-        let (sender, have_come) = oneshot::channel();
+        let (sender, arrived) = oneshot::channel();
         self.awaited = Some((self.jobs.len() + more, sender));
-        have_come
+        arrived
     }
 
     /// Drops the jobs that do not belong to the current term, and plans a batch for the rest.

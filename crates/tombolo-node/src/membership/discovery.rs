@@ -110,7 +110,7 @@ impl DiscoveryState {
     /// Starts the queries. `report` hands their results to the node's state machine.
     pub(crate) fn start(
         self: &Arc<Self>,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         callbacks: &Callbacks,
         local: &HandshakeConfig,
         backends: Vec<Box<dyn Discovery>>,
@@ -125,8 +125,8 @@ impl DiscoveryState {
                 clusters: local.clusters.clone(),
             },
             tasks: Arc::clone(callbacks.tasks()),
-            runtime: life.runtime().clone(),
-            running: life.running(),
+            runtime: lifecycle.runtime().clone(),
+            running: lifecycle.running(),
             report: Box::new(report),
         };
         spawn(&Arc::new(context), backends);
@@ -182,7 +182,7 @@ impl DiscoveryState {
     /// Returns true if the link to `address` was refused for a reason that no retry can fix:
     /// another secret, certificate, cluster name or protocol version.
     pub(crate) fn is_refused_permanently(&self, address: &str) -> bool {
-        self.dial_results.lock().get(address).is_some_and(|(_, lasts)| *lasts)
+        self.dial_results.lock().get(address).is_some_and(|(_, is_persistent)| *is_persistent)
     }
 
     /// Records the result of an attempt to dial an address.
@@ -199,7 +199,7 @@ impl DiscoveryState {
                 (None, _) => Reach::NotTombolo(error.to_string()),
             },
         };
-        let lasts =
+        let is_persistent =
             outcome.as_ref().err().and_then(HandshakeError::refusal).is_some_and(|refusal| {
                 use Refusal::{Certificate, Cluster, Protocol, Secret};
                 matches!(refusal, Secret | Certificate | Cluster { .. } | Protocol { .. })
@@ -209,7 +209,7 @@ impl DiscoveryState {
         if dial_results.len() >= MAX_DIAL_RESULTS && !dial_results.contains_key(address) {
             dial_results.clear();
         }
-        dial_results.insert(address.to_owned(), (dial_result, lasts));
+        dial_results.insert(address.to_owned(), (dial_result, is_persistent));
     }
 
     fn change(&self, index: usize, change: impl FnOnce(&mut BackendState)) {
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_stands_for_each_of_its_addresses() {
+    fn a_name_resolves_to_all_its_addresses() {
         let names = HostLookups::default();
         let given = ["service:1".to_owned(), "10.0.0.9:1".to_owned()];
         let resolved = || names.resolved(&given, "10.0.0.1:1");

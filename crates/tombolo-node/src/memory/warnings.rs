@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_is_not_told_to_delete_keys_while_eviction_keeps_up() {
+    fn a_cache_gets_no_advice_to_delete_keys_while_eviction_keeps_up() {
         let at = |used: u64| {
             let memory = MemoryStatus { used, limit: Some(100), ..MemoryStatus::default() };
             warning(&memory, true).unwrap()

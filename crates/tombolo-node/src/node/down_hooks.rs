@@ -51,7 +51,7 @@ impl Node {
     pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
-        let mut witnessed = engine.callbacks().node_downs(engine.life());
+        let mut witnessed = engine.callbacks().node_downs(engine.lifecycle());
         let mut unseen = UnseenDowns::new(&engine);
         self.engine().spawn(async move {
             loop {
@@ -98,7 +98,7 @@ impl UnseenDowns {
     fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
         let machine = engine.machine().lock();
         let mut presence = membership::node_states(&machine, engine.me());
-        let predecessor = machine.nodes().predecessor().max(engine.life().predecessor());
+        let predecessor = machine.nodes().predecessor().max(engine.lifecycle().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));
         self.notified.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.notified.contains(id)) {

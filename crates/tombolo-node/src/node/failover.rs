@@ -149,8 +149,8 @@ impl Node {
         // A node that joined during a partition does not know the sites of the unreachable nodes.
         // If it has a site itself, it assumes that they are in another one.
         let node = engine.machine().lock_for(None);
-        let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
-        let has_others = node.nodes().others().any(|known| is_far(&known.node.id.name));
+        let is_remote = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
+        let has_others = node.nodes().others().any(|known| is_remote(&known.node.id.name));
         has_others.then_some(near)
     }
 }

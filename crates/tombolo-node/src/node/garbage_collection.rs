@@ -10,7 +10,7 @@ use crate::scheduling::TimeSlice;
 use crate::strict::Strict;
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;
-use crate::timeouts::NODE_GC_INTERVAL;
+use crate::timeouts::COLLECTION_GC_INTERVAL;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
     loop {
         engine.tables().collection_gc_due().await;
-        tokio::time::sleep(NODE_GC_INTERVAL).await;
+        tokio::time::sleep(COLLECTION_GC_INTERVAL).await;
         let mut busy = VecDeque::from(engine.tables().take_collection_gc_due());
         let mut turn = TimeSlice::new(Duration::ZERO);
         while let Some(table) = busy.pop_front() {

@@ -143,7 +143,7 @@ impl Node {
             let acked = table.acknowledged(receipt, Ack::All, left).await;
             missing.extend(acked.err().into_iter().flat_map(|late| late.missing));
         }
-        if missing.is_empty() && !engine.life().has_ended() {
+        if missing.is_empty() && !engine.lifecycle().has_ended() {
             return Ok(());
         }
         Err(self.ping_error(missing.into_iter().collect()))
@@ -203,8 +203,8 @@ impl Node {
     /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
     pub fn missing(&self) -> Vec<String> {
         let strict = &self.handle.strict;
-        let is_led = strict.has_tables() && strict.outage().is_none();
-        readiness::missing(self.engine(), is_led)
+        let serves_strict_tables = strict.has_tables() && strict.outage().is_none();
+        readiness::missing(self.engine(), serves_strict_tables)
     }
 
     /// Returns the names of the tables that are catching up on this node. Readers of such a table
@@ -246,7 +246,7 @@ impl Node {
             if missing.is_empty() {
                 return Ok(());
             }
-            if self.engine().life().has_ended() {
+            if self.engine().lifecycle().has_ended() {
                 return Err(NotReady { missing: vec!["the node has stopped".to_owned()] });
             }
             if begun.elapsed() >= timeout {

@@ -309,7 +309,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
+            joined = engine.lifecycle().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
             why = readiness::join_failed(engine) => return Err(CreateError::CannotJoin(why)),
         }
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
@@ -325,7 +325,7 @@ impl Node {
     /// another node goes down, or when a key has an unresolved conflict.
     pub fn events(&self) -> EventStream {
         let engine = self.engine();
-        engine.callbacks().events(engine.life())
+        engine.callbacks().events(engine.lifecycle())
     }
 
     /// Returns the table `name` as a table of bytes; `None` if the node does not have it.

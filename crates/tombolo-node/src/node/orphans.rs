@@ -52,7 +52,7 @@ const HEALING_POLLS: u32 = 10;
 
 /// The application's function. Returns true if a key and its value belong to one of the named
 /// nodes.
-type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
+type BelongsToNodes = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
 
 /// The keys of orphans, each with the dots of the versions that the search found.
 type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
@@ -104,7 +104,7 @@ impl StaleWrites {
             }
             StaleWrites::Before(start) => {
                 // The clock may have been set back between the two processes.
-                engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
+                engine.lifecycle().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
                     || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
             }
         }
@@ -173,7 +173,7 @@ fn is_majority(engine: &Engine) -> bool {
 #[derive(Clone)]
 struct OrphanCleaner {
     raw: RawTable,
-    belongs: Arc<Belongs>,
+    belongs: Arc<BelongsToNodes>,
 }
 
 impl OrphanCleaner {
@@ -187,7 +187,7 @@ impl OrphanCleaner {
         loop {
             let seen = Arc::clone(&planner.before.seen);
             let mut plan = planner.plan(engine, self.observe());
-            let began = Millis(now().0.saturating_sub(engine.life().age()));
+            let began = Millis(now().0.saturating_sub(engine.lifecycle().age()));
             // A clock that is set ahead must not make later writes look older than this process.
             start = start.min(self.raw.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), StaleWrites::Before(start));

@@ -66,7 +66,7 @@ impl Node {
     /// Takes the steps of the shutdown; see the module's overview.
     async fn depart(&self, reason: StopReason) {
         let engine = self.engine();
-        if engine.life().has_ended() {
+        if engine.lifecycle().has_ended() {
             return;
         }
         self.handle.abandoned_takes.abandon_pending();
@@ -102,7 +102,7 @@ impl Node {
         }
         engine.stop(reason);
         // The runtime that owns the port may be blocked.
-        let _ = timer::timeout(SHUTDOWN_FLUSH_TIMEOUT, engine.life().port_freed()).await;
+        let _ = timer::timeout(SHUTDOWN_FLUSH_TIMEOUT, engine.lifecycle().port_freed()).await;
         if let Some(snapshots) = &self.snapshots {
             let _ = timer::timeout(HANDOVER_TIMEOUT, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
@@ -154,7 +154,7 @@ impl Node {
         let engine = self.engine();
         let begun = tokio::time::Instant::now();
         // A stopped node has no links left to flush.
-        while !engine.life().has_ended() && is_pending() {
+        while !engine.lifecycle().has_ended() && is_pending() {
             if begun.elapsed() >= limit {
                 return true;
             }
@@ -171,7 +171,7 @@ impl Node {
     ///
     /// Dropping the future has no effect.
     pub async fn stopped(&self) -> StopReason {
-        let reason = self.engine().life().stopped().await;
+        let reason = self.engine().lifecycle().stopped().await;
         if let Some(left) = self.handle.left.get() {
             left.cancelled().await;
         }

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_do_not_change_places() {
+    fn swapped_blocks_are_detected() {
         let one = container(&[vec![1; BLOCK_BYTES], vec![2; BLOCK_BYTES]]);
         let length = (one.len() - PRELUDE_BYTES - BLOCK_HEADER_BYTES) / 2;
         let (first, rest) = one[PRELUDE_BYTES..].split_at(length);
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_says_so() {
+    fn another_format_version_is_reported() {
         let mut bytes = container(&[]);
         bytes[8] = 99;
         let hash = xxh3_64(&bytes[..12]) as u32;

@@ -61,7 +61,7 @@ fn inspect(dir: &Path, supported: &RangeInclusive<u16>) -> Result<Option<u16>, S
     let node_file = find_node_file(dir).map_err(unusable)?;
     let file = dir.join(upgrade::FILE);
     if disk::exists(&file) {
-        let version = read_level(&file, supported).map(Some);
+        let version = read_protocol_version(&file, supported).map(Some);
         return version.map_err(|reason| StartError::Unreadable { file, reason });
     }
     if let Some(file) = node_file {
@@ -84,7 +84,7 @@ fn find_node_file(dir: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Reads the file `level`. An error has the cause and the remedy.
-fn read_level(file: &Path, supported: &RangeInclusive<u16>) -> Result<u16, String> {
+fn read_protocol_version(file: &Path, supported: &RangeInclusive<u16>) -> Result<u16, String> {
     let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
     let Ok(version) = String::from_utf8_lossy(&text).trim().parse() else {
         return Err(

@@ -28,7 +28,7 @@ pub(crate) use super::snapshot_file::invalid_content;
 pub(crate) use super::snapshot_file::message;
 
 use super::snapshot_file::{
-    CheckedSnapshot, ENDING, Header, SnapshotError, SnapshotWriter, TEMP_ENDING, check,
+    CheckedSnapshot, ENDING, SnapshotError, SnapshotHeader, SnapshotWriter, TEMP_ENDING, check,
     for_each_message, path_of,
 };
 use crate::clock::{moment, monotonic, monotonic_system_time, now};
@@ -484,7 +484,7 @@ fn save_table(
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || config.is_zonal()
-                || engine.life().has_ended() && core.last_written() > saved;
+                || engine.lifecycle().has_ended() && core.last_written() > saved;
             let is_due = before != Some(&state) && (core.is_consistent() || must);
             let copy_budget = MIN_COPY_BUDGET + 2 * core.store().bytes();
             (state, is_due.then(|| SnapshotStream::begin(core, copy_budget)))
@@ -507,8 +507,8 @@ fn save_table(
 }
 
 /// Returns the header of a file that is written now.
-fn header(engine: &Engine) -> Header {
-    Header {
+fn header(engine: &Engine) -> SnapshotHeader {
+    SnapshotHeader {
         cluster: engine.admission().local().cluster().to_owned(),
         node: engine.me().name.clone(),
         started: engine.me().started,

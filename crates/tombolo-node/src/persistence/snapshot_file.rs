@@ -1,6 +1,6 @@
 //! Writes and reads one snapshot file.
 //!
-//! The file is a container (see `container.rs`). Its first block has the [`Header`]. The other
+//! The file is a container (see `container.rs`). Its first block has the [`SnapshotHeader`]. The other
 //! blocks have messages of the wire protocol, in this order:
 //!
 //! 1. `Declare`, with the table's name and configuration.
@@ -28,7 +28,7 @@ pub(super) const TEMP_ENDING: &str = ".snapshot.tmp";
 
 /// The process that wrote a snapshot, and the time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Header {
+pub(super) struct SnapshotHeader {
     pub(super) cluster: String,
     pub(super) node: String,
     /// Start time of the process, in microseconds since the Unix epoch.
@@ -92,7 +92,7 @@ pub(super) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    pub(super) fn create(path: PathBuf, header: &Header) -> io::Result<SnapshotWriter> {
+    pub(super) fn create(path: PathBuf, header: &SnapshotHeader) -> io::Result<SnapshotWriter> {
         // The table's part of the name has no dot, so this replaces only the ending.
         let new = NewFile::create_as(path.with_extension("snapshot.tmp"), path)?;
         let mut out = Vec::new();
@@ -125,7 +125,7 @@ impl SnapshotWriter {
 
 /// Content of a checked snapshot, without the records.
 pub(super) struct CheckedSnapshot {
-    pub(super) header: Header,
+    pub(super) header: SnapshotHeader,
     pub(super) name: String,
     pub(super) config: TableConfig,
     pub(super) history: ConfigHistory,
@@ -134,9 +134,9 @@ pub(super) struct CheckedSnapshot {
 
 /// The message that must come next in a snapshot.
 #[derive(Clone, Copy, Debug)]
-enum Stage {
+enum ExpectedMessage {
     Table,
-    Members,
+    Nodes,
     Begin,
     Walk,
     End,
@@ -146,25 +146,29 @@ enum Stage {
 pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot, SnapshotError> {
     let mut table = None;
     let mut nodes = Vec::new();
-    let mut stage = Stage::Table;
+    let mut stage = ExpectedMessage::Table;
     let header = for_each_message(path, clusters, &mut |message| {
         ConcurrentStore::check_pages(&message).map_err(invalid_content)?;
         stage = match (stage, message) {
-            (Stage::Table, Message::Declare { name, config, history }) => {
+            (ExpectedMessage::Table, Message::Declare { name, config, history }) => {
                 // A copy of a snapshot under another file name would load the table a second time.
                 if path.file_name() != path_of(path, &name).file_name() {
                     return Err(SnapshotError::OtherTable(name));
                 }
                 table = Some((name, config, history));
-                Stage::Members
+                ExpectedMessage::Nodes
             }
-            (Stage::Members, Message::Membership(known)) => {
+            (ExpectedMessage::Nodes, Message::Membership(known)) => {
                 nodes = known;
-                Stage::Begin
+                ExpectedMessage::Begin
             }
-            (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
-            | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
-            (Stage::Walk, Message::Sync { body: SyncBody::End(_), .. }) => Stage::End,
+            (ExpectedMessage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
+            | (ExpectedMessage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => {
+                ExpectedMessage::Walk
+            }
+            (ExpectedMessage::Walk, Message::Sync { body: SyncBody::End(_), .. }) => {
+                ExpectedMessage::End
+            }
             _ => Err(invalid_content(format!(
                 "it has an unexpected message in place of its {stage:?}"
             )))?,
@@ -172,7 +176,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
         Ok(())
     })?;
     // Valid checksums do not prove that the sync is complete.
-    let (Stage::End, Some((name, config, history))) = (stage, table) else {
+    let (ExpectedMessage::End, Some((name, config, history))) = (stage, table) else {
         return Err(invalid_content("its end marker is missing").into());
     };
     Ok(CheckedSnapshot { header, name, config, history, nodes })
@@ -184,7 +188,7 @@ pub(super) fn for_each_message(
     path: &Path,
     clusters: &[String],
     visit: &mut dyn FnMut(Message) -> Result<(), SnapshotError>,
-) -> Result<Header, SnapshotError> {
+) -> Result<SnapshotHeader, SnapshotError> {
     let mut file = disk().open(path)?;
     let mut reader = ContainerReader::new(ContainerKind::Snapshot);
     let mut piece = vec![0; 64 << 10];
@@ -198,7 +202,7 @@ pub(super) fn for_each_message(
         }
     };
     let header = next_block()?.unwrap_or_default();
-    let header: Header = postcard::from_bytes(&header).map_err(invalid_content)?;
+    let header: SnapshotHeader = postcard::from_bytes(&header).map_err(invalid_content)?;
     if !clusters.contains(&header.cluster) {
         return Err(SnapshotError::OtherCluster(header.cluster));
     }

@@ -61,8 +61,8 @@ fn steps(pattern: bool, name: &[u8]) -> usize {
 pub(super) fn weight(pattern: bool, name: &[u8]) -> usize {
     // A part of a plain pattern cannot match beyond the end of the topic. So for a topic of
     // `ALWAYS_MATCHED_LENGTH` bytes, one attempt compares at most half of them on average.
-    let most = if is_plain(name) { ALWAYS_MATCHED_LENGTH / 2 + 1 } else { usize::MAX };
-    2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, most)
+    let max_steps = if is_plain(name) { ALWAYS_MATCHED_LENGTH / 2 + 1 } else { usize::MAX };
+    2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, max_steps)
 }
 
 /// Error of subscribing to a topic. Earlier subscriptions are unchanged.

@@ -207,7 +207,7 @@ impl Topics {
 
     /// Records that no more messages will come from a process. If it `may_have_lost` its last
     /// messages, the subscribers that have received any message from it are cut off.
-    pub(crate) fn end_source(&self, process: u64, may_have_lost: bool) {
+    pub(crate) fn note_publisher_ended(&self, process: u64, may_have_lost: bool) {
         let mut inboxes = self.subscribers.lock().clone();
         inboxes.retain(|_, inbox| inbox.remove_source(process) && may_have_lost);
         interrupt_all(&inboxes);
@@ -300,7 +300,8 @@ impl Topics {
         if weighed.clone().map(|(weight, _)| weight).sum::<usize>() + weight <= limit {
             return Ok(());
         }
-        let heaviest = weighed.max_by_key(|(weight, _)| *weight).filter(|(most, _)| *most > own);
+        let heaviest =
+            weighed.max_by_key(|(weight, _)| *weight).filter(|(largest, _)| *largest > own);
         heaviest.map(|(_, inbox)| inbox.cut_off()).ok_or(SubscribeError::TooMany)
     }
 
@@ -596,7 +597,7 @@ impl Topics {
             false
         });
         drop((forgotten, routes));
-        removed.iter().for_each(|process| self.end_source(*process, true));
+        removed.iter().for_each(|process| self.note_publisher_ended(*process, true));
         if !removed.is_empty() {
             // A forgotten process that is still reachable gets new streams.
             self.reroute(|_| {});

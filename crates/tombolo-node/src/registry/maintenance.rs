@@ -32,7 +32,7 @@ use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
 
 /// Number of garbage collection rounds within which each idle table is visited once.
-const IDLE_CHECK_ROUNDS: usize = 100;
+const IDLE_CHECK_PASSES: usize = 100;
 
 /// Maximum number of keys that one conflict resolution pass handles.
 const MAX_KEYS_PER_PASS: usize = 256;
@@ -61,7 +61,7 @@ const ESTIMATE_SAMPLE_DIVISOR: u64 = 20;
 pub(crate) struct IdleTables {
     tables: Vec<RawTable>,
     /// Number of tables that each round visits.
-    per_round: usize,
+    per_pass: usize,
 }
 
 /// The state that [`TableRegistry::watch_memory`] keeps between its calls.
@@ -79,18 +79,18 @@ impl TableRegistry {
     /// ones. The tables take turns in short steps, so that a large table does not delay the others.
     pub(crate) async fn collect_garbage(
         &self,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         idle: &mut IdleTables,
         may_sweep: SweepScope,
     ) {
-        self.wipe_dropped(life);
+        self.wipe_dropped(lifecycle);
         let gc_due = self.with_ids(&self.lists.gc_due.take());
         if idle.tables.is_empty() {
             idle.tables = self.all();
-            idle.per_round = idle.tables.len().div_ceil(IDLE_CHECK_ROUNDS);
+            idle.per_pass = idle.tables.len().div_ceil(IDLE_CHECK_PASSES);
         }
-        let in_turn = idle.tables.drain(idle.tables.len().saturating_sub(idle.per_round)..);
-        let mut busy: VecDeque<_> = gc_due.into_iter().chain(in_turn).collect();
+        let idle_due = idle.tables.drain(idle.tables.len().saturating_sub(idle.per_pass)..);
+        let mut busy: VecDeque<_> = gc_due.into_iter().chain(idle_due).collect();
         let mut turn = TimeSlice::new(GC_TIME_SLICE);
         while let Some(table) = busy.pop_front() {
             if table.gc_step(may_sweep) {
@@ -102,7 +102,7 @@ impl TableRegistry {
 
     /// Frees the records of dropped tables. Waiting for their last handle would not do, because
     /// applications and connections may keep one for a long time.
-    fn wipe_dropped(&self, life: &Lifecycle) {
+    fn wipe_dropped(&self, lifecycle: &Lifecycle) {
         let dropped = std::mem::take(&mut *self.index.dropped.lock());
         if dropped.is_empty() {
             return;
@@ -111,7 +111,7 @@ impl TableRegistry {
             |table: &RawTable| self.get(table.id()).is_some_and(|it| it.is_same_table(table));
         assert!(!dropped.iter().any(is_in_use), "only tables that nobody can open are wiped");
         // Freeing a large table would hold up the other tasks of this thread.
-        life.runtime().spawn_blocking(move || {
+        lifecycle.runtime().spawn_blocking(move || {
             for table in dropped {
                 let mut next = Some(WalkCursor::START);
                 while let Some(from) = next {
@@ -134,7 +134,7 @@ impl TableRegistry {
     /// [`Effect::ResolveConflicts`](tombolo_core::Effect::ResolveConflicts).
     pub(crate) fn resolve_conflicts(
         &self,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         callbacks: &Callbacks,
         id: TableId,
         rank: Option<usize>,
@@ -144,7 +144,7 @@ impl TableRegistry {
             return;
         }
         let callbacks = callbacks.clone();
-        life.runtime().spawn_blocking(move || {
+        lifecycle.runtime().spawn_blocking(move || {
             // The siblings are copied, so that the policy runs while the table is not locked.
             let resolvable = table.with_core(|core| core.resolvable(now(), MAX_KEYS_PER_PASS));
             // The nodes of lower rank may lack the application's function. Step in if they have
@@ -166,7 +166,7 @@ impl TableRegistry {
     /// warnings, and evicts keys. Returns false if the node has no memory limit.
     pub(crate) fn watch_memory(
         &self,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         monitor: &mut MemoryMonitor,
         is_joining: bool,
     ) -> bool {
@@ -177,7 +177,7 @@ impl TableRegistry {
         tombolo_store::set_heap_limit(limit.saturating_sub(elsewhere));
         if trimming.as_ref().is_none_or(Blocking::is_finished) {
             // Returning memory can take long, and would hold up the other tasks of this thread.
-            let trim = || life.runtime().spawn_blocking(tombolo_store::trim_elsewhere);
+            let trim = || lifecycle.runtime().spawn_blocking(tombolo_store::trim_elsewhere);
             *trimming = trim_trigger.is_due(elsewhere as u64, memory.used).then(trim);
         }
         let Some(percent) = memory.percent() else { return false };
@@ -291,7 +291,7 @@ fn resolve_key(
         return false;
     }
     // Equal values are not a conflict, whatever the policy.
-    let verdict = if resolvable.agree() {
+    let resolution = if resolvable.agree() {
         PolicyDecision::Keep(siblings.len() - 1)
     } else {
         resolver.decide(&resolvable.key, &siblings)
@@ -299,7 +299,7 @@ fn resolve_key(
     let key = String::from_utf8_lossy(&resolvable.key);
     // The key may have changed while the policy was running. The core table then ignores the
     // decision.
-    match verdict {
+    match resolution {
         PolicyDecision::Unresolved(cause) => {
             if table.with_core(|core| core.alarm(resolvable, now(), &cause)) {
                 tracing::warn!(table = table.name(), %key, cause, "a conflict is unresolved");

@@ -68,19 +68,19 @@ pub(crate) fn build(
         )
     };
     let names = NodeNames::of(&known);
-    let members: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
+    let nodes: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
     let (tables, lags) = tables_and_lags(engine, &table_views, &names);
     let clocks = clocks(engine);
     // A node that has not joined yet cannot assess the cluster, because it may never be part of it.
     let assessed = joined.then(|| {
-        summary::cluster_state(&members, &tables, &nodes_in_initial_sync, monotonic_system_time())
+        summary::cluster_state(&nodes, &tables, &nodes_in_initial_sync, monotonic_system_time())
     });
     let (state, line) = stuck(engine).or(assessed).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name);
     let line = line + &summary_suffix(&memory, engine.tables().has_evicting_table());
     let line = line + &summary::missing_functions_suffix(&tables);
-    let summary = summarize_membership(engine, &members, &tables);
+    let summary = summarize_membership(engine, &nodes, &tables);
     Status {
         name: engine.me().name.clone(),
         cluster: engine.admission().local().cluster().to_owned(),
@@ -98,8 +98,8 @@ pub(crate) fn build(
         failover_scope: engine.admission().local().profile.failover_scope,
         missing,
         links: links(engine, &link_views, &lags),
-        discovery: discovery_status(engine, &members),
-        nodes: members,
+        discovery: discovery_status(engine, &nodes),
+        nodes,
         sites: site_statuses(engine),
         tables,
         refusals: engine.admission().refusals(),
@@ -128,8 +128,8 @@ pub(crate) fn build(
 struct NodeNames(BTreeMap<Incarnation, String>);
 
 impl NodeNames {
-    fn of(members: &[ListedNode]) -> NodeNames {
-        let ids = members.iter().map(|(known, _)| &known.node.id);
+    fn of(nodes: &[ListedNode]) -> NodeNames {
+        let ids = nodes.iter().map(|(known, _)| &known.node.id);
         NodeNames(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
     }
 
@@ -411,12 +411,12 @@ fn pending_merge(merge: &BlockedMergeView, names: &NodeNames, me: &str) -> Pendi
 }
 
 /// Lists the addresses that discovery has found, each with the result of dialling it.
-fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
+fn discovery_status(engine: &Engine, nodes: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
     let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();
     let reach = |address: &String| {
-        let there = members.iter().find(|node| node.address == *address);
+        let there = nodes.iter().find(|node| node.address == *address);
         let reach = match (there, engine.discovery().dial_result(address)) {
             // The peer may have dialled this node, which then never dials the peer's address.
             (Some(node), _) if is_linked(&node.name) => Reach::Node(node.name.clone()),
@@ -465,14 +465,14 @@ struct MembershipSummary {
 
 fn summarize_membership(
     engine: &Engine,
-    members: &[NodeStatus],
+    nodes: &[NodeStatus],
     tables: &[TableStatus],
 ) -> MembershipSummary {
     let links = engine.mesh().links();
     let linked: BTreeSet<&str> = links.iter().map(|link| link.peer().name.as_str()).collect();
     let refused = engine.links().refused_tables();
     let mut summary = MembershipSummary::default();
-    for node in members.iter().filter(|node| !node.is_self) {
+    for node in nodes.iter().filter(|node| !node.is_self) {
         let name = &node.name;
         if !linked.contains(name.as_str()) {
             if node.state != NodeState::Left {
@@ -555,8 +555,8 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     for known in node.nodes().others().filter(|known| !known.node.left) {
         let id = &known.node.id;
         let Some(site) = site_of.get(&id.name) else { continue };
-        let (members, least) = sites.entry(site).or_default();
-        members.push(id.name.clone());
+        let (nodes, least) = sites.entry(site).or_default();
+        nodes.push(id.name.clone());
         let lag = (site != own).then(|| node.lag_of(id.incarnation(), monotonic()));
         *least = least.iter().copied().chain(lag).min();
     }
@@ -564,13 +564,9 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     if sites.len() < 2 {
         return Vec::new();
     }
-    let statuses = sites.into_iter().map(|(name, (mut members, least))| {
-        members.sort();
-        SiteStatus {
-            name: name.clone(),
-            nodes: members,
-            lag: Duration::from_millis(least.unwrap_or(0)),
-        }
+    let statuses = sites.into_iter().map(|(name, (mut nodes, least))| {
+        nodes.sort();
+        SiteStatus { name: name.clone(), nodes, lag: Duration::from_millis(least.unwrap_or(0)) }
     });
     statuses.collect()
 }

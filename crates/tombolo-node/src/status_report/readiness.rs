@@ -48,12 +48,12 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     }
 }
 
-/// Lists the reasons why the node does not serve clients. Empty if the node is ready. `is_led` is
+/// Lists the reasons why the node does not serve clients. Empty if the node is ready. `serves_strict_tables` is
 /// true if the node has strict tables and can serve them.
-pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
+pub(crate) fn missing(engine: &Engine, serves_strict_tables: bool) -> Vec<String> {
     let mut unready = engine.machine().lock().unready(crate::clock::monotonic());
     // A node that has only strict tables needs a Raft leader, but need not sync with its peers.
-    if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
+    if serves_strict_tables && !unready.is_empty() && engine.tables().synced().is_empty() {
         unready.clear();
     }
     let mut texts: Vec<String> =

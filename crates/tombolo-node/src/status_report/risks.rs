@@ -261,16 +261,16 @@ fn unequal_memory(status: &Status) -> Option<Risk> {
     let of_all = of_peers.chain([(status.memory.limit, &status.name)]);
     let limits = of_all.map(|(limit, name)| (limit.unwrap_or(u64::MAX), name));
     let (least, small) = limits.clone().min()?;
-    let (most, large) = limits.max()?;
+    let (largest, large) = limits.max()?;
     // Machines of one size differ a little in the memory that they report.
-    if least >= most - most / 20 {
+    if least >= largest - largest / 20 {
         return None;
     }
     let danger = format!(
         "The memory limits differ: {small} has {}, and {large} has {}. Every node holds all data, \
          so {small} fills up while {large} still accepts writes. The system may then kill {small}.",
         mebibytes(least),
-        if most == u64::MAX { "none".to_owned() } else { mebibytes(most) }
+        if largest == u64::MAX { "none".to_owned() } else { mebibytes(largest) }
     );
     let remedy = "Give all nodes the same --max-memory, as a size that fits the smallest machine.";
     Some(risk("unequal_memory", danger, remedy))

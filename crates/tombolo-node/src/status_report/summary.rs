@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_stays_short_however_many_are_down() {
+    fn the_summary_stays_short_however_many_nodes_are_down() {
         let mut nodes = vec![node("n1", NodeState::Up, Evidence::None)];
         let pod = |number| node(&format!("pod-{number}"), NodeState::Down, Evidence::Refused);
         nodes.extend((0..900).map(pod));

@@ -14,9 +14,9 @@
 //! the same order. Each has one block with its log position, and the blocks of a sync response with
 //! its records.
 
-use super::catalog::{Catalog, CatalogData, Change, LoggedTable, frame, malformed, parse};
+use super::catalog::{Catalog, CatalogChange, CatalogData, LoggedTable, frame, malformed, parse};
 use super::epochs::LeaderEpoch;
-use super::state::{Command, Strict, clocks, encode, executed_reply};
+use super::state::{LogCommand, Strict, clocks, encode, executed_reply};
 use crate::registry::RegistryHost;
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;
@@ -27,7 +27,7 @@ use tombolo_core::{
     ChunkKey, Dot, ExecutedReply, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
 };
 use tombolo_data::{LogEntry, LogPosition};
-use tombolo_raft::{Capture, Stage};
+use tombolo_raft::{SnapshotWriter, Stage};
 use tombolo_store::{ConcurrentStore, SnapshotStream};
 
 /// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
@@ -40,7 +40,7 @@ impl Strict {
         let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
         let is_present = |epoch: u64| epoch == self.epochs().applied().id;
         match command {
-            Command::Begin(epoch) => {
+            LogCommand::Begin(epoch) => {
                 if self.applied_catalog().is_none() {
                     self.replace_catalog(CatalogData::default(), &[])?;
                     self.publish_if_current();
@@ -48,13 +48,13 @@ impl Strict {
                 self.begin_epoch(epoch, &Reply::Retry);
                 Ok(())
             }
-            Command::Batch { epoch, table } if is_present(epoch) => {
+            LogCommand::Batch { epoch, table } if is_present(epoch) => {
                 self.table(TableId(table)).map_or(Ok(()), |table| self.apply_batch(&table, rest))
             }
-            Command::Change { epoch, request } if is_present(epoch) => {
+            LogCommand::Change { epoch, request } if is_present(epoch) => {
                 self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
             }
-            Command::Batch { .. } | Command::Change { .. } => Ok(()),
+            LogCommand::Batch { .. } | LogCommand::Change { .. } => Ok(()),
         }
     }
 
@@ -92,11 +92,11 @@ impl Strict {
         applied.or_else(|error| table.is_dropped().then_some(()).ok_or(io::Error::other(error)))
     }
 
-    fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
+    fn apply_change(&self, change: CatalogChange, (origin, number): (u64, u64)) -> io::Result<()> {
         let mut node = self.engine().machine().lock();
         let mut catalog = Arc::unwrap_or_clone(self.applied_catalog().ok_or_else(malformed)?);
         let altered = match &change {
-            Change::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
+            CatalogChange::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
             _ => None,
         };
         let result = catalog.change(change, |named| node.tables().open_strict(named.as_new()))?;
@@ -206,7 +206,7 @@ impl Strict {
 
     /// Begins a copy-on-write snapshot of all strict tables. The returned function writes the
     /// snapshot, while further entries are applied.
-    pub(super) fn snapshot(&self) -> Capture {
+    pub(super) fn snapshot(&self) -> SnapshotWriter {
         let begin = |table: RawTable| {
             // No memory limit is needed: the copies of replaced records are at most the table's
             // present size.

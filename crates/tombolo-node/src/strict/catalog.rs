@@ -1,6 +1,6 @@
 //! The catalog: all replicated state of the strict tables apart from their records.
 //!
-//! Every node computes the same [`Catalog`] by applying the same [`Change`]s in log order. A change
+//! Every node computes the same [`Catalog`] by applying the same [`CatalogChange`]s in log order. A change
 //! is validated only when it is applied, and only against the catalog. For example, nodes A and B
 //! both request to create `locks`, with different configurations. Both changes are logged. The
 //! first creates the table, and the second fails with [`ChangeError::Mismatch`] on every node.
@@ -63,19 +63,19 @@ impl Catalog {
     /// effect on the tables.
     pub(super) fn change(
         &mut self,
-        change: Change,
+        change: CatalogChange,
         open: impl Fn(&LoggedTable) -> RawTable,
     ) -> io::Result<ChangeResult> {
         let applied = match change {
-            Change::Create { table, number, reservation } => {
+            CatalogChange::Create { table, number, reservation } => {
                 let logged = LoggedTable::parse(&table)?;
                 self.consume_reservation(reservation)
                     .and_then(|()| self.create(&logged, number, open))
             }
-            Change::Number { table, number, reservation } => self
+            CatalogChange::Number { table, number, reservation } => self
                 .consume_reservation(reservation)
                 .and_then(|()| self.assign_number(table, number)),
-            Change::Alter(table) => {
+            CatalogChange::Alter(table) => {
                 let logged = LoggedTable::parse(&table)?;
                 let known = self.tables.get(&logged.as_new().id);
                 let is_next = |it: &&RawTable| {
@@ -83,25 +83,25 @@ impl Catalog {
                 };
                 known.filter(is_next).map(|_| drop(open(&logged))).ok_or(ChangeError::Outdated)
             }
-            Change::Drop(id) => self.remove(id),
+            CatalogChange::Drop(id) => self.remove(id),
             // All nodes have applied the same writes before this entry, so they decide alike.
-            Change::DropUnwritten(id) => match self.tables.get(&TableId(id)) {
+            CatalogChange::DropUnwritten(id) => match self.tables.get(&TableId(id)) {
                 Some(table) if table.was_written() => {
                     Err(ChangeError::Taken(table.name().to_owned()))
                 }
                 _ => self.remove(id),
             },
-            Change::Reserve { token, number } => {
+            CatalogChange::Reserve { token, number } => {
                 self.data.reserved.insert(token, number);
                 Ok(())
             }
-            Change::Release(token) => self.consume_reservation(Some(token)),
-            Change::Retire { member_ids, after } => self.retire(member_ids, after),
-            Change::MemberIds(member_ids) => {
+            CatalogChange::Release(token) => self.consume_reservation(Some(token)),
+            CatalogChange::Retire { member_ids, after } => self.retire(member_ids, after),
+            CatalogChange::MemberIds(member_ids) => {
                 self.data.member_ids = member_ids;
                 Ok(())
             }
-            Change::Offset(offset) => {
+            CatalogChange::Offset(offset) => {
                 self.data.offset = offset;
                 self.tables.values().for_each(|table| table.set_clock_offset(offset));
                 Ok(())
@@ -184,7 +184,7 @@ impl Catalog {
 /// A change of the catalog, as it is logged. A table is given as an encoded [`LoggedTable`], or by
 /// its id.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Change {
+pub(super) enum CatalogChange {
     /// Creates a table unless one has its name, and assigns `number` to the new or existing table.
     Create {
         table: Vec<u8>,

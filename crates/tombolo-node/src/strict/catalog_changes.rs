@@ -16,8 +16,8 @@
 //! [`Strict::retire`] logs the node's member ids as retired, and waits until the group has taken
 //! their votes. It refuses if the remaining voters would have no majority.
 
-use super::catalog::{Change, ChangeError, ChangeResult, LoggedTable};
-use super::state::{Message, Strict, encode, executed_reply};
+use super::catalog::{CatalogChange, ChangeError, ChangeResult, LoggedTable};
+use super::state::{Strict, StrictMessage, encode, executed_reply};
 use crate::error::CatalogError;
 use crate::table::RawTable;
 use crate::timeouts::{
@@ -57,7 +57,7 @@ impl Drop for Reservation {
         let strict = Arc::clone(&self.strict);
         // If the release fails, the leader ends the reservation after a timeout.
         let release = async move {
-            _ = strict.change(Change::Release(token), RESERVATION_CONFIRM_TIMEOUT).await
+            _ = strict.change(CatalogChange::Release(token), RESERVATION_CONFIRM_TIMEOUT).await
         };
         self.strict.engine().spawn(release);
     }
@@ -67,7 +67,7 @@ impl Strict {
     /// Logs a change, and waits until this node has applied it.
     pub(super) async fn change(
         self: &Arc<Self>,
-        change: Change,
+        change: CatalogChange,
         leader_timeout: Duration,
     ) -> Result<ChangeResult, CatalogError> {
         let reply = self.send_and_wait(None, Some(encode(&change).into()), leader_timeout).await?;
@@ -79,7 +79,7 @@ impl Strict {
     /// Logs a change, and then waits briefly until the linked nodes have published it too.
     async fn change_for_all(
         self: &Arc<Self>,
-        change: Change,
+        change: CatalogChange,
         leader_timeout: Duration,
     ) -> Result<ChangeResult, CatalogError> {
         let result = self.change(change, leader_timeout).await?;
@@ -122,7 +122,7 @@ impl Strict {
     async fn request_confirmation(&self, link: &Link, version: u64) -> Option<Reply> {
         let id = self.next_id();
         let caller = self.requests().callers().join(id)?;
-        link.send_strict(false, &[&encode(&Message::Await { number: id.number, version })]);
+        link.send_strict(false, &[&encode(&StrictMessage::Await { number: id.number, version })]);
         self.engine().mesh().flush_data(link);
         Some(self.requests().callers().wait(caller, || {}).await?.0)
     }
@@ -170,17 +170,18 @@ impl Strict {
         }
         let token = random();
         let reservation = Reservation { strict: Arc::clone(self), token: Some(token) };
-        let version = match self.change(Change::Reserve { token, number }, leader_timeout).await {
-            Ok(result) => {
-                result.unwrap_or_else(|_| unreachable!("a number is reserved at any time"))
-            }
-            // A reservation expires by itself, so an uncertain one can be reported as a plain
-            // failure.
-            Err(CatalogError::Uncertain(_)) => {
-                return Err(CatalogError::NoMajority(self.unavailable()));
-            }
-            Err(other) => return Err(other),
-        };
+        let version =
+            match self.change(CatalogChange::Reserve { token, number }, leader_timeout).await {
+                Ok(result) => {
+                    result.unwrap_or_else(|_| unreachable!("a number is reserved at any time"))
+                }
+                // A reservation expires by itself, so an uncertain one can be reported as a plain
+                // failure.
+                Err(CatalogError::Uncertain(_)) => {
+                    return Err(CatalogError::NoMajority(self.unavailable()));
+                }
+                Err(other) => return Err(other),
+            };
         let mut unconfirmed = self.unconfirmed_nodes(version, RESERVATION_CONFIRM_TIMEOUT).await;
         // A node may have shut down meanwhile.
         unconfirmed.extend(self.uninformed_stopped_nodes());
@@ -230,7 +231,7 @@ impl Strict {
         let logged =
             LoggedTable { full_name, config: config.clone(), history: ConfigHistory::default() };
         let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
-        let create = Change::Create { table: logged.into_frame(), number, reservation };
+        let create = CatalogChange::Create { table: logged.into_frame(), number, reservation };
         let result = self.change_for_all(create, leader_timeout).await?;
         reserved.iter_mut().for_each(|reserved| reserved.token = None);
         result.map(drop).map_err(|error| match error {
@@ -256,7 +257,7 @@ impl Strict {
         leader_timeout: Duration,
     ) -> Result<(), CatalogError> {
         let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
-        let change = Change::Number { table: table.id().0, number, reservation };
+        let change = CatalogChange::Number { table: table.id().0, number, reservation };
         let result = self.change_for_all(change, leader_timeout).await?;
         reserved.iter_mut().for_each(|reserved| reserved.token = None);
         result.map(drop).map_err(|error| match error {
@@ -275,7 +276,10 @@ impl Strict {
         leader_timeout: Duration,
     ) -> Result<bool, CatalogError> {
         let logged = LoggedTable { full_name: table.full_name(), config, history };
-        Ok(self.change_for_all(Change::Alter(logged.into_frame()), leader_timeout).await?.is_ok())
+        Ok(self
+            .change_for_all(CatalogChange::Alter(logged.into_frame()), leader_timeout)
+            .await?
+            .is_ok())
     }
 
     /// Drops a table. Returns false if it was dropped before.
@@ -284,7 +288,7 @@ impl Strict {
         table: &RawTable,
         leader_timeout: Duration,
     ) -> Result<bool, CatalogError> {
-        Ok(self.change_for_all(Change::Drop(table.id().0), leader_timeout).await?.is_ok())
+        Ok(self.change_for_all(CatalogChange::Drop(table.id().0), leader_timeout).await?.is_ok())
     }
 
     /// Drops a table, unless it has had a write.
@@ -293,18 +297,20 @@ impl Strict {
         table: &RawTable,
         leader_timeout: Duration,
     ) -> Result<(), CatalogError> {
-        self.change_for_all(Change::DropUnwritten(table.id().0), leader_timeout).await.map(drop)
+        self.change_for_all(CatalogChange::DropUnwritten(table.id().0), leader_timeout)
+            .await
+            .map(drop)
     }
 
     /// Returns the member ids of a node in the Raft group. If it has none, returns its last logged
     /// id.
     fn member_ids_of(&self, name: &str) -> BTreeSet<u64> {
-        let present = self.group().seats_of(name);
+        let present = self.group().member_ids_of(name);
         let Some(catalog) = self.applied_catalog().filter(|_| present.is_empty()) else {
             return present;
         };
         // A logged id that the group still has may be in use under another name.
-        let in_use = self.group().seats();
+        let in_use = self.group().members_by_id();
         let logged =
             catalog.data.member_ids.iter().filter(|(member_id, _)| !in_use.contains_key(member_id));
         logged.filter(|(_, known)| *known == name).map(|(member_id, _)| *member_id).collect()
@@ -345,21 +351,24 @@ impl Strict {
     ) -> Result<ChangeResult, CatalogError> {
         let catalog = self.applied_catalog().unwrap_or_default();
         let retired = &catalog.data.retired;
-        if !self.group().can_spare(&member_ids.iter().chain(retired).copied().collect()) {
+        if !self.group().has_majority_without(&member_ids.iter().chain(retired).copied().collect())
+        {
             return Err(CatalogError::Refused(format!(
                 "nothing was done: without {name}, the voters of the strict tables would have no \
                  majority. If voters are down, bring them back first; otherwise start another \
                  node with a data directory"
             )));
         }
-        let retire =
-            Change::Retire { member_ids: member_ids.clone(), after: retired.back().copied() };
+        let retire = CatalogChange::Retire {
+            member_ids: member_ids.clone(),
+            after: retired.back().copied(),
+        };
         self.change(retire, VOTER_REMOVAL_TIMEOUT).await
     }
 
     /// Tells a linked node that it was removed. Fails only in a build without strict tables.
     pub(crate) fn notify_removed(&self, link: &Link) -> Result<(), CatalogError> {
-        link.send_strict(true, &[&encode(&Message::Removed)]);
+        link.send_strict(true, &[&encode(&StrictMessage::Removed)]);
         Ok(())
     }
 
@@ -367,7 +376,7 @@ impl Strict {
     /// no member id.
     pub(crate) fn dismiss(&self, name: &str) -> bool {
         self.group().dismiss(name);
-        !self.group().seats_of(name).is_empty()
+        !self.group().member_ids_of(name).is_empty()
     }
 }
 

@@ -5,8 +5,8 @@
 //! to a [`StrictEndpoint`]. [`GroupHost`] implements both traits, and hands the calls on to
 //! [`Strict`].
 
-use super::catalog::Change;
-use super::state::{Command, Message, Refusal, Strict, encode};
+use super::catalog::CatalogChange;
+use super::state::{LogCommand, RequestRefusal, Strict, StrictMessage, encode};
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::{StartError, StopReason};
@@ -20,7 +20,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tombolo_core::{RequestId, TableId};
-use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
+use tombolo_raft::{ClusterView, Directory, Group, Host, SnapshotWriter, Stage};
 
 /// The minimum number of sequence numbers that each table skips when the group is recovered. It
 /// exceeds the number of writes that the lost log can have had beyond this node's.
@@ -58,7 +58,7 @@ pub(crate) fn start(
     let running = Arc::clone(&strict);
     engine.runtime().spawn(async move {
         let _ends = running.end_guard();
-        let stop = Box::pin(running.engine().life().ended());
+        let stop = Box::pin(running.engine().lifecycle().ended());
         let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), Box::new(lock)));
         Arc::clone(running.group()).run(dir, stop).await;
     });
@@ -87,31 +87,33 @@ impl Strict {
                 && self.group().receive(&link.peer().name, link.number(), &[]);
         };
         match head {
-            Message::Group => return self.group().receive(&link.peer().name, link.number(), rest),
-            Message::Request { epoch, table, number } => {
+            StrictMessage::Group => {
+                return self.group().receive(&link.peer().name, link.number(), rest);
+            }
+            StrictMessage::Request { epoch, table, number } => {
                 let id = RequestId { origin: link.incarnation(), number };
                 self.accept_request(
                     TableId(table),
                     Job { id, term: epoch, call: rest.into(), ticket: () },
                 );
             }
-            Message::Reply { number, index, refusal } => {
-                let Some(reply) = Refusal::reply(refusal, rest) else { return false };
+            StrictMessage::Reply { number, index, refusal } => {
+                let Some(reply) = RequestRefusal::reply(refusal, rest) else { return false };
                 self.reply_to_caller(number, reply, index);
             }
-            Message::Change { epoch, number } => {
+            StrictMessage::Change { epoch, number } => {
                 return self.propose_change(
                     RequestId { origin: link.incarnation(), number },
                     epoch,
                     rest,
                 );
             }
-            Message::Await { number, version } => {
+            StrictMessage::Await { number, version } => {
                 self.reply_when_visible(version, RequestId { origin: link.incarnation(), number });
             }
-            Message::Hints { names, numbers } => self.receive_hints(names, numbers),
-            Message::Time(report) => self.receive_time_report(&link.peer().name, report),
-            Message::Removed => self.note_removed(),
+            StrictMessage::Hints { names, numbers } => self.receive_hints(names, numbers),
+            StrictMessage::Time(report) => self.receive_time_report(&link.peer().name, report),
+            StrictMessage::Removed => self.note_removed(),
         }
         true
     }
@@ -131,7 +133,7 @@ impl Strict {
         let logged = visible.catalog().into_iter().flat_map(|catalog| catalog.data.numbers.keys());
         let numbers = logged.chain(visible.hinted_numbers()).copied().collect();
         drop(visible);
-        link.send_strict(false, &[&encode(&Message::Hints { names, numbers })]);
+        link.send_strict(false, &[&encode(&StrictMessage::Hints { names, numbers })]);
     }
 }
 
@@ -156,8 +158,8 @@ impl StrictEndpoint for GroupHost {
 }
 
 impl Host for GroupHost {
-    fn surroundings(&self) -> Surroundings {
-        let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
+    fn cluster_view(&self) -> ClusterView {
+        let Some(strict) = self.0.upgrade() else { return ClusterView::default() };
         let engine = strict.engine();
         // Reading the membership uses no table, so it need not wait for a large transaction.
         let node = engine.machine().lock_for(None);
@@ -169,7 +171,7 @@ impl Host for GroupHost {
         });
         let ended = nodes.others().filter(|known| node.liveness().has_surely_ended(&known.node.id));
         let catalog = strict.applied_catalog();
-        Surroundings {
+        ClusterView {
             links: engine
                 .mesh()
                 .links()
@@ -177,7 +179,7 @@ impl Host for GroupHost {
                 .map(|it| (it.peer().name.clone(), it.number()))
                 .collect(),
             expected: engine.membership().expected().min_nodes.max(1 + counted.count()),
-            is_whole: nodes.others().all(|known| node.liveness().is_linked(&known.node.id)),
+            is_fully_linked: nodes.others().all(|known| node.liveness().is_linked(&known.node.id)),
             ended: ended.map(|known| known.node.id.name.clone()).collect(),
             zones: engine.membership().zones(),
             retired: catalog.iter().flat_map(|it| &it.data.retired).copied().collect(),
@@ -187,7 +189,7 @@ impl Host for GroupHost {
     fn send(&self, to: &str, urgent: bool, message: &[u8]) {
         let Some(strict) = self.0.upgrade() else { return };
         let Some(link) = strict.engine().mesh().named(to) else { return };
-        let head = encode(&Message::Group);
+        let head = encode(&StrictMessage::Group);
         if urgent {
             link.send_strict(true, &[&head, message]);
         } else {
@@ -201,18 +203,18 @@ impl Host for GroupHost {
     }
 
     fn retires(&self, command: &[u8], member_id: u64) -> bool {
-        let Ok((Command::Change { .. }, change)) = postcard::take_from_bytes(command) else {
+        let Ok((LogCommand::Change { .. }, change)) = postcard::take_from_bytes(command) else {
             return false;
         };
         let change = postcard::from_bytes(change);
-        matches!(change, Ok(Change::Retire { member_ids, .. }) if member_ids.contains(&member_id))
+        matches!(change, Ok(CatalogChange::Retire { member_ids, .. }) if member_ids.contains(&member_id))
     }
 
     fn applied(&self, index: u64) {
         self.0.upgrade().inspect(|strict| strict.set_applied_index(index));
     }
 
-    fn reach(&self, stage: Stage) {
+    fn set_stage(&self, stage: Stage) {
         self.0.upgrade().inspect(|strict| strict.set_stage(stage));
     }
 
@@ -236,9 +238,9 @@ impl Host for GroupHost {
         tables.iter().map(|it| it.records().bytes() as u64).sum()
     }
 
-    fn capture(&self) -> Capture {
+    fn begin_snapshot(&self) -> SnapshotWriter {
         self.strict().map_or_else(
-            |error| Box::new(|_: &mut dyn io::Write| Err(error)) as Capture,
+            |error| Box::new(|_: &mut dyn io::Write| Err(error)) as SnapshotWriter,
             |it| it.snapshot(),
         )
     }

@@ -17,10 +17,12 @@
 //! This file also has the periodic task of every node, in which the leader proposes its own changes
 //! of the catalog: a new time offset, the end of an expired reservation, and the member ids.
 
-use super::catalog::{Catalog, Change};
+use super::catalog::{Catalog, CatalogChange};
 use super::epochs::{LeaderEpoch, NO_EPOCH};
 use super::requests::ServingAnnouncement;
-use super::state::{Command, Message, Refusal, Strict, clocks, encode, executed_reply};
+use super::state::{
+    LogCommand, RequestRefusal, Strict, StrictMessage, clocks, encode, executed_reply,
+};
 use super::timeline::TimeReport;
 use crate::leader::{Backend, Job, JobBatch, Sequencer};
 use crate::table::{Execution, RawTable};
@@ -87,7 +89,7 @@ impl Strict {
                 claimed_in = tenure;
                 let epoch = LeaderEpoch { id: random() | 1, leader: self.me().0 };
                 self.epochs().claim(epoch.id);
-                if self.group().propose(encode(&Command::Begin(epoch))).await.is_err() {
+                if self.group().propose(encode(&LogCommand::Begin(epoch))).await.is_err() {
                     self.epochs().resign(epoch.id);
                     tokio::time::sleep(STRICT_EXPIRY_INTERVAL / 10).await;
                 }
@@ -129,10 +131,10 @@ impl Strict {
         change: &[u8],
     ) -> bool {
         if epoch == self.epochs().claimed() {
-            if postcard::from_bytes::<Change>(change).is_err() {
+            if postcard::from_bytes::<CatalogChange>(change).is_err() {
                 return false;
             }
-            let head = Command::Change { epoch, request: (id.origin.0, id.number) };
+            let head = LogCommand::Change { epoch, request: (id.origin.0, id.number) };
             let command = Some([&encode(&head), change].concat());
             let strict = Arc::clone(self);
             let computed = ComputedBatch { command, replies: Vec::new() };
@@ -210,8 +212,8 @@ impl Strict {
         if id.origin == self.me() {
             self.reply_to_caller(id.number, reply, index);
         } else if let Some(link) = self.engine().mesh().link(id.origin) {
-            let (refusal, payload) = Refusal::of(&reply);
-            let head = encode(&Message::Reply { number: id.number, index, refusal });
+            let (refusal, payload) = RequestRefusal::of(&reply);
+            let head = encode(&StrictMessage::Reply { number: id.number, index, refusal });
             let flow = FlowId::StrictReplies { are_large: payload.len() > MIN_TURN };
             link.send_strict_in_flow(flow, &[&head, payload]);
             self.engine().mesh().schedule_flush();
@@ -252,11 +254,13 @@ impl Strict {
                 }
                 Some(leader) if catalog.is_some() => {
                     let link = self.engine().mesh().named(&leader.name);
-                    link.inspect(|link| link.send_strict(true, &[&encode(&Message::Time(time))]));
+                    link.inspect(|link| {
+                        link.send_strict(true, &[&encode(&StrictMessage::Time(time))])
+                    });
                 }
                 Some(_) => {}
             }
-            let member_id = self.group().seat_as_learner().filter(|_| self.is_current());
+            let member_id = self.group().learner_id().filter(|_| self.is_current());
             if catalog
                 .zip(member_id)
                 .is_some_and(|(catalog, member_id)| catalog.data.retired.contains(&member_id))
@@ -306,7 +310,7 @@ impl Strict {
         tasks: &mut LeaderTasks,
         catalog: &Catalog,
         time: TimeReport,
-    ) -> Option<Change> {
+    ) -> Option<CatalogChange> {
         let member_ids = Some(self.member_ids_to_log(catalog))
             .filter(|member_ids| *member_ids != catalog.data.member_ids);
         let others = self.other_voters();
@@ -318,14 +322,14 @@ impl Strict {
             |token: &u64| (*token, tasks.reserved.get(token).copied().unwrap_or_else(Instant::now));
         tasks.reserved = catalog.data.reserved.keys().map(seen).collect();
         let expired = tasks.reserved.iter().find(|(_, since)| since.elapsed() >= RESERVATION_TTL);
-        let release = expired.map(|(token, _)| Change::Release(*token));
-        offset.map(Change::Offset).or(release).or(member_ids.map(Change::MemberIds))
+        let release = expired.map(|(token, _)| CatalogChange::Release(*token));
+        offset.map(CatalogChange::Offset).or(release).or(member_ids.map(CatalogChange::MemberIds))
     }
 
     /// Returns the member ids of the Raft group, and the logged ids of known nodes that are no
     /// longer in the group.
     fn member_ids_to_log(&self, catalog: &Catalog) -> BTreeMap<u64, String> {
-        let present = self.group().seats();
+        let present = self.group().members_by_id();
         let mut member_ids = catalog.data.member_ids.clone();
         member_ids.retain(|_, name| !present.values().any(|other| other == name));
         if !member_ids.is_empty() {
@@ -397,7 +401,7 @@ impl Backend for Strict {
         let is_recent = time.since(table.now()) < MAX_BARRIER_LAG_MS
             && !has_jobs
             && !table.has_expired_unlogged(time);
-        let head = encode(&Command::Batch { epoch, table: table.id().0 });
+        let head = encode(&LogCommand::Batch { epoch, table: table.id().0 });
         let mut entry = table.begin_entry(if is_recent { table.now() } else { time }, head);
         let take =
             |work: &mut PendingWork, _| (self.take_barriers(work, epoch), take(&mut work.needs_gc));

@@ -22,7 +22,7 @@
 //! A node that has not caught up with the log also cannot be sure which tables exist. The last
 //! methods of [`Strict`] here report that, from the hints in the [`CatalogView`].
 
-use super::state::{Message, Strict, encode};
+use super::state::{Strict, StrictMessage, encode};
 use super::visible_catalog::CatalogView;
 use crate::error::{CatalogError, WriteError};
 use crate::leader::Job;
@@ -117,7 +117,7 @@ impl Strict {
                 }
                 Reply::Uncertain if call.is_some() => {
                     let leader_name = leader_name.unwrap_or_else(|| "the leader".to_owned());
-                    return Err(WriteError::Uncertain { asked: leader_name });
+                    return Err(WriteError::Uncertain { leader: leader_name });
                 }
                 Reply::Uncertain | Reply::Retry
                     if began.elapsed() >= leader_timeout && !self.has_leader() =>
@@ -146,7 +146,7 @@ impl Strict {
     }
 
     fn check_usable(&self, table: Option<&RawTable>) -> Result<(), WriteError> {
-        match self.engine().life().has_ended() {
+        match self.engine().lifecycle().has_ended() {
             true => Err(WriteError::Stopped),
             false if table.is_some_and(RawTable::is_dropped) => Err(WriteError::TableDropped),
             false => Ok(()),
@@ -218,10 +218,10 @@ impl Strict {
             };
         };
         if let Some(table) = table {
-            let head = Message::Request { epoch: *epoch, table: table.0, number: id.number };
+            let head = StrictMessage::Request { epoch: *epoch, table: table.0, number: id.number };
             link.send_strict_in_flow(FlowId::StrictRequests(table), &[&encode(&head), &call]);
         } else {
-            let head = Message::Change { epoch: *epoch, number: id.number };
+            let head = StrictMessage::Change { epoch: *epoch, number: id.number };
             link.send_strict(false, &[&encode(&head), &call]);
         }
         self.engine().mesh().schedule_flush();
@@ -236,15 +236,15 @@ impl Strict {
         event: impl Future<Output = T>,
     ) -> Option<T> {
         let mut event = std::pin::pin!(event);
-        let mut last_led = Instant::now();
+        let mut leader_seen_at = Instant::now();
         loop {
             if let Ok(happened) = timeout(STRICT_LEADER_POLL_INTERVAL, &mut event).await {
                 return Some(happened);
             }
             if self.group().has_followed_within(2 * STRICT_LEADER_POLL_INTERVAL) {
-                last_led = Instant::now();
+                leader_seen_at = Instant::now();
             }
-            if last_led.elapsed() >= leader_timeout || self.check_usable(table).is_err() {
+            if leader_seen_at.elapsed() >= leader_timeout || self.check_usable(table).is_err() {
                 return None;
             }
         }
@@ -328,7 +328,7 @@ impl Strict {
         let mut visible = self.visible().subscribe();
         let loaded =
             async { drop(visible.wait_for(|visible| visible.stage() > Stage::Loading).await) };
-        self.engine().life().unless_ended(loaded).await;
+        self.engine().lifecycle().unless_ended(loaded).await;
     }
 
     /// Returns a reason if the log may have a table that this node does not know yet: the table
@@ -357,7 +357,7 @@ impl Strict {
                 self.group().want();
             }
         };
-        let known = self.engine().life().unless_ended(timeout(leader_timeout, known)).await;
+        let known = self.engine().lifecycle().unless_ended(timeout(leader_timeout, known)).await;
         known
             .ok_or(CatalogError::Stopped)?
             .map_err(|_| CatalogError::NoMajority(self.unavailable()))

@@ -4,7 +4,7 @@
 //! The fields of [`Strict`] are private to this file. The other files of the module add the
 //! protocol, and change the state only through the methods here and those of its parts.
 //!
-//! A [`Command`] or [`Message`] is only a header, encoded with `postcard`. Its payload follows it
+//! A [`LogCommand`] or [`StrictMessage`] is only a header, encoded with `postcard`. Its payload follows it
 //! as raw bytes, so that a large value need not be encoded again. `postcard` identifies a variant
 //! by its position, so the order of the variants is part of the disk and wire formats.
 
@@ -163,13 +163,13 @@ impl Strict {
 
     /// Returns the reason why the cluster cannot have strict tables, if it cannot.
     pub(crate) async fn refusal(&self) -> Option<String> {
-        self.engine.life().unless_ended(self.group.refusal()).await?
+        self.engine.lifecycle().unless_ended(self.group.refusal()).await?
     }
 
     /// Rebuilds the Raft group after the permanent loss of its majority. Both results are texts for
     /// the operator.
     pub(crate) async fn recover(&self) -> Result<String, String> {
-        let recovered = self.engine.life().unless_ended(self.group.recover()).await;
+        let recovered = self.engine.lifecycle().unless_ended(self.group.recover()).await;
         recovered.unwrap_or_else(|| Err("the node has stopped".to_owned()))
     }
 
@@ -259,7 +259,7 @@ impl OutageMonitor {
 
 /// The header of a log entry.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Command {
+pub(super) enum LogCommand {
     /// Begins a leader epoch. The first such entry of a log also creates the empty catalog.
     Begin(LeaderEpoch),
     /// The writes and replies of one batch follow. The entry is ignored if another epoch has begun
@@ -273,14 +273,14 @@ pub(super) enum Command {
 
 /// The header of a message about strict tables between two nodes.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Message {
+pub(super) enum StrictMessage {
     /// A Raft message follows.
     Group,
     /// A request for the leader. An encoded call follows, or nothing for a read barrier.
     Request { epoch: u64, table: u64, number: u64 },
     /// The reply to a request that wrote nothing. Unless it is a refusal, the reply payload
     /// follows. The requester may use the reply once it has applied the entry `index`.
-    Reply { number: u64, index: u64, refusal: Option<Refusal> },
+    Reply { number: u64, index: u64, refusal: Option<RequestRefusal> },
     /// A request for the leader to log a change of the catalog. The change follows.
     Change { epoch: u64, number: u64 },
     /// Requests a `Reply` as soon as the receiver has published this version of the catalog.
@@ -296,30 +296,32 @@ pub(super) enum Message {
 
 /// The reason why a leader has not executed a request.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) enum Refusal {
+pub(super) enum RequestRefusal {
     /// The leader does not know the table, or the requester should retry for another reason.
     Retry,
     /// The [number](Refused::number) of a refusal.
     Refused(usize),
 }
 
-impl Refusal {
+impl RequestRefusal {
     /// Splits the reply to a request that wrote nothing into the parts of its message.
-    pub(super) fn of(reply: &Reply) -> (Option<Refusal>, &[u8]) {
+    pub(super) fn of(reply: &Reply) -> (Option<RequestRefusal>, &[u8]) {
         match reply {
             Reply::Executed(done) => (None, done.payload.as_deref().unwrap_or_default()),
-            Reply::Refused(refused) => (Some(Refusal::Refused(refused.number())), &[]),
-            Reply::Retry => (Some(Refusal::Retry), &[]),
+            Reply::Refused(refused) => (Some(RequestRefusal::Refused(refused.number())), &[]),
+            Reply::Retry => (Some(RequestRefusal::Retry), &[]),
             Reply::Uncertain => unreachable!("only its asker finds a request uncertain"),
         }
     }
 
-    /// Reverses [`Refusal::of`]. `None` for a refusal that this release does not know.
-    pub(super) fn reply(refusal: Option<Refusal>, payload: &[u8]) -> Option<Reply> {
+    /// Reverses [`RequestRefusal::of`]. `None` for a refusal that this release does not know.
+    pub(super) fn reply(refusal: Option<RequestRefusal>, payload: &[u8]) -> Option<Reply> {
         match refusal {
             None => Some(executed_reply(payload)),
-            Some(Refusal::Retry) => Some(Reply::Retry),
-            Some(Refusal::Refused(number)) => Refused::ALL.get(number).cloned().map(Reply::Refused),
+            Some(RequestRefusal::Retry) => Some(Reply::Retry),
+            Some(RequestRefusal::Refused(number)) => {
+                Refused::ALL.get(number).cloned().map(Reply::Refused)
+            }
         }
     }
 }
@@ -338,10 +340,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_arrives_as_itself() {
+    fn every_refusal_survives_its_encoding() {
         for reply in Refused::ALL.map(Reply::Refused) {
-            let (refusal, payload) = Refusal::of(&reply);
-            assert_eq!(Refusal::reply(refusal, payload), Some(reply));
+            let (refusal, payload) = RequestRefusal::of(&reply);
+            assert_eq!(RequestRefusal::reply(refusal, payload), Some(reply));
         }
     }
 }

@@ -174,13 +174,13 @@ impl AckTracker {
 /// Invariant: the queue is sorted by sequence number.
 #[derive(Default)]
 struct AckWaiters {
-    queue: Mutex<WaitQueue>,
+    queue: Mutex<AckWaitQueue>,
     /// Number of wakers that the last release woke.
     woken: AtomicUsize,
 }
 
 #[derive(Default)]
-struct WaitQueue {
+struct AckWaitQueue {
     waiting: VecDeque<WaitingWriter>,
     /// Highest waiting sequence number at the last call of [`AckWaiters::request_timers`].
     last_checked: u64,
@@ -261,7 +261,7 @@ impl AckWaiters {
     fn request_timers(&self) -> bool {
         let mut due = Vec::new();
         let are_left = {
-            let WaitQueue { waiting, last_checked } = &mut *self.queue.lock();
+            let AckWaitQueue { waiting, last_checked } = &mut *self.queue.lock();
             let last = waiting.back().map_or(0, |last| last.seq);
             // The writers up to `last_checked` were already waiting at the previous call.
             let reached = std::mem::replace(last_checked, last);

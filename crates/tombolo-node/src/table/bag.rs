@@ -80,10 +80,10 @@ impl RawTable {
     /// Calls `visit` with every object of a key of a bag, in the order of their bytes or of their
     /// secondary key. It takes no lock. Does nothing if the table is not a bag.
     pub fn for_objects(&self, key: &[u8], mut visit: impl FnMut(&[u8])) {
-        let second = self.has_second_key();
+        let has_secondary_key = self.has_secondary_key();
         self.walk_key(key, |composite, value| {
             if let Some((_, identity)) = composite::decode(composite) {
-                visit(if second { value } else { identity });
+                visit(if has_secondary_key { value } else { identity });
             }
             ControlFlow::Continue(())
         });
@@ -114,7 +114,7 @@ impl RawTable {
     /// Returns true if the policy names a secondary key. Objects are then identified by that field,
     /// and not by all their bytes.
     #[inline]
-    pub fn has_second_key(&self) -> bool {
+    pub fn has_secondary_key(&self) -> bool {
         self.conflict_resolver().objects.0.is_some()
     }
 
@@ -145,7 +145,7 @@ impl RawTable {
             return None;
         }
         let (key, identity) = composite::decode(stored_key)?;
-        Some((key, if self.has_second_key() { record.value } else { identity }))
+        Some((key, if self.has_secondary_key() { record.value } else { identity }))
     }
 
     /// Returns the record that stores an object: its composite key and its value.

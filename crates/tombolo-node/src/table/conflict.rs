@@ -348,7 +348,7 @@ impl RawTable {
             }
         }
         match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
-            Some((key, identity)) if self.has_second_key() => {
+            Some((key, identity)) if self.has_secondary_key() => {
                 // An object that lacks the secondary key's field is identified by a 0 byte followed
                 // by its own bytes.
                 let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);

@@ -361,7 +361,7 @@ impl RawTable {
             }
             tokio::select! {
                 () = opened => {}
-                () = self.engine().life().ended() => return Err(WriteError::Stopped),
+                () = self.engine().lifecycle().ended() => return Err(WriteError::Stopped),
             }
         }
     }

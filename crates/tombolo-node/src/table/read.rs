@@ -430,7 +430,7 @@ impl RawTable {
     /// [`WriteError::NoMajority`] after some seconds in which this node had no leader, could not
     /// keep up with the leader, or had a disk that hangs.
     pub fn outage(&self) -> Option<WriteError> {
-        if self.engine().life().has_ended() {
+        if self.engine().lifecycle().has_ended() {
             return Some(WriteError::Stopped);
         }
         self.raft_backend()?.outage().map(WriteError::NoMajority)
@@ -446,7 +446,7 @@ impl RawTable {
             let Some(raft) = self.raft_backend() else { return std::future::pending().await };
             WriteError::NoMajority(raft.next_outage().await)
         };
-        self.engine().life().unless_ended(without_leader).await.unwrap_or(WriteError::Stopped)
+        self.engine().lifecycle().unless_ended(without_leader).await.unwrap_or(WriteError::Stopped)
     }
 
     /// Returns how often this node has begun to replace its replica of a strict table, with a Raft

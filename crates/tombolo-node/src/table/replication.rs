@@ -491,13 +491,13 @@ impl RawTable {
     /// Computes a [`Digest`] of the table. It scans the entire table, and releases the lock after
     /// each short step.
     ///
-    /// Records that expire before `lasting` are left out of the parts. Nodes free expired records
+    /// Records that expire before `min_expiry` are left out of the parts. Nodes free expired records
     /// at different times, so pass the same time in the future on all nodes that you compare.
     /// `UNIX_EPOCH` leaves nothing out.
-    pub fn digest(&self, lasting: SystemTime) -> Digest {
+    pub fn digest(&self, min_expiry: SystemTime) -> Digest {
         let before = self.seen_and_fingerprint();
         let mut parts = vec![0u64; Digest::PARTS as usize];
-        self.walk(lasting, |key, fingerprint| {
+        self.walk(min_expiry, |key, fingerprint| {
             let part = &mut parts[part_of(key, Digest::PARTS) as usize];
             *part = part.wrapping_add(fingerprint);
         });
@@ -509,10 +509,10 @@ impl RawTable {
     }
 
     /// Returns the keys of one part of a digest in their order, each with the fingerprint of its
-    /// values. See [`RawTable::digest`] for `lasting`.
-    pub fn digest_part(&self, part: u32, lasting: SystemTime) -> Vec<(Vec<u8>, u64)> {
+    /// values. See [`RawTable::digest`] for `min_expiry`.
+    pub fn digest_part(&self, part: u32, min_expiry: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-        self.walk(lasting, |key, fingerprint| {
+        self.walk(min_expiry, |key, fingerprint| {
             if part_of(key, Digest::PARTS) == part {
                 let sum = keys.entry(key.to_vec()).or_default();
                 *sum = sum.wrapping_add(fingerprint);
@@ -530,15 +530,15 @@ impl RawTable {
     }
 
     /// Calls `visit` with the key and fingerprint of every live value that does not expire before
-    /// `lasting`. Hidden values are included.
-    fn walk(&self, lasting: SystemTime, mut visit: impl FnMut(&[u8], u64)) {
-        let lasting = self.clock_offset().stored(lasting);
+    /// `min_expiry`. Hidden values are included.
+    fn walk(&self, min_expiry: SystemTime, mut visit: impl FnMut(&[u8], u64)) {
+        let min_expiry = self.clock_offset().stored(min_expiry);
         let mut next = Some(WalkCursor::START);
         while let Some(from) = next {
             next = self.peek_core(|table| {
                 table.store().walk(&from, &mut |key, entry| {
-                    let lasts = entry.expires.is_none_or(|at| at >= lasting);
-                    if let Some(fingerprint) = fingerprint_of(key, &entry).filter(|_| lasts) {
+                    let is_included = entry.expires.is_none_or(|at| at >= min_expiry);
+                    if let Some(fingerprint) = fingerprint_of(key, &entry).filter(|_| is_included) {
                         visit(key, fingerprint);
                     }
                 })
@@ -756,7 +756,7 @@ impl RawTable {
     /// Splits a dumped record of a bag into its key and its object.
     fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
         let (key, identity) = composite::decode(&composite)?;
-        let object = match self.has_second_key() {
+        let object = match self.has_secondary_key() {
             true => value,
             false => Value::new(identity.into(), value.expires()),
         };

@@ -483,7 +483,7 @@ impl<T> DerefMut for NotifyingGuard<'_, T> {
 
 /// Blocked clients that compete for the same elements, each with its optional rank. Clients with a
 /// rank come first, lowest rank first. The others follow in the order of their arrival.
-type WaitQueue = VecDeque<(Option<u64>, Arc<Notify>)>;
+type BlockedClients = VecDeque<(Option<u64>, Arc<Notify>)>;
 
 /// The clients that are blocked on keys of the table, as in `BLPOP` or `XREADGROUP`.
 ///
@@ -491,7 +491,7 @@ type WaitQueue = VecDeque<(Option<u64>, Arc<Notify>)>;
 /// clients share a queue, and only the first of each queue is woken. A key can have several queues,
 /// identified by numbers, for example one for each consumer group of a stream.
 #[derive(Default)]
-pub(crate) struct KeyWaitQueues(BTreeMap<Box<[u8]>, BTreeMap<u64, WaitQueue>>);
+pub(crate) struct KeyWaitQueues(BTreeMap<Box<[u8]>, BTreeMap<u64, BlockedClients>>);
 
 impl KeyWaitQueues {
     /// Adds `client` to the queue `number` of `key`.

@@ -197,7 +197,7 @@ impl Drop for AbandonOnDrop {
     }
 }
 
-impl Abandon for PendingTake {
+impl AbandonableOperation for PendingTake {
     fn abandon(&self) {
         let mut pending = self.pending.lock();
         let Some((operation, caller)) = pending.take() else { return };
@@ -255,7 +255,7 @@ struct AbandonedTake {
 type TakesOfKey = Vec<Arc<AbandonedTake>>;
 
 /// A running operation that can be handed over to a background task.
-trait Abandon: Send + Sync {
+trait AbandonableOperation: Send + Sync {
     /// Turns the operation into an [`AbandonedTake`], unless it has finished.
     fn abandon(&self);
 }
@@ -264,7 +264,7 @@ trait Abandon: Send + Sync {
 /// time.
 #[derive(Default)]
 struct PendingTakes {
-    by_number: BTreeMap<u64, Arc<dyn Abandon>>,
+    by_number: BTreeMap<u64, Arc<dyn AbandonableOperation>>,
     latest: u64,
     is_closed: bool,
 }
@@ -280,7 +280,7 @@ pub(crate) struct AbandonedTakes {
 impl AbandonedTakes {
     /// Registers a running operation, and returns its number. Returns `None` if the node is
     /// shutting down.
-    fn add_pending(&self, take: Arc<dyn Abandon>) -> Option<u64> {
+    fn add_pending(&self, take: Arc<dyn AbandonableOperation>) -> Option<u64> {
         let mut pending = self.pending.lock();
         let number = (!pending.is_closed).then_some(pending.latest + 1)?;
         pending.latest = number;

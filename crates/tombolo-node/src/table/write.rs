@@ -898,8 +898,8 @@ impl RawTable {
             Reply::Refused(refused) => Ok(LeaderReply::Refused(refused)),
             Reply::Retry => Err(WriteError::NoLeader),
             Reply::Uncertain => {
-                let asked = leader.unwrap_or_else(|| "the previous leader".to_owned());
-                Err(WriteError::Uncertain { asked })
+                let leader = leader.unwrap_or_else(|| "the previous leader".to_owned());
+                Err(WriteError::Uncertain { leader })
             }
         }
     }

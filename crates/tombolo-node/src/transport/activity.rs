@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_answer_does_not_raise_the_allowance_for_round_trips() {
+    fn one_slow_pong_does_not_raise_the_allowance_for_round_trips() {
         let activity = LinkActivity::new(Millis(0));
         assert_eq!(sampled(&activity, 0).round_trip_allowance, 0);
         activity.note_round_trip(300_000);
@@ -358,11 +358,11 @@ mod tests {
     }
 
     /// Returns the stall after probes from 200 ms to `until`, none of which is answered. Other
-    /// bytes arrive from the peer at 0 ms, and then every `heard_every` ms.
-    fn stall_while_heard_rarely(heard_every: u64, until: u64) -> u64 {
+    /// bytes arrive from the peer at 0 ms, and then every `receive_interval` ms.
+    fn stall_with_rare_input(receive_interval: u64, until: u64) -> u64 {
         let probes = DataProbes::default();
         let received = |now: u64| LastReceived {
-            on_any_connection: Millis(now - now % heard_every),
+            on_any_connection: Millis(now - now % receive_interval),
             on_data_connection: Millis(0),
         };
         for now in (1..=until / INTERVAL).map(|count| count * INTERVAL) {
@@ -374,16 +374,16 @@ mod tests {
     #[test]
     fn rare_bytes_on_another_connection_do_not_hide_a_stall() {
         // An ordinary probe follows the last byte by up to two ticks, and is overdue 630 ms later.
-        for heard_every in (10..=780).step_by(10) {
-            let stall = stall_while_heard_rarely(heard_every, 1_600);
-            assert!(stall >= 5 * INTERVAL, "{stall} ms, if heard every {heard_every} ms");
+        for receive_interval in (10..=780).step_by(10) {
+            let stall = stall_with_rare_input(receive_interval, 1_600);
+            assert!(stall >= 5 * INTERVAL, "{stall} ms, if heard every {receive_interval} ms");
         }
     }
 
     #[test]
     fn a_long_pause_of_the_peer_adds_little_to_a_stall() {
-        assert_eq!(stall_while_heard_rarely(9_000, 8_800), 2 * INTERVAL);
-        assert_eq!(stall_while_heard_rarely(9_000, 9_000), 3 * INTERVAL, "the peer has woken");
+        assert_eq!(stall_with_rare_input(9_000, 8_800), 2 * INTERVAL);
+        assert_eq!(stall_with_rare_input(9_000, 9_000), 3 * INTERVAL, "the peer has woken");
     }
 
     #[test]

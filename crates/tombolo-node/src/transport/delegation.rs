@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_watchdog_does_the_jobs_that_the_program_has_left_and_then_sleeps() {
+    async fn the_watchdog_does_the_jobs_that_the_application_has_left_and_then_sleeps() {
         let delegation = Delegation::new(true);
         let [woken, jobs, flushes]: [Arc<Counter>; 3] = Default::default();
         let mut watchdog = std::pin::pin!(delegation.watch(sleep, || flushes.wake_by_ref()));

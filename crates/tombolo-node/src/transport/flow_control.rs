@@ -246,10 +246,10 @@ const MAX_BURST_TIME: Duration = Duration::from_millis(100);
 /// A token bucket that limits the syncs to all peers together to `rate` bytes a second.
 pub(crate) struct Throttle {
     rate: u64,
-    tokens: Mutex<Tokens>,
+    tokens: Mutex<TokenBucket>,
 }
 
-struct Tokens {
+struct TokenBucket {
     /// Bytes that may be sent now; negative after a piece that exceeded the budget.
     bytes: f64,
     at: Instant,
@@ -257,7 +257,7 @@ struct Tokens {
 
 impl Throttle {
     pub(crate) fn new(rate: u64) -> Throttle {
-        Throttle { rate, tokens: Mutex::new(Tokens { bytes: 0.0, at: Instant::now() }) }
+        Throttle { rate, tokens: Mutex::new(TokenBucket { bytes: 0.0, at: Instant::now() }) }
     }
 
     /// Returns the time to wait before the next piece, or `None` if it may be sent now.

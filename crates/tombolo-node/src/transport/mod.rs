@@ -381,18 +381,18 @@ impl Drop for FlushClaim<'_> {
 
 /// Sets the socket options of a connection: `TCP_NODELAY`, keepalive probes and the TCP timeout.
 ///
-/// The operating system then closes the connection after `silence` without a TCP acknowledgement,
+/// The operating system then closes the connection after `dead_after` without a TCP acknowledgement,
 /// even if the connection is idle. Errors are ignored, because the link also works without these
 /// options.
-pub(crate) fn tune(stream: &Stream, silence: Duration) {
+pub(crate) fn tune(stream: &Stream, dead_after: Duration) {
     // Start the keepalive probes two intervals before the timeout. Otherwise a single lost probe
     // would end the connection.
-    let every = (silence / 5).max(Duration::from_secs(1));
-    let after = silence.saturating_sub(2 * every).max(every);
+    let every = (dead_after / 5).max(Duration::from_secs(1));
+    let after = dead_after.saturating_sub(2 * every).max(every);
     // Nine probes is the default of Linux. The number matters only while the TCP timeout is lifted
     // (see `Link::adjust_tcp_timeout`).
     let _ = stream.tune(Keepalive { after, every, probes: 9 });
-    let _ = stream.set_timeout(Some(silence));
+    let _ = stream.set_timeout(Some(dead_after));
 }
 
 /// Finishes the frame in `ops`, unless it is empty, and queues it on each of `links`. The caller

@@ -45,13 +45,13 @@ pub(crate) struct Forged;
 /// Both directions of an encrypted connection.
 #[derive(Debug)]
 pub(crate) struct Cipher {
-    pub(crate) sealer: Sealer,
-    pub(crate) opener: Opener,
+    pub(crate) sealer: NoiseSealer,
+    pub(crate) opener: NoiseOpener,
 }
 
 /// The encrypting half of a Noise cipher.
 #[derive(Debug)]
-pub(crate) struct Sealer {
+pub(crate) struct NoiseSealer {
     keys: Arc<StatelessTransportState>,
     /// Number of the next record.
     next: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Sealer {
 
 /// The decrypting half of a Noise cipher.
 #[derive(Debug)]
-pub(crate) struct Opener {
+pub(crate) struct NoiseOpener {
     keys: Arc<StatelessTransportState>,
     /// Number of the next record.
     next: u64,
@@ -139,13 +139,13 @@ impl Cipher {
         let keys = state.into_stateless_transport_mode().expect("the exchange is over");
         let keys = Arc::new(keys);
         Cipher {
-            sealer: Sealer { keys: Arc::clone(&keys), next: 0 },
-            opener: Opener { keys, next: 0 },
+            sealer: NoiseSealer { keys: Arc::clone(&keys), next: 0 },
+            opener: NoiseOpener { keys, next: 0 },
         }
     }
 }
 
-impl Sealer {
+impl NoiseSealer {
     /// Encrypts `clear`, and appends the resulting records to `sealed`.
     pub(crate) fn seal(&mut self, clear: &[u8], sealed: &mut Vec<u8>) {
         for content in clear.chunks(MAX_CLEAR) {
@@ -161,7 +161,7 @@ impl Sealer {
     }
 }
 
-impl Opener {
+impl NoiseOpener {
     /// Decrypts the first record of `sealed`. Appends its content to the first `end` bytes of
     /// `clear`, which grows if it has to. Returns the length of the record, or `None` if it is not
     /// complete.

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_during_the_catching_up_needs_its_own() {
+    fn a_second_pause_while_catching_up_needs_its_own_catch_up() {
         let pauses = after(&[1_000, 2_000, 3_000]);
         pauses.note_caught_up(Millis(2_000), Millis(3_001));
         assert!(pauses.is_behind(Millis(3_001)));

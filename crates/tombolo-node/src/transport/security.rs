@@ -26,14 +26,14 @@ pub(crate) type Connection = (Stream, Option<(Sealer, Opener)>);
 
 /// The encrypting direction of a connection.
 pub(crate) enum Sealer {
-    Noise(noise::Sealer),
+    Noise(noise::NoiseSealer),
     #[cfg(feature = "tls")]
     Tls(tombolo_tls::Sealer),
 }
 
 /// The decrypting direction of a connection.
 pub(crate) enum Opener {
-    Noise(noise::Opener),
+    Noise(noise::NoiseOpener),
     #[cfg(feature = "tls")]
     Tls(tombolo_tls::Opener),
 }

@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn one_packet_beyond_the_limit_leaves_room_for_messages() {
+    fn one_packet_beyond_the_limit_does_not_block_messages() {
         let mut queue = SendQueue::default();
         let huge = frame(b's', UNDROPPABLE_LIMIT + MIN_TURN);
         assert!(queue.push(Some(FlowId::Dump), huge).is_some());

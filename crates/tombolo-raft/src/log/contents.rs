@@ -74,7 +74,7 @@ impl EntrySource {
 /// One entry in the index.
 ///
 /// Invariant: `location` or `entry` is `Some`.
-struct Slot {
+struct EntrySlot {
     id: LogId,
     weight: u64,
     location: Option<EntryLocation>,
@@ -82,9 +82,9 @@ struct Slot {
 }
 
 #[derive(Default)]
-pub(super) struct Contents {
+pub(super) struct LogContents {
     pub(super) metadata: LogMetadata,
-    slots: BTreeMap<u64, Slot>,
+    slots: BTreeMap<u64, EntrySlot>,
     /// Weight of all entries.
     pub(super) weight: u64,
     /// Weight of the entries in memory, written or not.
@@ -99,7 +99,7 @@ pub(super) struct Contents {
     is_writing: bool,
 }
 
-impl Contents {
+impl LogContents {
     pub(super) fn last(&self) -> Option<LogId> {
         self.slots.last_key_value().map(|(_, slot)| slot.id).or(self.metadata.purged)
     }
@@ -116,8 +116,10 @@ impl Contents {
         self.cached += weight;
         self.cached_from = self.cached_from.min(id.index);
         self.unwritten = Some(self.unwritten.map_or(id.index, |first| first.min(id.index)));
-        self.slots
-            .insert(id.index, Slot { id, weight, location: None, entry: Some(Box::new(entry)) });
+        self.slots.insert(
+            id.index,
+            EntrySlot { id, weight, location: None, entry: Some(Box::new(entry)) },
+        );
     }
 
     /// Removes the entries from the index `end` on.
@@ -137,7 +139,7 @@ impl Contents {
         }
     }
 
-    fn forget(&mut self, slot: &Slot) {
+    fn forget(&mut self, slot: &EntrySlot) {
         self.weight -= slot.weight;
         if slot.entry.is_some() {
             self.cached -= slot.weight;
@@ -166,12 +168,12 @@ impl Contents {
         found
     }
 
-    /// Takes the next batch. The previous one must have been passed to [`Contents::written`].
+    /// Takes the next batch. The previous one must have been passed to [`LogContents::written`].
     pub(super) fn batch(&mut self) -> Batch {
         assert!(!self.is_writing, "one batch is written at a time");
         self.is_writing = true;
         let unwritten = self.slots.range(self.unwritten.take().unwrap_or(u64::MAX)..);
-        let entry = |(_, slot): (_, &Slot)| {
+        let entry = |(_, slot): (_, &EntrySlot)| {
             assert!(slot.location.is_none(), "an entry is written once");
             slot.entry.as_deref().expect("only written entries leave the cache").clone()
         };

@@ -26,7 +26,7 @@ use tombolo_platform::disk::{Disk, File};
 use tombolo_platform::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::contents::{Batch, Contents, EntryLocation, EntrySource, SECTOR};
+use super::contents::{Batch, EntryLocation, EntrySource, LogContents, SECTOR};
 use crate::directory::LOG;
 use crate::types::Entry;
 
@@ -40,7 +40,7 @@ const MAX_SEGMENT: u64 = 4 << 20;
 
 /// The content of the file `log`, which lists the segments.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct SegmentList {
     /// A random seed for the checksums of frame headers. Clients do not know the seed, so they
     /// cannot store a value that would be mistaken for a valid header.
     salt: u64,
@@ -58,29 +58,29 @@ struct Segment {
 }
 
 /// The writing side of the files. It must not be used after an error.
-pub(super) struct Files {
+pub(super) struct LogFiles {
     dir: LogDirectory,
-    head: Head,
+    head: SegmentList,
     /// The last segment.
     file: Box<dyn File>,
 }
 
-impl Files {
-    pub(super) fn create(dir: LogDirectory) -> io::Result<Files> {
+impl LogFiles {
+    pub(super) fn create(dir: LogDirectory) -> io::Result<LogFiles> {
         let first = Segment { number: 0, size: MIN_SEGMENT, used: 0 };
         let file = create_segment(&dir, first, &[])?;
-        let head = Head { salt: random(), segments: vec![first] };
-        let files = Files { dir, head, file };
+        let head = SegmentList { salt: random(), segments: vec![first] };
+        let files = LogFiles { dir, head, file };
         files.write_head()?;
         Ok(files)
     }
 
     /// Reads and checks all files, and returns the log's contents. No file is changed unless all
     /// are intact.
-    pub(super) fn open(dir: LogDirectory) -> io::Result<(Files, Contents)> {
+    pub(super) fn open(dir: LogDirectory) -> io::Result<(LogFiles, LogContents)> {
         let read = |path: &Path| read_at(&mut *dir.disk.open(path)?, 0, u64::MAX);
         let mut head = dir.on(HEAD, |path| read_head(&read(path)?))?;
-        let mut contents = Contents::default();
+        let mut contents = LogContents::default();
         for segment in &mut head.segments {
             segment.used = dir.on(&name(segment.number), |path| {
                 replay(head.salt, *segment, &read(path)?, &mut contents)
@@ -91,7 +91,7 @@ impl Files {
         // A process that was killed may have left its last writes in the page cache. Flush them, so
         // that a later power cut cannot lose entries that this node has just read.
         dir.on(&last, |_| file.sync().and_then(|()| dir.sync()))?;
-        let files = Files { dir, head, file };
+        let files = LogFiles { dir, head, file };
         files.remove_unlisted()?;
         Ok((files, contents))
     }
@@ -179,7 +179,7 @@ impl Files {
     }
 }
 
-impl Head {
+impl SegmentList {
     fn last(&self) -> Segment {
         *self.segments.last().expect("a log has a segment")
     }
@@ -232,7 +232,7 @@ fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Res
     })
 }
 
-fn read_head(bytes: &[u8]) -> io::Result<Head> {
+fn read_head(bytes: &[u8]) -> io::Result<SegmentList> {
     let (body, _) = bytes
         .split_last_chunk()
         .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
@@ -291,7 +291,12 @@ fn location(segment: u64, at: u64, entry: &[u8]) -> EntryLocation {
 
 /// Applies the frames of a segment to `contents`, and returns the offset after the last valid one.
 /// Fails if a frame that was flushed is damaged.
-fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) -> io::Result<u64> {
+fn replay(
+    salt: u64,
+    segment: Segment,
+    bytes: &[u8],
+    contents: &mut LogContents,
+) -> io::Result<u64> {
     if bytes.len() as u64 != segment.size {
         return Err(damaged(format!("it has {} bytes instead of {}", bytes.len(), segment.size)));
     }

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
-use contents::{Batch, Contents, EntrySource};
-use files::{Files, LogDirectory};
+use contents::{Batch, EntrySource, LogContents};
+use files::{LogDirectory, LogFiles};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -40,9 +40,9 @@ const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
 #[derive(Clone)]
-pub(crate) struct Log(Arc<Handle>);
+pub(crate) struct Log(Arc<LogHandle>);
 
-struct Handle {
+struct LogHandle {
     shared: Arc<WriterShared>,
     /// `None` for a log in memory.
     dir: Option<LogDirectory>,
@@ -50,7 +50,7 @@ struct Handle {
     stopped: CancellationToken,
 }
 
-impl Drop for Handle {
+impl Drop for LogHandle {
     fn drop(&mut self) {
         self.shared.close();
     }
@@ -60,8 +60,8 @@ impl Log {
     /// Creates an empty log in an existing directory, durably. Blocks.
     pub(crate) fn create(dir: &Path) -> io::Result<Log> {
         let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
-        let files = Files::create(dir.clone())?;
-        Log::new(Some(dir), Contents::default()).start(files)
+        let files = LogFiles::create(dir.clone())?;
+        Log::new(Some(dir), LogContents::default()).start(files)
     }
 
     /// Opens a log. A last frame that a crash has left incomplete is dropped. Blocks.
@@ -69,13 +69,13 @@ impl Log {
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
         let dir = LogDirectory { disk: current().disk(), path: dir.to_owned() };
-        let (files, contents) = Files::open(dir.clone())?;
+        let (files, contents) = LogFiles::open(dir.clone())?;
         Log::new(Some(dir), contents).start(files)
     }
 
     /// Creates a log that reports every change as flushed at once.
     pub(crate) fn in_memory() -> Log {
-        Log::new(None, Contents::default())
+        Log::new(None, LogContents::default())
     }
 
     /// Returns the size of the entries that are not purged. Each counts 512 bytes more than its
@@ -105,14 +105,14 @@ impl Log {
         }
     }
 
-    fn new(dir: Option<LogDirectory>, contents: Contents) -> Log {
+    fn new(dir: Option<LogDirectory>, contents: LogContents) -> Log {
         let shared = Arc::new(WriterShared::default());
         *shared.state.lock() =
             WriterState { contents, is_frame_due: true, ..WriterState::default() };
-        Log(Arc::new(Handle { shared, dir, stopped: CancellationToken::new() }))
+        Log(Arc::new(LogHandle { shared, dir, stopped: CancellationToken::new() }))
     }
 
-    fn start(self, files: Files) -> io::Result<Log> {
+    fn start(self, files: LogFiles) -> io::Result<Log> {
         let shared = self.0.shared.clone();
         let stopped = self.0.stopped.clone().drop_guard();
         task::spawn_thread("tombolo-log", move || {
@@ -136,7 +136,7 @@ impl Log {
     fn change(
         &self,
         flushed: IOFlushed<TypeConfig>,
-        change: impl FnOnce(&mut Contents),
+        change: impl FnOnce(&mut LogContents),
     ) -> io::Result<()> {
         let mut state = self.state()?;
         change(&mut state.contents);
@@ -151,7 +151,7 @@ impl Log {
         Ok(())
     }
 
-    async fn change_durably(&self, change: impl FnOnce(&mut Contents)) -> io::Result<()> {
+    async fn change_durably(&self, change: impl FnOnce(&mut LogContents)) -> io::Result<()> {
         let (sender, flushed) = TypeConfig::oneshot();
         self.change(IOFlushed::signal(sender), change)?;
         flushed.await.map_err(io::Error::other)?
@@ -265,7 +265,7 @@ struct WriterShared {
 
 #[derive(Default)]
 struct WriterState {
-    contents: Contents,
+    contents: LogContents,
     /// The callbacks of the changes that the next batch will contain.
     waiting: Vec<IOFlushed<TypeConfig>>,
     /// True if a frame should be written even if no callback waits for it. Such a frame saves the
@@ -295,7 +295,7 @@ impl WriterState {
 
 impl WriterShared {
     /// Writes until the log is closed or has failed.
-    fn run(&self, mut files: Files) -> io::Result<()> {
+    fn run(&self, mut files: LogFiles) -> io::Result<()> {
         while let Some(pending_batch) = self.next_batch() {
             self.write(&mut files, pending_batch)?;
         }
@@ -327,7 +327,7 @@ impl WriterShared {
         }
     }
 
-    fn write(&self, files: &mut Files, (batch, callbacks): PendingBatch) -> io::Result<()> {
+    fn write(&self, files: &mut LogFiles, (batch, callbacks): PendingBatch) -> io::Result<()> {
         match files.write(&batch) {
             Ok(locations) => self.state.lock().contents.written(&batch, &locations),
             Err(error) => return Err(self.fail(error, callbacks)),

@@ -25,8 +25,8 @@ use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;
 use tombolo_platform::disk::{Drive, Operation};
 
-use super::contents::{Contents, LogMetadata, MAX_CACHE_WEIGHT};
-use super::files::{Files, LogDirectory};
+use super::contents::{LogContents, LogMetadata, MAX_CACHE_WEIGHT};
+use super::files::{LogDirectory, LogFiles};
 use super::{Log, PendingBatch};
 use crate::types::{Command, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
@@ -121,7 +121,7 @@ async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
         change(&mut bytes);
         fs::write(copy.path().join("log-00000000"), bytes).unwrap();
         let disk = tombolo_platform::disk::disk();
-        super::Files::open(super::LogDirectory { disk, path: copy.path().to_owned() })
+        super::LogFiles::open(super::LogDirectory { disk, path: copy.path().to_owned() })
     };
     let damage = |bytes: &mut [u8]| {
         if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {
@@ -188,7 +188,7 @@ impl FaultyDisk {
 /// One run of a process, from opening the log to a crash.
 struct Run {
     log: Log,
-    files: Files,
+    files: LogFiles,
     /// The log after each operation, from the last one that was reported as durable.
     history: Vec<Model>,
     /// Operations that wait for a flush, with their positions in the history.
@@ -199,7 +199,7 @@ struct Run {
 }
 
 impl Run {
-    async fn new(disk: &FaultyDisk, files: Files, contents: Contents) -> Run {
+    async fn new(disk: &FaultyDisk, files: LogFiles, contents: LogContents) -> Run {
         let mut log = Log::new(Some(disk.dir()), contents);
         let history = vec![everything(&mut log).await];
         Run { log, files, history, pending: Vec::new(), durable: 0, pending_batch: None }
@@ -285,14 +285,14 @@ impl Run {
 async fn simulate(seed: u64, noise: &Bytes) {
     let rng = &mut StdRng::seed_from_u64(seed);
     let disk = FaultyDisk::default();
-    Files::create(disk.dir()).unwrap();
+    LogFiles::create(disk.dir()).unwrap();
     let mut possible = vec![Model::default()];
     for _ in 0..8 {
         if rng.random_bool(0.7) {
             disk.drive.cut_power(rng);
         }
         let failing_step = disk.fail_in(rng.random_range(1..60));
-        let (files, contents) = match Files::open(disk.dir()) {
+        let (files, contents) = match LogFiles::open(disk.dir()) {
             Ok(opened) => opened,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => continue,
             Err(error) => panic!("seed {seed}: {error}"),
@@ -321,7 +321,7 @@ async fn all_that_was_reported_as_flushed_survives_faults_and_nothing_is_invente
 }
 
 async fn fresh(disk: &FaultyDisk) -> Run {
-    Run::new(disk, Files::create(disk.dir()).unwrap(), Contents::default()).await
+    Run::new(disk, LogFiles::create(disk.dir()).unwrap(), LogContents::default()).await
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn small_log(disk: &FaultyDisk) -> Run {
 
 fn assert_refused(disk: &FaultyDisk, name: &Path) {
     let steps = disk.steps();
-    let error = Files::open(disk.dir()).err().expect("the damage is noticed");
+    let error = LogFiles::open(disk.dir()).err().expect("the damage is noticed");
     assert!(error.to_string().starts_with(&format!("{}: ", name.display())), "{error}");
     assert_eq!(disk.steps(), steps, "a damaged log was changed");
 }
@@ -382,7 +382,7 @@ async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_s
     flip_each("/log-00000000", 3 * 512..4 * 512);
     let len = disk.drive.damage(Path::new("/log"), |bytes| bytes.len());
     flip_each("/log", 0..len);
-    Files::open(disk.dir()).unwrap();
+    LogFiles::open(disk.dir()).unwrap();
 }
 
 #[tokio::test]
@@ -429,7 +429,7 @@ async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
         // The process ends at the failing step, if it gets that far.
         let _ = run.advance().and_then(|()| run.advance());
         disk.fail_in(0);
-        let last = || Files::open(disk.dir()).unwrap().1.last();
+        let last = || LogFiles::open(disk.dir()).unwrap().1.last();
         let opened = last();
         disk.drive.cut_power(&mut StdRng::seed_from_u64(seed));
         assert_eq!(last(), opened, "seed {seed}");

@@ -43,7 +43,7 @@ impl Group {
         Box::pin(async move {
             self.is_leaving.store(true, Relaxed);
             let Some(replica) = self.replica() else { return };
-            self.hurry();
+            self.tick_faster();
             let succession = async {
                 while self.awaits_successor(&replica) {
                     sleep(FAST_TICK).await;
@@ -100,7 +100,7 @@ impl Group {
         let Some(successor) = best.filter(|_| metrics.state == ServerState::Leader) else {
             return false;
         };
-        self.hurry();
+        self.tick_faster();
         replica.raft.trigger().transfer_leader(successor).await.is_ok()
     }
 }
@@ -115,7 +115,7 @@ impl Manager {
         }
         let replica = Arc::clone(replica);
         if let Some(change) = self.next_change(metrics) {
-            self.group.hurry();
+            self.group.tick_faster();
             // Ignore an error: a later tick decides again.
             let change = async move { _ = replica.raft.change_membership(change, true).await };
             self.changing = Some(task::spawn(change));
@@ -206,11 +206,11 @@ impl Manager {
             let fitness = self.fitness(*member_id, name, is_behind, &conditions);
             (
                 *member_id,
-                Member { votes, fitness, zone: self.surroundings.zones.get(name).cloned() },
+                Member { votes, fitness, zone: self.cluster_view.zones.get(name).cloned() },
             )
         };
         let members: voters::Members = membership.nodes().map(member).collect();
-        let wanted = voters::wanted(&members, self.surroundings.is_whole);
+        let wanted = voters::wanted(&members, self.cluster_view.is_fully_linked);
         if wanted != voters {
             let names: BTreeSet<_> = wanted.iter().filter_map(name_of).collect();
             tracing::info!(?names, "the voters of the strict tables change");
@@ -241,15 +241,15 @@ impl Manager {
         let (is_here, since) = self.presence[&member_id];
         let is_settled = since.elapsed() >= PRESENCE_STABLE_AFTER;
         let is_dismissed = !is_here && conditions.values().any(|it| it.dismissed.contains(name));
-        if is_dismissed || self.surroundings.retired.contains(&member_id) {
+        if is_dismissed || self.cluster_view.retired.contains(&member_id) {
             return Fitness::Dismissed;
         }
         let node = self.present.get(name);
         if !is_here {
             // If a node of this name is linked with another member id, it has lost its files, so
             // the old id will not return.
-            let is_gone = is_settled || node.is_some() || self.surroundings.ended.contains(name);
-            return if is_gone { Fitness::Unfit } else { Fitness::Missed };
+            let is_gone = is_settled || node.is_some() || self.cluster_view.ended.contains(name);
+            return if is_gone { Fitness::Unfit } else { Fitness::BrieflyAbsent };
         }
         let wants_successor = conditions.get(name).is_some_and(|it| it.wants_successor);
         if is_behind || wants_successor || node.is_none_or(|node| !node.can_vote) {

@@ -41,7 +41,7 @@ use tombolo_status::{StrictNode, StrictStatus};
 use crate::bootstrap::{self, BootstrapError, ClusterId, LinkedNodes, NodeState};
 use crate::directory::{Directory, blocking};
 use crate::group::{Group, Leader};
-use crate::host::{Stage, Surroundings};
+use crate::host::{ClusterView, Stage};
 use crate::log::Log;
 use crate::network::{Hello, MemberStatus, Message, NodeCondition};
 use crate::replica::{Replica, create_member_files};
@@ -66,7 +66,7 @@ struct Manager {
     /// When this node last returned to its files after a fault, and how long it had waited before
     /// that.
     last_file_retry: Option<(Instant, Duration)>,
-    surroundings: Surroundings,
+    cluster_view: ClusterView,
     /// The states of this node and of the linked nodes that have sent a hello.
     present: LinkedNodes,
     /// The time of the latest new link, and the number of that link.
@@ -109,7 +109,7 @@ impl Manager {
             fault: None,
             unused_member_id: None,
             last_file_retry: None,
-            surroundings: Surroundings::default(),
+            cluster_view: ClusterView::default(),
             present: LinkedNodes::new(),
             linked: (Instant::now(), 0),
             last_hello: (Hello::default(), BTreeMap::new(), Instant::now()),
@@ -123,7 +123,7 @@ impl Manager {
 
     fn set_stage(&mut self, stage: Stage) {
         if std::mem::replace(&mut self.stage, stage) != stage {
-            self.group.network.host.reach(stage);
+            self.group.network.host.set_stage(stage);
         }
     }
 
@@ -131,9 +131,9 @@ impl Manager {
     /// part in a bootstrap.
     fn refresh_peers(&mut self) {
         let network = &self.group.network;
-        self.surroundings = network.host.surroundings();
-        network.keep_links(&self.surroundings.links);
-        let newest = self.surroundings.links.values().copied().max().unwrap_or(0);
+        self.cluster_view = network.host.cluster_view();
+        network.keep_links(&self.cluster_view.links);
+        let newest = self.cluster_view.links.values().copied().max().unwrap_or(0);
         if newest > self.linked.1 {
             self.linked = (Instant::now(), newest);
         }
@@ -146,7 +146,7 @@ impl Manager {
         let hellos = peers.iter().filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
         self.present = hellos.map(|(name, it)| (name.clone(), it.node_state.clone())).collect();
         let abstaining = peers.len() - self.present.len();
-        self.surroundings.expected = self.surroundings.expected.saturating_sub(abstaining).max(1);
+        self.cluster_view.expected = self.cluster_view.expected.saturating_sub(abstaining).max(1);
         self.present.insert(self.group.name.clone(), self.node_state.clone());
         self.node_state.bootstrapper =
             bootstrap::bootstrapper(&self.present).filter(|_| self.node_state.cluster_id.is_none());
@@ -158,7 +158,7 @@ impl Manager {
     fn awaits_hellos(&self) -> bool {
         let peers = self.group.network.peers.lock();
         self.linked.0.elapsed() < HELLO_TIMEOUT
-            && !self.surroundings.links.keys().all(|it| peers.contains_key(it))
+            && !self.cluster_view.links.keys().all(|it| peers.contains_key(it))
     }
 
     fn members(&self, metrics: &Metrics) -> Vec<StrictNode> {
@@ -168,7 +168,7 @@ impl Manager {
             let name = here.map_or(name, |(name, _)| name);
             StrictNode {
                 name: name.clone(),
-                zone: self.surroundings.zones.get(name).cloned(),
+                zone: self.cluster_view.zones.get(name).cloned(),
                 votes: voters.contains(member_id),
                 up: here.is_some(),
                 lag: lag(metrics, *member_id).filter(|_| self.leads(metrics)),
@@ -289,7 +289,7 @@ impl Manager {
 
     /// Returns the time until the next tick, which is short while a leader is about to take over.
     fn pause(&self) -> Duration {
-        if self.group.hurried_at.lock().elapsed() < LEADER_TRANSFER_TIMEOUT {
+        if self.group.fast_ticks_since.lock().elapsed() < LEADER_TRANSFER_TIMEOUT {
             FAST_TICK
         } else {
             TICK
@@ -317,8 +317,8 @@ impl Manager {
         if self.present.values().any(|node| node.wants_group)
             && !self.awaits_hellos()
             && let Ok(initial_voters) =
-                bootstrap::initial_voters(&self.present, self.surroundings.expected)
-            && bootstrap::is_backed(member_id, &self.present, self.surroundings.expected)
+                bootstrap::initial_voters(&self.present, self.cluster_view.expected)
+            && bootstrap::is_backed(member_id, &self.present, self.cluster_view.expected)
         {
             self.bind(ClusterId { id: random(), recoveries: 0, initial_voters }).await?;
             self.group.wakeup.notify_one();
@@ -331,7 +331,7 @@ impl Manager {
         let Some(cluster_id) = &self.node_state.cluster_id else { return };
         if metrics.last_log_index.is_none()
             && cluster_id.initial_voters.contains_key(&replica.member_id)
-            && bootstrap::is_agreed(cluster_id, &self.present, self.surroundings.expected)
+            && bootstrap::is_agreed(cluster_id, &self.present, self.cluster_view.expected)
             // This fails if another initial voter was first, which is fine.
             && replica.raft.initialize(cluster_id.initial_voters.clone()).await.is_ok()
         {
@@ -404,7 +404,7 @@ impl Manager {
             replica.log.clone().get_log_state().await?.last_log_id.is_some();
         *self.group.replica.lock() = Some(replica);
         self.set_stage(Stage::Loaded);
-        self.group.hurry();
+        self.group.tick_faster();
         Ok(())
     }
 
@@ -445,7 +445,7 @@ impl Manager {
                 let check = (error.kind() != io::ErrorKind::AddrInUse).then(|| {
                     task::spawn(async move {
                         sleep(pause).await;
-                        usable(checked).await;
+                        wait_until_usable(checked).await;
                     })
                 });
                 self.fault = Some(Fault { alarm, directory, check, pause });
@@ -519,7 +519,7 @@ impl Manager {
         }
         // Use the host's current links. The hello of a peer that has just ended stays in `peers`
         // until the next tick.
-        let links = self.group.network.host.surroundings().links;
+        let links = self.group.network.host.cluster_view().links;
         let peers = self.group.network.peers.lock();
         let linked = peers.iter().filter(|(name, _)| links.contains_key(*name));
         let hellos = linked.filter_map(|(name, peer)| Some((name, peer.hello.as_ref()?)));
@@ -616,7 +616,7 @@ impl Manager {
 }
 
 /// Returns once the disk has free space, and the files can be read.
-async fn usable(directory: Arc<Directory>) {
+async fn wait_until_usable(directory: Arc<Directory>) {
     loop {
         let checked = Arc::clone(&directory);
         if blocking(move || checked.check_free_space()).await.is_err() {
@@ -750,13 +750,13 @@ impl Manager {
         }
         let leader = known_leader.map(|known_leader| known_leader.leader);
         if *self.group.leader.borrow() != leader {
-            self.group.hurry();
+            self.group.tick_faster();
             self.group.leader.send_replace(leader);
         }
     }
 
     /// Returns how many more voters may fail. `None` if the working ones are no majority.
-    fn survives(&self, metrics: &Metrics, hangs: bool) -> Option<u32> {
+    fn tolerated_failures(&self, metrics: &Metrics, hangs: bool) -> Option<u32> {
         let mut eligible = self.group.eligible_peers();
         eligible.extend((!hangs).then_some(self.node_state.member_id));
         failure_tolerance(metrics, &eligible).map(|failure_tolerance| failure_tolerance as u32)
@@ -778,33 +778,33 @@ impl Manager {
             member.lag = listed.lag.filter(|_| listed.name == member.name);
         }
         let bootstrap_error =
-            bootstrap::initial_voters(&self.present, self.surroundings.expected).err();
+            bootstrap::initial_voters(&self.present, self.cluster_view.expected).err();
         let bootstrap_error = bootstrap_error.filter(|_| self.node_state.cluster_id.is_none());
-        let lasts =
+        let permanent_error =
             bootstrap_error.as_ref().filter(|it| matches!(it, BootstrapError::Disks { .. }));
-        *self.group.refusal.lock() = lasts.map(ToString::to_string);
+        *self.group.refusal.lock() = permanent_error.map(ToString::to_string);
         let peers = self.present.iter().filter(|(name, _)| **name != self.group.name);
         let alarms = peers.filter_map(|(name, node)| status::of_peer(name, node, &self.node_state));
         let fault = self.fault.as_ref().map(|fault| fault.alarm.clone());
-        let fault = hangs.then(|| status::HANGING.to_owned()).or(fault);
-        let unavailable =
-            match known_leader {
-                Some(_) => (!self.group.has_followed_within(CATCH_UP_GRACE))
-                    .then(|| status::BEHIND.to_owned()),
-                None => (fault.clone().or_else(|| bootstrap_error.map(|it| it.to_string())))
-                    .or_else(|| {
-                        self.node_state.cluster_id.as_ref()?;
-                        let present = self.present.values().map(|node| node.member_id).collect();
-                        let has_majority =
-                            metrics.is_some_and(|it| failure_tolerance(it, &present).is_some());
-                        Some(status::without_leader(&members, &self.present, has_majority))
-                    }),
-            };
+        let fault = hangs.then(|| status::DISK_HANGS.to_owned()).or(fault);
+        let unavailable = match known_leader {
+            Some(_) => (!self.group.has_followed_within(CATCH_UP_GRACE))
+                .then(|| status::CATCHING_UP.to_owned()),
+            None => {
+                (fault.clone().or_else(|| bootstrap_error.map(|it| it.to_string()))).or_else(|| {
+                    self.node_state.cluster_id.as_ref()?;
+                    let present = self.present.values().map(|node| node.member_id).collect();
+                    let has_majority =
+                        metrics.is_some_and(|it| failure_tolerance(it, &present).is_some());
+                    Some(status::without_leader(&members, &self.present, has_majority))
+                })
+            }
+        };
         StrictStatus {
             bootstrapped: self.node_state.cluster_id.is_some(),
             leader: known_leader.map(|known_leader| known_leader.leader.name.clone()),
             unavailable,
-            survives: metrics.and_then(|metrics| self.survives(metrics, hangs)),
+            survives: metrics.and_then(|metrics| self.tolerated_failures(metrics, hangs)),
             warnings: status::critical_zone(&members).into_iter().collect(),
             nodes: members,
             applied: metrics.and_then(|it| it.last_applied).map_or(0, |id| id.index),
@@ -824,20 +824,20 @@ impl Manager {
         let (before, links, at) = &self.last_hello;
         // A leader's indexes and lags change all the time, so they do not count as a change of the
         // hello. Instead, a leader sends its hello once in each `TICK`.
-        let lasting = |hello: &Hello| Hello {
+        let without_progress = |hello: &Hello| Hello {
             leads: hello.leads.as_ref().map(|_| Vec::new()),
             condition: NodeCondition { applied: 0, ..hello.condition.clone() },
             ..hello.clone()
         };
-        let is_news = lasting(&hello) != lasting(before);
+        let is_news = without_progress(&hello) != without_progress(before);
         let is_for_all = is_news || hello.leads.is_some() && at.elapsed() >= TICK;
         let message = Message::Hello(Box::new(hello.clone()));
-        for (name, link) in &self.surroundings.links {
+        for (name, link) in &self.cluster_view.links {
             if is_for_all || links.get(name) != Some(link) {
                 self.group.network.send(name, &message);
             }
         }
         self.last_hello =
-            (hello, self.surroundings.links.clone(), if is_for_all { Instant::now() } else { *at });
+            (hello, self.cluster_view.links.clone(), if is_for_all { Instant::now() } else { *at });
     }
 }

@@ -119,7 +119,7 @@ impl Codec {
     }
 
     /// Encodes the first part of a key of an ordered table.
-    pub(crate) fn part_of_key<P>(&self, part: &P) -> Result<Vec<u8>, EncodeError>
+    pub(crate) fn key_prefix<P>(&self, part: &P) -> Result<Vec<u8>, EncodeError>
     where
         P: Serialize + ?Sized,
     {

@@ -93,7 +93,7 @@ impl KeyHandle {
         source: &impl Source,
         of: CollectionType,
     ) -> Result<Members, ReadError> {
-        let found = source.look(&self.raw, |at| at.members(&self.key, of));
+        let found = source.read_with(&self.raw, |at| at.members(&self.key, of));
         found.or(Err(ReadError::OtherType))
     }
 
@@ -103,7 +103,7 @@ impl KeyHandle {
         source: &impl Source,
     ) -> Result<Option<T>, ReadError> {
         let decode = |text: Option<StringValue<'_>>| text.map(|text| self.decode(text.bytes()));
-        let found = source.look(&self.raw, |at| at.string(&self.key, decode));
+        let found = source.read_with(&self.raw, |at| at.string(&self.key, decode));
         Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
     }
 

@@ -101,7 +101,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
                 flag(&target, result.ok_or(WriteError::Lost)?)
             },
             move |(target, bytes), options, within| {
-                let elements = within.look(&target.raw, |at| read(&target, at))?;
+                let elements = within.read_with(&target.raw, |at| read(&target, at))?;
                 let ops = ops(&target, bytes?, elements, options);
                 flag(&target, within.apply(&target.raw, &ops, options)?.ok_or(WriteError::Lost)?)
             },

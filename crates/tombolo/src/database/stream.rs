@@ -275,7 +275,7 @@ async fn deliver_entries(
 }
 
 fn stored(target: &KeyHandle, source: &impl Source) -> Result<tombolo_data::Stream, ReadError> {
-    source.look(&target.raw, |at| at.stream(&target.key)).or(Err(ReadError::OtherType))
+    source.read_with(&target.raw, |at| at.stream(&target.key)).or(Err(ReadError::OtherType))
 }
 
 fn decode<'w, K: DeserializeOwned, V: DeserializeOwned>(

@@ -293,7 +293,7 @@ where
     /// Iterates over all pairs of key and value. The values of one key are returned consecutively.
     /// See [`Table::iter`] for what happens with concurrent writes.
     pub fn iter(&self) -> impl Iterator<Item = Result<(K, V), DecodeError>> + use<K, V> {
-        Iter::new(self.table.source(if self.table.raw.has_second_key() {
+        Iter::new(self.table.source(if self.table.raw.has_secondary_key() {
             |codec, composite, object| codec.pair(&split(codec, composite)?.0, object)
         } else {
             |codec, composite, _| {

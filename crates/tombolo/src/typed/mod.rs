@@ -282,11 +282,11 @@ where
         self.raw.conflicts()
     }
 
-    /// Returns up to `most` keys that have an unresolved conflict. Such a key keeps all its
+    /// Returns up to `limit` keys that have an unresolved conflict. Such a key keeps all its
     /// conflicting values until you write it, or call [`Table::resolve`]. The list ends early when
     /// the values of its keys add up to 16 MiB.
-    pub fn unresolved(&self, most: usize) -> Vec<Result<K, DecodeError>> {
-        self.raw.unresolved(most).iter().map(|it| self.codec.decode_key(&it.key)).collect()
+    pub fn unresolved(&self, limit: usize) -> Vec<Result<K, DecodeError>> {
+        self.raw.unresolved(limit).iter().map(|it| self.codec.decode_key(&it.key)).collect()
     }
 
     /// Resolves a conflict by hand. `decide` gets the conflicting values of `key`, newest last, and

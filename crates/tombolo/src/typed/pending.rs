@@ -76,7 +76,7 @@ impl WriteOptions {
         // `write` awaits nothing, so the timeout can only end the wait before it.
         let made = Box::pin(timeout(self.timeout, raw.in_turn(write))).await;
         self.timeout = self.timeout.saturating_sub(begun.elapsed());
-        made.map_err(|_| raw.waited_for())?
+        made.map_err(|_| raw.wait_timeout_error())?
     }
 
     /// Executes an operation in a transaction, with the lease if there is one.

@@ -406,7 +406,7 @@ where
         if !self.codec.is_ordered() {
             return Err(ReadError::NotSorted(self.raw.kind()));
         }
-        let mut bytes = self.codec.part_of_key(prefix)?;
+        let mut bytes = self.codec.key_prefix(prefix)?;
         // Strip the terminator of an encoded string, so that the prefix also matches longer
         // strings.
         bytes.truncate(bytes.len() - if self.raw.is_typed() { K::END } else { 0 });

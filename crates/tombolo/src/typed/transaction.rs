@@ -52,17 +52,21 @@ impl DynAttempt for Attempt<'_, '_> {
 
 /// The state that a handle reads: `()` for this node's copy, or a transaction.
 pub trait Source {
-    /// Calls `look` with a transaction over this state.
-    fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R;
+    /// Calls `read` with a transaction over this state.
+    fn read_with<R>(
+        &self,
+        table: &RawTable,
+        read: impl FnMut(&mut data::Transaction<'_>) -> R,
+    ) -> R;
 
     /// Calls `visit` with the value of a key of a table.
     fn value<R>(&self, table: &RawTable, key: &[u8], visit: impl Fn(&[u8]) -> R) -> Option<R> {
-        self.look(table, |at| at.string(key, |it| it.map(|text| visit(text.bytes()))).ok()?)
+        self.read_with(table, |at| at.string(key, |it| it.map(|text| visit(text.bytes()))).ok()?)
     }
 
     /// Returns the time until a key expires.
     fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
-        self.look(table, |at| {
+        self.read_with(table, |at| {
             let expires = at.value(key, |value| value.expires())?;
             Some(expires.duration_since(at.now()).unwrap_or_default())
         })
@@ -70,8 +74,12 @@ pub trait Source {
 }
 
 impl Source for () {
-    fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R {
-        table.read_transaction(look)
+    fn read_with<R>(
+        &self,
+        table: &RawTable,
+        read: impl FnMut(&mut data::Transaction<'_>) -> R,
+    ) -> R {
+        table.read_transaction(read)
     }
 
     #[inline]
@@ -85,14 +93,14 @@ impl Source for () {
 }
 
 impl Source for Transaction<'_> {
-    fn look<R>(
+    fn read_with<R>(
         &self,
         table: &RawTable,
-        mut look: impl FnMut(&mut data::Transaction<'_>) -> R,
+        mut read: impl FnMut(&mut data::Transaction<'_>) -> R,
     ) -> R {
         self.must_be_of(table);
         let mut seen = None;
-        self.run.with(&mut |at| seen = Some(look(at)));
+        self.run.with(&mut |at| seen = Some(read(at)));
         seen.expect("the closure was called")
     }
 }
@@ -154,7 +162,7 @@ impl<'t> Transaction<'t> {
     ) -> Result<Option<AtomicResult>, WriteError> {
         let mut first = None;
         for op in ops {
-            let result = self.look(table, |at| options.apply(at, op))?;
+            let result = self.read_with(table, |at| options.apply(at, op))?;
             first.get_or_insert(result);
         }
         Ok(first)

@@ -131,9 +131,9 @@ fn compare_mixed(integer: i128, float: f64) -> Ordering {
         return Ordering::Less;
     }
     // Exact: within the limits, the integral part of a float fits an `i128`.
-    let whole = float.trunc();
-    let fraction = whole.partial_cmp(&float).expect("neither is NaN");
-    integer.cmp(&(whole as i128)).then(fraction)
+    let truncated = float.trunc();
+    let fraction = truncated.partial_cmp(&float).expect("neither is NaN");
+    integer.cmp(&(truncated as i128)).then(fraction)
 }
 
 impl PartialOrd for Number {

@@ -45,7 +45,7 @@ mod paths {
     }
 
     #[test]
-    fn a_tilde_stands_for_something() {
+    fn a_tilde_must_begin_an_escape() {
         for text in ["/~", "/a~", "/~2", "/a/~/b", "/~~0", "msgpack:/~é"] {
             assert_eq!(Path::parse(text), Err(PathError::Escape(text.to_owned())));
         }
@@ -396,7 +396,7 @@ fn to_msgpack(value: &Value) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn finds_what_is_in_the_whole_document(document in document(), pretty: bool) {
+    fn finds_the_same_field_as_a_full_parse(document in document(), pretty: bool) {
         let json = if pretty { format!("{document:#}") } else { document.to_string() };
         let msgpack = to_msgpack(&document);
         let mut all = Vec::new();

@@ -7,11 +7,11 @@ use serde::de::{self, DeserializeSeed, Error as _, IntoDeserializer, Visitor};
 use std::borrow::Cow;
 use tombolo_data::encoding::composite;
 
-pub(super) struct Reader<'b> {
+pub(super) struct KeyReader<'b> {
     pub(super) rest: &'b [u8],
 }
 
-impl<'b> Reader<'b> {
+impl<'b> KeyReader<'b> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let ends = || Error::custom("the bytes end too early");
         let (bytes, rest) = self.rest.split_first_chunk::<N>().ok_or_else(ends)?;
@@ -58,7 +58,7 @@ macro_rules! numbers {
     };
 }
 
-impl<'de> Deserializer<'de> for &mut Reader<'_> {
+impl<'de> Deserializer<'de> for &mut KeyReader<'_> {
     type Error = Error;
 
     numbers! {
@@ -130,11 +130,11 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Items(self))
+        visitor.visit_seq(KeyItemsAccess(self))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(Items(self))
+        visitor.visit_map(KeyItemsAccess(self))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(
@@ -142,7 +142,7 @@ impl<'de> Deserializer<'de> for &mut Reader<'_> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        visitor.visit_seq(Fields { reader: self, left: length })
+        visitor.visit_seq(FieldsAccess { reader: self, left: length })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -197,12 +197,12 @@ fn float_of_64(bits: u64) -> u64 {
 }
 
 /// Access to the fields of a tuple, struct or variant. Counts the fields that are left.
-struct Fields<'r, 'b> {
-    reader: &'r mut Reader<'b>,
+struct FieldsAccess<'r, 'b> {
+    reader: &'r mut KeyReader<'b>,
     left: usize,
 }
 
-impl<'de> de::SeqAccess<'de> for Fields<'_, '_> {
+impl<'de> de::SeqAccess<'de> for FieldsAccess<'_, '_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -221,9 +221,9 @@ impl<'de> de::SeqAccess<'de> for Fields<'_, '_> {
 }
 
 /// The items of a sequence or a map, up to the end mark.
-struct Items<'r, 'b>(&'r mut Reader<'b>);
+struct KeyItemsAccess<'r, 'b>(&'r mut KeyReader<'b>);
 
-impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
+impl<'de> de::SeqAccess<'de> for KeyItemsAccess<'_, '_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -234,7 +234,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> de::MapAccess<'de> for Items<'_, '_> {
+impl<'de> de::MapAccess<'de> for KeyItemsAccess<'_, '_> {
     type Error = Error;
 
     fn next_key_seed<T: DeserializeSeed<'de>>(
@@ -250,7 +250,7 @@ impl<'de> de::MapAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> de::EnumAccess<'de> for &mut Reader<'_> {
+impl<'de> de::EnumAccess<'de> for &mut KeyReader<'_> {
     type Error = Error;
     type Variant = Self;
 
@@ -262,7 +262,7 @@ impl<'de> de::EnumAccess<'de> for &mut Reader<'_> {
     }
 }
 
-impl<'de> de::VariantAccess<'de> for &mut Reader<'_> {
+impl<'de> de::VariantAccess<'de> for &mut KeyReader<'_> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {

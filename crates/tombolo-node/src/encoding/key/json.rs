@@ -1,8 +1,8 @@
 //! Converts the keys of sorted tables to and from JSON. The shape at the end of each key takes the
 //! place of its Rust type; see [`super::ser`]. Invalid bytes never cause a panic.
 
-use super::de::Reader;
-use super::ser::{self, Scalar, Writer};
+use super::de::KeyReader;
+use super::ser::{self, KeyWriter, ScalarType};
 use crate::encoding::msgpack::MAX_DEPTH;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -12,7 +12,7 @@ use tombolo_data::encoding::composite;
 
 /// Returns a key as JSON. `None` if the bytes are no key.
 pub(crate) fn show(key: &[u8]) -> Option<String> {
-    let mut showing = JsonPrinter { key: Reader { rest: key }, out: String::new() };
+    let mut showing = KeyToJson { key: KeyReader { rest: key }, out: String::new() };
     let token = showing.token()?;
     showing.value(token, 0)?;
     showing.key.rest.is_empty().then_some(showing.out)
@@ -22,7 +22,7 @@ pub(crate) fn show(key: &[u8]) -> Option<String> {
 /// JSON does not fit that shape. Only a string can be encoded without an example.
 pub(crate) fn write(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     let example = example.unwrap_or(&[String::TOKEN]);
-    let mut writing = JsonEncoder { example, out: Vec::new() };
+    let mut writing = JsonToKey { example, out: Vec::new() };
     let token = writing.token()?;
     writing.value(token, json.get(), 0)?;
     writing.out.extend_from_slice(&example[writing.example.len()..]);
@@ -44,7 +44,7 @@ fn name(key: &mut &[u8]) -> Option<String> {
 
 macro_rules! scalars {
     ($($scalar:ty),*; $($text:ty),*) => {
-        fn show_scalar(token: u8, key: &mut Reader<'_>) -> Option<String> {
+        fn show_scalar(token: u8, key: &mut KeyReader<'_>) -> Option<String> {
             match token {
                 $(<$scalar>::TOKEN => to_string(&<$scalar>::deserialize(key).ok()?).ok(),)*
                 $(<$text>::TOKEN => to_string(&<$text>::deserialize(key).ok()?).ok(),)*
@@ -66,15 +66,15 @@ macro_rules! scalars {
 scalars!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64, bool; char, String);
 
 fn bytes_of(scalar: &impl Serialize) -> Option<Vec<u8>> {
-    Some(Writer::write(Vec::new(), scalar).ok()?.out)
+    Some(KeyWriter::write(Vec::new(), scalar).ok()?.out)
 }
 
-struct JsonPrinter<'k> {
-    key: Reader<'k>,
+struct KeyToJson<'k> {
+    key: KeyReader<'k>,
     out: String,
 }
 
-impl JsonPrinter<'_> {
+impl KeyToJson<'_> {
     /// Takes the next token of the shape, and checks that the key has the structural bytes that
     /// precede it.
     fn token(&mut self) -> Option<u8> {
@@ -139,7 +139,7 @@ impl JsonPrinter<'_> {
     }
 }
 
-struct JsonEncoder<'k> {
+struct JsonToKey<'k> {
     /// The example, without the tokens that were taken.
     example: &'k [u8],
     out: Vec<u8>,
@@ -147,7 +147,7 @@ struct JsonEncoder<'k> {
 
 type Fields<'j> = BTreeMap<String, &'j RawValue>;
 
-impl JsonEncoder<'_> {
+impl JsonToKey<'_> {
     /// Takes the next token of the example's shape, and writes the structural bytes that precede
     /// it.
     fn token(&mut self) -> Option<u8> {

@@ -28,30 +28,30 @@ mod de;
 pub(crate) mod json;
 mod ser;
 
-use ser::Writer;
+use ser::KeyWriter;
 use serde::Serialize;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Error as _};
 
 /// Appends the bytes of a key to `out`, and returns all bytes.
 pub fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Vec<u8>, Error> {
-    let Writer { mut out, shape } = Writer::write(out, key)?;
+    let KeyWriter { mut out, shape } = KeyWriter::write(out, key)?;
     out.extend(shape.iter().rev());
     Ok(out)
 }
 
 /// Returns the bytes with which the keys begin whose first fields are `prefix`.
 pub fn encode_prefix<P: Serialize + ?Sized>(prefix: &P) -> Result<Vec<u8>, Error> {
-    Ok(Writer::write(Vec::new(), prefix)?.out)
+    Ok(KeyWriter::write(Vec::new(), prefix)?.out)
 }
 
 /// Decodes a key that takes up all of `bytes`.
 pub fn decode<K: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<K, Error> {
-    let mut reader = de::Reader { rest: bytes };
+    let mut reader = de::KeyReader { rest: bytes };
     let key = K::deserialize(&mut reader)?;
     // Serde gives a deserializer fewer names than a serializer, so encode the key again to get the
     // shape to compare.
-    let shape = Writer::write(Vec::with_capacity(bytes.len()), &key)?.shape;
+    let shape = KeyWriter::write(Vec::with_capacity(bytes.len()), &key)?.shape;
     if !reader.rest.iter().rev().eq(&shape) {
         return Err(Error::custom(
             "the key was written as another type, or with other field or variant names",

@@ -19,17 +19,17 @@ pub(super) const END: u8 = 0;
 /// Precedes the number of a variant that takes four bytes.
 pub(super) const WIDE: u8 = u8::MAX;
 
-pub(super) struct Writer {
+pub(super) struct KeyWriter {
     pub(super) out: Vec<u8>,
     /// Tokens for the types and names that were written so far.
     pub(super) shape: Vec<u8>,
 }
 
-type WriteResult = Result<(), Error>;
+type KeyWriteResult = Result<(), Error>;
 
-impl Writer {
-    pub(super) fn write<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Writer, Error> {
-        let mut writer = Writer { out, shape: Vec::new() };
+impl KeyWriter {
+    pub(super) fn write<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<KeyWriter, Error> {
+        let mut writer = KeyWriter { out, shape: Vec::new() };
         key.serialize(&mut writer)?;
         Ok(writer)
     }
@@ -48,12 +48,12 @@ impl Writer {
         self.shape.extend_from_slice(&[MARK, byte]);
     }
 
-    fn note(&mut self, token: u8) -> &mut Writer {
+    fn note(&mut self, token: u8) -> &mut KeyWriter {
         self.shape.push(token);
         self
     }
 
-    fn close(&mut self) -> WriteResult {
+    fn close(&mut self) -> KeyWriteResult {
         self.note(CLOSE);
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Writer {
 
 macro_rules! numbers {
     ($($name:ident: $number:ty, $flip:expr;)*) => {
-        $(fn $name(self, number: $number) -> WriteResult {
+        $(fn $name(self, number: $number) -> KeyWriteResult {
             let flip: fn($number) -> _ = $flip;
             self.note(<$number>::TOKEN);
             self.out.extend_from_slice(&flip(number).to_be_bytes());
@@ -79,7 +79,7 @@ macro_rules! numbers {
     };
 }
 
-impl Serializer for &mut Writer {
+impl Serializer for &mut KeyWriter {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Self;
@@ -108,32 +108,32 @@ impl Serializer for &mut Writer {
         serialize_char: char, u32::from;
     }
 
-    fn serialize_str(self, text: &str) -> WriteResult {
+    fn serialize_str(self, text: &str) -> KeyWriteResult {
         composite::prefix(&mut self.note(String::TOKEN).out, text.as_bytes());
         Ok(())
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> WriteResult {
+    fn serialize_bytes(self, bytes: &[u8]) -> KeyWriteResult {
         composite::prefix(&mut self.note(BYTES).out, bytes);
         Ok(())
     }
 
-    fn serialize_none(self) -> WriteResult {
+    fn serialize_none(self) -> KeyWriteResult {
         self.mark(END);
         self.serialize_unit()
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> WriteResult {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> KeyWriteResult {
         self.mark(MORE);
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> WriteResult {
+    fn serialize_unit(self) -> KeyWriteResult {
         self.note(NULL);
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> WriteResult {
+    fn serialize_unit_struct(self, _: &'static str) -> KeyWriteResult {
         self.serialize_unit()
     }
 
@@ -142,12 +142,12 @@ impl Serializer for &mut Writer {
         _: &'static str,
         index: u32,
         name: &'static str,
-    ) -> WriteResult {
+    ) -> KeyWriteResult {
         self.variant(index, name);
         Ok(())
     }
 
-    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> WriteResult
+    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> KeyWriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -160,7 +160,7 @@ impl Serializer for &mut Writer {
         index: u32,
         name: &'static str,
         value: &T,
-    ) -> WriteResult
+    ) -> KeyWriteResult
     where
         T: Serialize + ?Sized,
     {
@@ -253,36 +253,36 @@ fn ordered_f64(bits: u64) -> u64 {
     if bits >> 63 == 0 { bits ^ (1 << 63) } else { !bits }
 }
 
-impl ser::SerializeSeq for &mut Writer {
+impl ser::SerializeSeq for &mut KeyWriter {
     type Ok = ();
     type Error = Error;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> KeyWriteResult {
         self.mark(MORE);
         value.serialize(&mut **self)
     }
 
-    fn end(self) -> WriteResult {
+    fn end(self) -> KeyWriteResult {
         self.mark(END);
         self.close()
     }
 }
 
-impl ser::SerializeMap for &mut Writer {
+impl ser::SerializeMap for &mut KeyWriter {
     type Ok = ();
     type Error = Error;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> WriteResult {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> KeyWriteResult {
         self.mark(MORE);
         key.serialize(self.note(LIST))
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> KeyWriteResult {
         value.serialize(&mut **self)?;
         self.close()
     }
 
-    fn end(self) -> WriteResult {
+    fn end(self) -> KeyWriteResult {
         self.mark(END);
         self.close()
     }
@@ -290,7 +290,7 @@ impl ser::SerializeMap for &mut Writer {
 
 macro_rules! fields {
     ($($of:ident $field:ident ($($name:ident)?) $($skip:ident)?;)*) => {
-        $(impl ser::$of for &mut Writer {
+        $(impl ser::$of for &mut KeyWriter {
             type Ok = ();
             type Error = Error;
 
@@ -298,18 +298,18 @@ macro_rules! fields {
                 &mut self,
                 $($name: &'static str,)?
                 value: &T,
-            ) -> WriteResult {
+            ) -> KeyWriteResult {
                 $(self.name($name);)?
                 value.serialize(&mut **self)
             }
 
-            $(fn $skip(&mut self, name: &'static str) -> WriteResult {
+            $(fn $skip(&mut self, name: &'static str) -> KeyWriteResult {
                 Err(Error::custom(format_args!(
                     "the keys of a sorted table cannot skip fields, and {name:?} is skipped"
                 )))
             })?
 
-            fn end(self) -> WriteResult {
+            fn end(self) -> KeyWriteResult {
                 self.close()
             }
         })*
@@ -355,13 +355,13 @@ pub(super) const NAME: u8 = b'"';
 pub(super) const END_OF_NAME: u8 = 0xFF;
 
 /// A type that one token describes.
-pub(super) trait Scalar {
+pub(super) trait ScalarType {
     const TOKEN: u8;
 }
 
 macro_rules! scalars {
     ($($scalar:ty: $token:literal),*) => {
-        $(impl Scalar for $scalar {
+        $(impl ScalarType for $scalar {
             const TOKEN: u8 = $token;
         })*
     };

@@ -167,7 +167,7 @@ fn variants_beyond_a_byte_compare_alike() {
 }
 
 #[test]
-fn bytes_that_are_left_over_or_missing_are_told() {
+fn trailing_or_missing_bytes_are_an_error() {
     let text = |result: Result<u16, super::Error>| result.unwrap_err().to_string();
     let longer = [encode(&7u16).unwrap(), vec![3]].concat();
     assert!(text(decode(&longer)).contains("another type"));

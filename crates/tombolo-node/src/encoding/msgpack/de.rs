@@ -82,12 +82,12 @@ impl<'de> Decoder<'de> {
                 none_left(value, bytes.left.len())
             }
             Item::Array(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count, fields: &[] };
+                let mut items = ItemsAccess { decoder, left: count, fields: &[] };
                 let value = visitor.visit_seq(&mut items)?;
                 none_left(value, items.left)
             }),
             Item::Map(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count, fields: &[] };
+                let mut items = ItemsAccess { decoder, left: count, fields: &[] };
                 let value = visitor.visit_map(&mut items)?;
                 none_left(value, items.left)
             }),
@@ -242,7 +242,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
                 Err(Error::custom("expected a struct, found a list"))
             }
             Item::Map(left) => self.nested(|decoder| {
-                let mut items = Items { decoder, left, fields };
+                let mut items = ItemsAccess { decoder, left, fields };
                 let value = visitor.visit_map(&mut items)?;
                 none_left(value, items.left)
             }),
@@ -267,14 +267,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 }
 
 /// The items of an array or a map that are still to be decoded.
-struct Items<'d, 'de> {
+struct ItemsAccess<'d, 'de> {
     decoder: &'d mut Decoder<'de>,
     left: usize,
     /// The names of a struct's fields, from the one that is expected next.
     fields: &'static [&'static str],
 }
 
-impl Items<'_, '_> {
+impl ItemsAccess<'_, '_> {
     fn size_hint(&self) -> Option<usize> {
         // Each item takes at least one byte, so a forged count cannot reserve more than the input
         // length.
@@ -282,7 +282,7 @@ impl Items<'_, '_> {
     }
 }
 
-impl<'de> de::SeqAccess<'de> for &mut Items<'_, 'de> {
+impl<'de> de::SeqAccess<'de> for &mut ItemsAccess<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
@@ -297,11 +297,11 @@ impl<'de> de::SeqAccess<'de> for &mut Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Items::size_hint(self)
+        ItemsAccess::size_hint(self)
     }
 }
 
-impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
+impl<'de> de::MapAccess<'de> for &mut ItemsAccess<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
@@ -329,7 +329,7 @@ impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Items::size_hint(self)
+        ItemsAccess::size_hint(self)
     }
 }
 

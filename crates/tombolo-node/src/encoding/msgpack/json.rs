@@ -13,12 +13,12 @@ use std::mem::discriminant;
 /// not exactly one value.
 pub fn show(value: &[u8], limit: usize) -> Option<String> {
     let reader = Reader { rest: value };
-    let mut showing = JsonPrinter { reader, out: String::new(), limit, is_name: false };
-    let is_whole = showing.value(0).and_then(|()| showing.reader.at_end()).is_some();
-    (is_whole || showing.out.len() >= limit).then_some(showing.out)
+    let mut showing = ValueToJson { reader, out: String::new(), limit, is_name: false };
+    let is_complete = showing.value(0).and_then(|()| showing.reader.at_end()).is_some();
+    (is_complete || showing.out.len() >= limit).then_some(showing.out)
 }
 
-struct JsonPrinter<'v> {
+struct ValueToJson<'v> {
     reader: Reader<'v>,
     out: String,
     limit: usize,
@@ -26,9 +26,10 @@ struct JsonPrinter<'v> {
     is_name: bool,
 }
 
-impl JsonPrinter<'_> {
+impl ValueToJson<'_> {
     fn value(&mut self, depth: usize) -> Option<()> {
-        let room = self.limit.checked_sub(self.out.len()).filter(|_| depth <= 2 * MAX_DEPTH)?;
+        let remaining =
+            self.limit.checked_sub(self.out.len()).filter(|_| depth <= 2 * MAX_DEPTH)?;
         let is_f32 = is_f32(self.reader.rest);
         let text = match self.reader.item()? {
             Item::Nil | Item::Extension(SOME, [_]) => to_string(&()),
@@ -39,15 +40,15 @@ impl JsonPrinter<'_> {
             Item::Float(number) if !number.is_finite() => to_string(&number.to_string()),
             Item::Float(number) if is_f32 => to_string(&(number as f32)),
             Item::Float(number) => to_string(&number),
-            Item::Text(text) if text.len() > room => {
-                self.out.push_str(&to_string(&String::from_utf8_lossy(&text[..room])).ok()?);
+            Item::Text(text) if text.len() > remaining => {
+                self.out.push_str(&to_string(&String::from_utf8_lossy(&text[..remaining])).ok()?);
                 // Remove the closing quote, so that the truncated string does not look complete.
                 self.out.pop();
                 return None;
             }
             Item::Text(text) => to_string(str::from_utf8(text).ok()?),
-            Item::Bytes(bytes) if bytes.len() > room => {
-                self.out.push_str(to_string(&bytes[..room]).ok()?.trim_end_matches(']'));
+            Item::Bytes(bytes) if bytes.len() > remaining => {
+                self.out.push_str(to_string(&bytes[..remaining]).ok()?.trim_end_matches(']'));
                 return None;
             }
             Item::Bytes(bytes) => to_string(bytes),
@@ -98,26 +99,26 @@ impl JsonPrinter<'_> {
 /// Encodes `json` as a key of the same form as the stored key `example`. Returns `None` if the JSON
 /// does not fit that form, or if it is ambiguous and there is no example.
 pub(crate) fn write_key(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    JsonEncoder { is_key: true, depth: 0 }.value(json.get(), example)
+    JsonToValue { is_key: true, depth: 0 }.value(json.get(), example)
 }
 
 /// Encodes `json` as a value. The stored value `example` decides what JSON leaves open: the width
 /// of floats, which lists are bytes, and the types of map keys. Returns `None` if the JSON is
 /// nested too deeply.
 pub(crate) fn write_value(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    JsonEncoder { is_key: false, depth: 0 }.value(json.get(), example)
+    JsonToValue { is_key: false, depth: 0 }.value(json.get(), example)
 }
 
 #[derive(Clone, Copy)]
-struct JsonEncoder {
+struct JsonToValue {
     /// True if the bytes must be exactly those that the application writes.
     is_key: bool,
     depth: usize,
 }
 
-impl JsonEncoder {
+impl JsonToValue {
     fn value(self, json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
-        let inner = JsonEncoder { depth: self.depth + 1, ..self };
+        let inner = JsonToValue { depth: self.depth + 1, ..self };
         let bytes = match json.bytes().next()? {
             _ if self.depth > MAX_DEPTH => None,
             b'[' => inner.list(json, example),

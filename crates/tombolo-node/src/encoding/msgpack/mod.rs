@@ -46,7 +46,7 @@ pub fn encode<T>(out: Vec<u8>, value: &T) -> Result<Vec<u8>, Error>
 where
     T: Serialize + ?Sized,
 {
-    let mut writer = ser::Writer::new(out);
+    let mut writer = ser::MsgpackWriter::new(out);
     value.serialize(&mut writer)?;
     Ok(writer.out)
 }

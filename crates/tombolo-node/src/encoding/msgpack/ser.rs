@@ -1,7 +1,7 @@
 //! The serde serializer for the format that the [parent module](super) describes.
 //!
 //! Serde does not say in advance that a sequence consists of bytes, and its length may be missing
-//! or wrong. So [`Items`] starts each sequence as a byte string, converts it to an array at the
+//! or wrong. So [`ItemsWriter`] starts each sequence as a byte string, converts it to an array at the
 //! first item that is not a `u8`, and corrects the header at the end.
 //!
 //! Keys and the values of bags are identified by their bytes, so equal values need equal bytes. Two
@@ -15,24 +15,24 @@ use serde::ser::{self, Error as _, Serialize, SerializeMap as _, Serializer};
 use std::fmt::Display;
 use std::ops::Range;
 
-pub(super) struct Writer {
+pub(super) struct MsgpackWriter {
     pub(super) out: Vec<u8>,
     depth: usize,
 }
 
 type WriteResult = Result<(), Error>;
 
-impl Writer {
-    pub(super) fn new(out: Vec<u8>) -> Writer {
-        Writer { out, depth: 0 }
+impl MsgpackWriter {
+    pub(super) fn new(out: Vec<u8>) -> MsgpackWriter {
+        MsgpackWriter { out, depth: 0 }
     }
 
-    fn header(&mut self, shape: Shape, count: usize) -> WriteResult {
+    fn header(&mut self, shape: ListKind, count: usize) -> WriteResult {
         let count = u32::try_from(count).map_err(Error::custom)?;
         written(match shape {
-            Shape::Array => encode::write_array_len(&mut self.out, count),
-            Shape::Map => encode::write_map_len(&mut self.out, count),
-            Shape::Bytes => encode::write_bin_len(&mut self.out, count),
+            ListKind::Array => encode::write_array_len(&mut self.out, count),
+            ListKind::Map => encode::write_map_len(&mut self.out, count),
+            ListKind::Bytes => encode::write_bin_len(&mut self.out, count),
         })
     }
 
@@ -50,29 +50,34 @@ impl Writer {
 
     /// Begins a variant: a map from its name to its content.
     fn variant(&mut self, name: &str) -> WriteResult {
-        self.header(Shape::Map, 1)?;
+        self.header(ListKind::Map, 1)?;
         self.serialize_str(name)
     }
 
-    fn items(&mut self, shape: Shape, announced: Option<usize>) -> Result<Items<'_>, Error> {
+    fn items(
+        &mut self,
+        shape: ListKind,
+        announced: Option<usize>,
+    ) -> Result<ItemsWriter<'_>, Error> {
         self.descend()?;
         let announced = announced.unwrap_or(0);
         // An empty list has no known item type. Write an array, which other programs expect.
-        let shape = if shape == Shape::Bytes && announced == 0 { Shape::Array } else { shape };
+        let shape =
+            if shape == ListKind::Bytes && announced == 0 { ListKind::Array } else { shape };
         let start = self.out.len();
         self.header(shape, announced)?;
         // Remember the header's position: it is rewritten if the count or item type turns out to
         // differ.
         let header = start..self.out.len();
-        Ok(Items { writer: self, shape, header, announced, count: 0 })
+        Ok(ItemsWriter { writer: self, shape, header, announced, count: 0 })
     }
 
     /// Writes an array or a map with its items in the order of their bytes.
     fn sorted<T>(
         &mut self,
-        shape: Shape,
+        shape: ListKind,
         items: impl IntoIterator<Item = T>,
-        write: impl Fn(&mut Writer, T) -> WriteResult,
+        write: impl Fn(&mut MsgpackWriter, T) -> WriteResult,
     ) -> WriteResult {
         let start = self.out.len();
         let mut spans = Vec::new();
@@ -93,16 +98,16 @@ fn written<T>(result: Result<T, impl Display>) -> WriteResult {
     result.map(drop).map_err(Error::custom)
 }
 
-impl<'w> Serializer for &'w mut Writer {
+impl<'w> Serializer for &'w mut MsgpackWriter {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Items<'w>;
-    type SerializeTuple = Items<'w>;
-    type SerializeTupleStruct = Items<'w>;
-    type SerializeTupleVariant = Items<'w>;
-    type SerializeMap = Items<'w>;
-    type SerializeStruct = Items<'w>;
-    type SerializeStructVariant = Items<'w>;
+    type SerializeSeq = ItemsWriter<'w>;
+    type SerializeTuple = ItemsWriter<'w>;
+    type SerializeTupleStruct = ItemsWriter<'w>;
+    type SerializeTupleVariant = ItemsWriter<'w>;
+    type SerializeMap = ItemsWriter<'w>;
+    type SerializeStruct = ItemsWriter<'w>;
+    type SerializeStructVariant = ItemsWriter<'w>;
 
     fn serialize_bool(self, truth: bool) -> WriteResult {
         written(encode::write_bool(&mut self.out, truth))
@@ -177,7 +182,7 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> WriteResult {
-        self.header(Shape::Bytes, bytes.len())?;
+        self.header(ListKind::Bytes, bytes.len())?;
         self.out.extend_from_slice(bytes);
         Ok(())
     }
@@ -236,13 +241,13 @@ impl<'w> Serializer for &'w mut Writer {
         self.nested(value)
     }
 
-    fn serialize_seq(self, length: Option<usize>) -> Result<Items<'w>, Error> {
-        self.items(Shape::Bytes, length)
+    fn serialize_seq(self, length: Option<usize>) -> Result<ItemsWriter<'w>, Error> {
+        self.items(ListKind::Bytes, length)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> WriteResult {
         if is_unordered::<I>() {
-            return self.sorted(Shape::Array, items, |writer, item| writer.nested(&item));
+            return self.sorted(ListKind::Array, items, |writer, item| writer.nested(&item));
         }
         let mut items = items.into_iter();
         let mut list = self.serialize_seq(Some(items.size_hint().0))?;
@@ -257,7 +262,7 @@ impl<'w> Serializer for &'w mut Writer {
         I: IntoIterator<Item = (K, V)>,
     {
         if is_unordered::<I>() {
-            return self.sorted(Shape::Map, entries, |writer, (key, value)| {
+            return self.sorted(ListKind::Map, entries, |writer, (key, value)| {
                 writer.nested(&key)?;
                 writer.nested(&value)
             });
@@ -268,12 +273,16 @@ impl<'w> Serializer for &'w mut Writer {
         map.finish()
     }
 
-    fn serialize_tuple(self, length: usize) -> Result<Items<'w>, Error> {
-        self.items(Shape::Bytes, Some(length))
+    fn serialize_tuple(self, length: usize) -> Result<ItemsWriter<'w>, Error> {
+        self.items(ListKind::Bytes, Some(length))
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, length: usize) -> Result<Items<'w>, Error> {
-        self.items(Shape::Bytes, Some(length))
+    fn serialize_tuple_struct(
+        self,
+        _: &'static str,
+        length: usize,
+    ) -> Result<ItemsWriter<'w>, Error> {
+        self.items(ListKind::Bytes, Some(length))
     }
 
     fn serialize_tuple_variant(
@@ -282,17 +291,17 @@ impl<'w> Serializer for &'w mut Writer {
         _: u32,
         name: &'static str,
         length: usize,
-    ) -> Result<Items<'w>, Error> {
+    ) -> Result<ItemsWriter<'w>, Error> {
         self.variant(name)?;
-        self.items(Shape::Bytes, Some(length))
+        self.items(ListKind::Bytes, Some(length))
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Items<'w>, Error> {
-        self.items(Shape::Map, length)
+    fn serialize_map(self, length: Option<usize>) -> Result<ItemsWriter<'w>, Error> {
+        self.items(ListKind::Map, length)
     }
 
-    fn serialize_struct(self, _: &'static str, length: usize) -> Result<Items<'w>, Error> {
-        self.items(Shape::Map, Some(length))
+    fn serialize_struct(self, _: &'static str, length: usize) -> Result<ItemsWriter<'w>, Error> {
+        self.items(ListKind::Map, Some(length))
     }
 
     fn serialize_struct_variant(
@@ -301,15 +310,15 @@ impl<'w> Serializer for &'w mut Writer {
         _: u32,
         name: &'static str,
         length: usize,
-    ) -> Result<Items<'w>, Error> {
+    ) -> Result<ItemsWriter<'w>, Error> {
         self.variant(name)?;
-        self.items(Shape::Map, Some(length))
+        self.items(ListKind::Map, Some(length))
     }
 }
 
 /// Kind of a list.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum ListKind {
     Array,
     Map,
     /// An array that has only bytes so far. Every array begins as one.
@@ -317,9 +326,9 @@ enum Shape {
 }
 
 /// An array or a map that is being written.
-pub(super) struct Items<'w> {
-    writer: &'w mut Writer,
-    shape: Shape,
+pub(super) struct ItemsWriter<'w> {
+    writer: &'w mut MsgpackWriter,
+    shape: ListKind,
     /// Position of the header in the output.
     header: Range<usize>,
     /// Number of items in the header.
@@ -327,12 +336,12 @@ pub(super) struct Items<'w> {
     count: usize,
 }
 
-impl Items<'_> {
+impl ItemsWriter<'_> {
     // Byte lists are often long, or are keys encoded for every lookup, so this path is kept short.
     #[inline]
     fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
         // `ByteOnly` writes nothing, so a value that it refuses can still be written in full.
-        if self.shape == Shape::Bytes
+        if self.shape == ListKind::Bytes
             && let Ok(byte) = value.serialize(ByteOnly)
         {
             self.count += 1;
@@ -344,7 +353,7 @@ impl Items<'_> {
 
     #[inline(never)]
     fn item_of_array<T: Serialize + ?Sized>(&mut self, value: &T) -> WriteResult {
-        if self.shape == Shape::Bytes {
+        if self.shape == ListKind::Bytes {
             self.become_array()?;
         }
         self.count += 1;
@@ -356,7 +365,7 @@ impl Items<'_> {
     fn become_array(&mut self) -> WriteResult {
         let bytes = self.writer.out.split_off(self.header.end);
         self.writer.out.truncate(self.header.start);
-        self.shape = Shape::Array;
+        self.shape = ListKind::Array;
         self.writer.header(self.shape, self.announced)?;
         self.header.end = self.writer.out.len();
         bytes.iter().try_for_each(|byte| byte.serialize(&mut *self.writer))
@@ -376,7 +385,7 @@ impl Items<'_> {
     /// Writes the header again, with the right number of items.
     #[cold]
     fn correct(self) -> WriteResult {
-        let mut right = Writer::new(Vec::new());
+        let mut right = MsgpackWriter::new(Vec::new());
         right.header(self.shape, self.count)?;
         self.writer.out.splice(self.header, right.out);
         Ok(())
@@ -385,7 +394,7 @@ impl Items<'_> {
 
 macro_rules! arrays {
     ($($of:ident $add:ident;)*) => {
-        $(impl ser::$of for Items<'_> {
+        $(impl ser::$of for ItemsWriter<'_> {
             type Ok = ();
             type Error = Error;
 
@@ -410,7 +419,7 @@ arrays! {
 
 macro_rules! structs {
     ($($of:ident;)*) => {
-        $(impl ser::$of for Items<'_> {
+        $(impl ser::$of for ItemsWriter<'_> {
             type Ok = ();
             type Error = Error;
 
@@ -434,7 +443,7 @@ structs! {
     SerializeStructVariant;
 }
 
-impl ser::SerializeMap for Items<'_> {
+impl ser::SerializeMap for ItemsWriter<'_> {
     type Ok = ();
     type Error = Error;
 

@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn the_frames_of_a_packet_take_the_place_of_its_last_fragment() {
+    fn the_frames_of_a_packet_replace_its_last_fragment() {
         let mut reassembly = Reassembly::new(Arc::new(Memory::new(None)));
         let [one, two] = [10, 20].map(packet);
         let first = [fragment(1, &one[..20]), ping(1), fragment(2, &two[..16])];

@@ -126,7 +126,7 @@ fn note_busy(engine: &Arc<Engine>, link: &Link) {
     let event = Event::Arriving { from: link.incarnation() };
     // Use another task, because locking the state machine may have to wait for a large transaction.
     let node = Arc::clone(engine);
-    engine.life.runtime().spawn(async move { node.handle(event) });
+    engine.lifecycle.runtime().spawn(async move { node.handle(event) });
 }
 
 /// Processes frames of the data connection in order, and then acknowledges their ops.
@@ -421,7 +421,7 @@ type ProcessFrames = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> ProcessResult;
 
 /// Diverted frames, by their table. The frames under `None` must wait for the earlier ops of all
 /// tables.
-type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
+type DivertedFrames = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
 
 /// The frames of one link that blocking tasks process, so that the reader need not wait for them.
 struct Backlog<'a> {
@@ -430,7 +430,7 @@ struct Backlog<'a> {
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// For each key of [`Diverted`], a token that is cancelled when its latest task has finished.
+    /// For each key of [`DivertedFrames`], a token that is cancelled when its latest task has finished.
     /// The next task for that key waits for the token.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// The size of the frames of all tasks that have not been joined yet.
@@ -458,7 +458,7 @@ impl<'a> Backlog<'a> {
 
     /// Removes from `frames` those that are large, or whose table is locked or has a backlog, and
     /// returns them. First waits if the backlog is full.
-    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, ConnectionError> {
+    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<DivertedFrames, ConnectionError> {
         self.ends.retain(|_, end| !end.is_cancelled());
         if self.ends.is_empty() {
             self.drain().await?;
@@ -472,7 +472,7 @@ impl<'a> Backlog<'a> {
             assert!(size <= self.bytes, "the frames of every task were counted");
             self.bytes -= size;
         }
-        let mut diverted = Diverted::default();
+        let mut diverted = DivertedFrames::default();
         let is_unblocked = self.ends.is_empty() && !self.engine.tables.has_long_lock();
         if is_unblocked && !frames.iter().any(|frame| is_large(frame)) {
             return Ok(diverted);

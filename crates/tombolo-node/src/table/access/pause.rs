@@ -156,7 +156,7 @@ impl RawTable {
     /// Returns the error for a write that timed out in [`RawTable::in_turn`]. The error names what
     /// the write was waiting for: the end of a pause, or the opening of the table.
     #[inline]
-    pub fn waited_for(&self) -> WriteError {
+    pub fn wait_timeout_error(&self) -> WriteError {
         if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }
     }
 

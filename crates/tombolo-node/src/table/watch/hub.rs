@@ -184,7 +184,7 @@ struct InboxContent {
 }
 
 /// Result of checking an inbox.
-pub(crate) enum InboxState {
+pub(crate) enum InboxStatus {
     Changes(VecDeque<Arc<KeyChange>>),
     /// The inbox is empty, and the watcher must read the feed.
     Behind,
@@ -243,17 +243,17 @@ impl WatchInbox {
 
     /// Takes all changes from the inbox. If there are none and the watcher is not behind, registers
     /// its waker.
-    pub(crate) fn take(&self, context: &Context<'_>) -> InboxState {
+    pub(crate) fn take(&self, context: &Context<'_>) -> InboxStatus {
         let mut waiting = self.state.lock();
         if !waiting.changes.is_empty() {
             waiting.bytes = 0;
-            return InboxState::Changes(std::mem::take(&mut waiting.changes));
+            return InboxStatus::Changes(std::mem::take(&mut waiting.changes));
         }
         if waiting.behind {
-            return InboxState::Behind;
+            return InboxStatus::Behind;
         }
         // The inbox is still locked, so no change can come between the check and storing the waker.
         waiting.waker = Some(context.waker().clone());
-        InboxState::Empty
+        InboxStatus::Empty
     }
 }

@@ -38,7 +38,7 @@ pub struct KeyWatch {
     retry_delay: Duration,
 }
 
-debug_as!(KeyWatch, watch, is_in_line: watch.waiter.is_some());
+debug_as!(KeyWatch, watch, is_queued: watch.waiter.is_some());
 
 impl RawTable {
     /// Begins to watch keys. Pass the watch to [`RawTable::call`], to have the call refused if one

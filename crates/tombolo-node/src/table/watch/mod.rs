@@ -38,7 +38,7 @@ use crate::timeouts::{
 };
 use filter::KeyRange;
 use futures_core::Stream;
-use hub::{FEED_BATCH, InboxState, WatchInbox};
+use hub::{FEED_BATCH, InboxStatus, WatchInbox};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::future::Future;
@@ -308,7 +308,7 @@ enum FetchResult {
 impl Watch {
     fn new(raw: &RawTable, filter: Filter, start: WatchStart<'_>) -> Watch {
         let engine = raw.engine();
-        let layout = match (raw.kind(), raw.has_second_key()) {
+        let layout = match (raw.kind(), raw.has_secondary_key()) {
             (Kind::Bag, false) => RecordLayout::Objects,
             (Kind::Bag, true) => RecordLayout::Versions,
             _ => RecordLayout::Values,
@@ -564,8 +564,8 @@ impl Watch {
     /// if no further changes will come.
     fn fetch_changes(&mut self, context: &Context<'_>, is_over: bool) -> FetchResult {
         match self.inbox.take(context) {
-            InboxState::Empty => return FetchResult::Idle,
-            InboxState::Changes(found) => {
+            InboxStatus::Empty => return FetchResult::Idle,
+            InboxStatus::Changes(found) => {
                 self.read = found.back().map_or(self.read, |change| change.number);
                 self.changes.extend(found);
                 // Advance the backlog past the changes that came through the inbox, so that it can
@@ -574,7 +574,7 @@ impl Watch {
                     let _ = self.read_feed(0);
                 }
             }
-            InboxState::Behind => {
+            InboxStatus::Behind => {
                 let Ok(found) = self.read_feed(FEED_BATCH) else { return FetchResult::TooOld };
                 if is_over && found.is_empty() {
                     return FetchResult::Idle;

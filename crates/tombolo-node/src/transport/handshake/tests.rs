@@ -245,7 +245,7 @@ async fn one_cluster_name_in_common_links_and_both_sides_know_whether_it_is_an_o
 
 /// The acceptor does not know the secret, and sends the dialer's own proof back to it.
 #[tokio::test]
-async fn an_acceptor_that_cannot_prove_itself_is_refused_and_told_of_nobody() {
+async fn an_acceptor_that_cannot_authenticate_is_refused_and_gets_no_node_list() {
     let a = with_secrets("a", "shibboleth");
     let b = with_secrets("b", "guess");
     let (mut dialled, mut accepted) = connection().await;
@@ -339,7 +339,7 @@ async fn another_cluster_is_refused_on_both_sides_with_both_names() {
 }
 
 #[tokio::test]
-async fn a_node_that_dials_itself_hears_so_on_both_ends() {
+async fn a_node_that_dials_itself_detects_that_on_both_ends() {
     let (dialling, accepting) = shake(&local("a"), &local("a")).await;
     assert_eq!(refused(dialling), Refusal::OneSelf);
     assert_eq!(refused(accepting), Refusal::OneSelf);
@@ -357,7 +357,7 @@ async fn another_protocol_version_is_refused_whatever_its_hello_looks_like() {
 }
 
 #[tokio::test]
-async fn a_node_without_checksums_is_told_that_its_version_differs() {
+async fn a_node_without_checksums_is_refused_for_its_version() {
     let mut bytes = Vec::new();
     hello::encode_opening(
         &mut bytes,
@@ -396,7 +396,7 @@ async fn a_hello_that_was_changed_on_its_way_is_refused_as_such() {
 }
 
 #[tokio::test]
-async fn a_peer_refused_by_admit_is_told_the_reason() {
+async fn a_peer_refused_by_admit_receives_the_reason() {
     let [a, b] = ["a", "b"].map(local);
     let taken = Refusal::NameTaken {
         name: "a".to_owned(),
@@ -480,7 +480,7 @@ async fn half_a_hello_is_a_broken_connection() {
 }
 
 #[tokio::test]
-async fn a_silent_or_slow_peer_is_dropped_at_the_timeout() {
+async fn an_unresponsive_or_slow_peer_is_dropped_at_the_timeout() {
     let limit = Duration::from_millis(100);
     let b = local("b");
     let complete = opening(&Handshake::Hello(hello_of(&local("a"))));
@@ -493,7 +493,7 @@ async fn a_silent_or_slow_peer_is_dropped_at_the_timeout() {
 }
 
 #[tokio::test]
-async fn frames_over_the_limit_and_frames_out_of_turn_are_refused() {
+async fn frames_over_the_limit_and_frames_out_of_order_are_refused() {
     let mut oversized = hello::MAGIC.to_vec();
     oversized.extend_from_slice(&(MAX_HELLO_FRAME as u32 + 1).to_le_bytes());
     let limit = MAX_HELLO_FRAME as u64;
@@ -602,7 +602,7 @@ async fn the_clock_of_an_unauthenticated_peer_is_not_checked() {
 }
 
 #[tokio::test]
-async fn nobody_is_refused_for_a_handshake_that_was_held_up() {
+async fn a_delayed_handshake_is_no_reason_for_a_refusal() {
     let strict = |name| HandshakeConfig { max_drift: 50, ..local(name) };
     // A slow connection can hide a difference that is larger than allowed. The next link detects
     // it.
