@@ -3,7 +3,7 @@
 use crate::backups::{file, options};
 use crate::common::{PATIENCE, builder, cluster, start, until, write};
 use crate::executors::poll_once;
-use crate::verbs::Verbs;
+use crate::table_extensions::Verbs;
 use std::task::Poll;
 use std::time::Duration;
 use tombolo::backup::RestoreError;

@@ -2,7 +2,7 @@
 
 use crate::common::{PATIENCE, cluster, cut_apart, declare, declared, heal_all, until};
 use crate::database::pair;
-use crate::verbs::Verbs;
+use crate::table_extensions::Verbs;
 use std::time::{Duration, SystemTime};
 use tombolo::{Ack, Consistency, Table};
 use tombolo_node::Choice;

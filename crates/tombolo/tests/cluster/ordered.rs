@@ -5,8 +5,8 @@ use crate::common::{
     PATIENCE, cluster, content, cut_apart, declare, equal, heal_all, transact, until, value,
 };
 use crate::database::pair;
-use crate::verbs::Verbs;
-use crate::verbs::dump;
+use crate::table_extensions::Verbs;
+use crate::table_extensions::dump;
 use std::time::Duration;
 use tombolo::conflict::ResolveError;
 use tombolo::{

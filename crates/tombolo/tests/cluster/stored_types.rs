@@ -1,8 +1,8 @@
 //! Types of keys and values that typed tables store, or refuse.
 
 use crate::common::{cluster, cut_apart, heal_all, start, until, whole};
-use crate::verbs::Verbs;
-use crate::verbs::dump;
+use crate::table_extensions::Verbs;
+use crate::table_extensions::dump;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};

@@ -2,8 +2,8 @@
 
 use crate::backups::{counts, file, options, try_restore};
 use crate::common::{builder, cut_apart, equal, heal_all, start, until, whole};
-use crate::verbs::Verbs;
-use crate::verbs::dump;
+use crate::table_extensions::Verbs;
+use crate::table_extensions::dump;
 use std::time::Duration;
 use tempfile::TempDir;
 use tombolo::backup::BackupError;

@@ -1,9 +1,9 @@
 //! Typed tables, bags and records over several nodes.
 
 use crate::common::{PATIENCE, start, until, whole};
-use crate::verbs::Steps;
-use crate::verbs::Verbs;
-use crate::verbs::dump;
+use crate::table_extensions::Steps;
+use crate::table_extensions::Verbs;
+use crate::table_extensions::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

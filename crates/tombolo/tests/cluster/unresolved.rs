@@ -2,7 +2,7 @@
 
 use crate::backups::{file, restored};
 use crate::common::{cut_apart, declared, heal_all, start, until, whole};
-use crate::verbs::Verbs;
+use crate::table_extensions::Verbs;
 use parking_lot::RwLock;
 use std::time::Duration;
 use tombolo::admin::AdminError;

@@ -1,6 +1,6 @@
 //! The examples of services, each as three processes of which the leader is killed.
 
-use crate::program::{Program, three, three_with, until};
+use crate::process::{Program, three, three_with, until};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;

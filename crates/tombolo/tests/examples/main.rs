@@ -1,7 +1,7 @@
 //! Each example runs unchanged.
 
 mod killed;
-mod program;
+mod process;
 mod stopped;
 
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ fn run(name: &str) -> String {
 
 /// Like [`run`], for a command that `prepare` has changed.
 fn run_with(name: &str, prepare: impl FnOnce(&mut Command)) -> String {
-    let mut command = program::command(name);
+    let mut command = process::command(name);
     prepare(&mut command);
     let output = command.output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -1,7 +1,7 @@
 //! The examples that run until they are stopped shut down cleanly on SIGTERM and on Ctrl-C.
 
 use crate::killed::check_job_of_ended_worker;
-use crate::program::{Program, command, three};
+use crate::process::{Program, command, three};
 
 #[test]
 fn the_peers_of_a_stopped_service_see_a_clean_shutdown() {

@@ -1,23 +1,23 @@
 //! Cases from the tests of other replicated tables, run on real nodes. Users of such systems rely
 //! on this behaviour.
 
-mod counters;
-mod deciding;
+mod acknowledgements;
+mod atomic_operations;
+mod causal_merges;
+mod cluster_merges;
 mod deletes;
-mod discovering;
+mod discovery;
+mod expiry;
+mod field_policies;
 pub mod freezing;
-mod joining;
-mod leading;
-mod lifetimes;
-mod mapping;
+mod map_calls;
 mod order;
 mod owners;
-mod partial;
+mod partial_partitions;
+mod reconnects;
 mod registers;
 mod requests;
-mod returns;
-mod strategies;
-mod waiting;
+mod typed_resolvers;
 
 use crate::common::{PATIENCE, cut_apart, declare, declared, equal, heal_all, until, value, whole};
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::freezing::freezable;
 use crate::common::{PATIENCE, cluster, start, until, whole};
-use crate::verbs::dump;
+use crate::table_extensions::dump;
 use std::time::Duration;
 use tombolo::{Ack, Acked, Bag, Node, Table, WriteError};
 use tombolo_world::{apply, simulated};

@@ -2,8 +2,8 @@
 
 use super::{later, split};
 use crate::common::{cluster, equal, heal_all, start, until, whole};
-use crate::verbs::Verbs;
-use crate::verbs::dump;
+use crate::table_extensions::Verbs;
+use crate::table_extensions::dump;
 use std::collections::BTreeMap;
 use tombolo::{Definition, Kind, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};

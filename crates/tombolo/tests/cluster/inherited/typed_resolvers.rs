@@ -2,7 +2,7 @@
 
 use super::{declared, later, siblings, split};
 use crate::common::{builder, cluster, equal, heal_all, until, whole};
-use crate::verbs::dump;
+use crate::table_extensions::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Mutex;

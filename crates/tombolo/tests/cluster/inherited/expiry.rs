@@ -2,7 +2,7 @@
 
 use super::split;
 use crate::common::{PATIENCE, cluster, equal, heal_all, start, until, whole};
-use crate::verbs::dump;
+use crate::table_extensions::dump;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo::{Bag, Definition, Node, Table, TableConfig};

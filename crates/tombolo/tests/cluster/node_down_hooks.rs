@@ -1,7 +1,7 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
 use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, until, whole};
-use crate::verbs::Verbs;
+use crate::table_extensions::Verbs;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tombolo::{

@@ -1,7 +1,7 @@
 //! Old and new versions of a program that share a table, by the steps in the docs of `Table`.
 
 use crate::common::cluster;
-use crate::verbs::dump;
+use crate::table_extensions::dump;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

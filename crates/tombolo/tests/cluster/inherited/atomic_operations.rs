@@ -3,7 +3,7 @@
 use super::freezing::{Freezer, freezable};
 use super::{assert_read, siblings, write};
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
-use crate::verbs::Verbs;
+use crate::table_extensions::Verbs;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tombolo::{Ack, Node, NodeBuilder, Table, WriteError};
