@@ -26,9 +26,9 @@ struct Session {
 
 /// Maps each token to its session.
 type Sessions = State<Table<String, Session>>;
-type Answer = Result<String, (StatusCode, String)>;
+type HandlerResult = Result<String, (StatusCode, String)>;
 
-async fn log_in(sessions: Sessions, user: String) -> Answer {
+async fn log_in(sessions: Sessions, user: String) -> HandlerResult {
     let token = format!("{:032x}", rand::random::<u128>());
     let hour = Duration::from_secs(3_600);
     // Returns when every connected node has the session, so the next request may go to any of them.
@@ -36,12 +36,12 @@ async fn log_in(sessions: Sessions, user: String) -> Answer {
     Ok(token)
 }
 
-async fn look_up(sessions: Sessions, Path(token): Path<String>) -> Answer {
+async fn look_up(sessions: Sessions, Path(token): Path<String>) -> HandlerResult {
     let session = sessions.get(&token).map_err(failed)?;
     session.map(|it| it.user).ok_or((StatusCode::UNAUTHORIZED, "log in first".to_owned()))
 }
 
-async fn log_out(sessions: Sessions, Path(token): Path<String>) -> Answer {
+async fn log_out(sessions: Sessions, Path(token): Path<String>) -> HandlerResult {
     sessions.remove(&token).await.map_err(failed)?;
     Ok("logged out".to_owned())
 }

@@ -1,6 +1,8 @@
 //! Atomic operations over real sockets: every node sends requests, and the leader executes them.
 
-use crate::common::{PATIENCE, cluster, cut_apart, equal, heal_all, transact, until, value, whole};
+use crate::common::{
+    TEST_TIMEOUT, cluster, cut_apart, equal, heal_all, transact, until, until_healthy, value,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,12 +24,12 @@ fn add(key: &str, by: i64) -> AtomicOp {
 }
 
 async fn run(table: &RawTable, op: AtomicOp) -> Result<AtomicResult, WriteError> {
-    table.write_atomic(op, Ack::All, PATIENCE).await.map(|(_, outcome)| outcome)
+    table.write_atomic(op, Ack::All, TEST_TIMEOUT).await.map(|(_, result)| result)
 }
 
-fn told(outcome: AtomicResult) -> Option<String> {
-    let (AtomicResult::Done(told) | AtomicResult::Unmet(told)) = outcome;
-    told.map(|told| String::from_utf8_lossy(&told).into_owned())
+fn returned(result: AtomicResult) -> Option<String> {
+    let (AtomicResult::Done(returned) | AtomicResult::Unmet(returned)) = result;
+    returned.map(|returned| String::from_utf8_lossy(&returned).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,8 +48,8 @@ async fn only_one_of_many_concurrent_inserts_of_a_key_succeeds() {
     let all = tasks.join_all().await;
     let won: Vec<_> = all.iter().filter(|(_, o)| matches!(o, AtomicResult::Done(_))).collect();
     assert_eq!(won.len(), 1, "{all:?}");
-    for (_, outcome) in all.iter().filter(|(_, o)| matches!(o, AtomicResult::Unmet(_))) {
-        assert_eq!(told(outcome.clone()).as_ref(), Some(&won[0].0));
+    for (_, result) in all.iter().filter(|(_, o)| matches!(o, AtomicResult::Unmet(_))) {
+        assert_eq!(returned(result.clone()).as_ref(), Some(&won[0].0));
     }
     for table in &tables {
         assert_eq!(
@@ -59,36 +61,36 @@ async fn only_one_of_many_concurrent_inserts_of_a_key_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counts_from_all_nodes_add_up_and_every_answer_is_another() {
+async fn increments_from_all_nodes_add_up_and_return_distinct_values() {
     let (_nodes, tables) = cluster(3).await;
     let mut tasks = tokio::task::JoinSet::new();
     for table in &tables {
         for _ in 0..4 {
             let table = table.clone();
             tasks.spawn(async move {
-                let mut answers = Vec::new();
+                let mut results = Vec::new();
                 for _ in 0..50 {
-                    answers.extend(told(run(&table, add("n", 1)).await.unwrap()));
+                    results.extend(returned(run(&table, add("n", 1)).await.unwrap()));
                 }
-                answers
+                results
             });
         }
     }
-    let mut answers: Vec<u64> =
+    let mut results: Vec<u64> =
         tasks.join_all().await.concat().iter().map(|digits| digits.parse().unwrap()).collect();
-    answers.sort_unstable();
-    assert_eq!(answers, (1..=600).collect::<Vec<u64>>());
+    results.sort_unstable();
+    assert_eq!(results, (1..=600).collect::<Vec<u64>>());
     equal(&tables).await;
     assert_eq!(value(&tables[2], b"n"), Some(b"600".to_vec()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_sees_what_its_asker_wrote_before() {
+async fn a_request_sees_the_earlier_writes_of_its_requester() {
     let (_nodes, tables) = cluster(2).await;
     for round in 0..200 {
         let key = format!("k{round}");
         tables[1].insert(key.as_bytes(), b"5", None).unwrap();
-        assert_eq!(told(run(&tables[1], add(&key, 1)).await.unwrap()).as_deref(), Some("6"));
+        assert_eq!(returned(run(&tables[1], add(&key, 1)).await.unwrap()).as_deref(), Some("6"));
     }
 }
 
@@ -97,7 +99,7 @@ async fn a_request_sees_what_its_asker_wrote_before() {
 struct Counted {
     sure: u64,
     /// Those without an answer: each counts once or not at all.
-    unsure: u64,
+    uncertain: u64,
 }
 
 /// Increases a number until `asking` is false.
@@ -109,7 +111,9 @@ fn count_while(asking: &Arc<AtomicBool>, table: &RawTable) -> JoinHandle<Counted
         while asking.load(Ordering::Relaxed) {
             match run(&table, add("n", 1)).await {
                 Ok(_) => counted.sure += 1,
-                Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => counted.unsure += 1,
+                Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => {
+                    counted.uncertain += 1
+                }
                 Err(WriteError::NoLeader) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -139,9 +143,9 @@ async fn nothing_is_counted_twice_or_lost_while_leaders_end() {
     let before = number(&last);
     until("it counts on", || number(&last) > before + 20).await;
     asking.store(false, Ordering::Relaxed);
-    let Counted { sure, unsure } = counting.await.unwrap();
+    let Counted { sure, uncertain } = counting.await.unwrap();
     let found = number(&last);
-    assert!(sure <= found && found <= sure + unsure, "{sure} + {unsure}, counted {found}");
+    assert!(sure <= found && found <= sure + uncertain, "{sure} + {uncertain}, counted {found}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,23 +166,23 @@ async fn increments_count_once_when_their_leader_is_cut_off() {
         others.for_each(|at| cut_apart(&nodes[cut_off..=cut_off], &nodes[at..=at]));
         until("it is alone", || nodes[cut_off].status().links.is_empty()).await;
         heal_all(&nodes);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
     }
     asking.store(false, Ordering::Relaxed);
     let mut sure = 0;
-    let mut unsure = 0;
+    let mut uncertain = 0;
     for client in clients {
         let counted = client.await.unwrap();
         sure += counted.sure;
-        unsure += counted.unsure;
+        uncertain += counted.uncertain;
     }
     equal(&tables).await;
     let found = number(&tables[0]);
-    assert!(sure <= found && found <= sure + unsure, "{sure} + {unsure}, counted {found}");
+    assert!(sure <= found && found <= sure + uncertain, "{sure} + {uncertain}, counted {found}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_island_has_a_leader_and_the_join_settles_what_both_did() {
+async fn each_side_has_a_leader_and_the_merge_resolves_the_writes_of_both() {
     let (nodes, tables) = cluster(3).await;
     run(&tables[2], put("k", "whole", Expect::Absent)).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
@@ -188,7 +192,7 @@ async fn each_island_has_a_leader_and_the_join_settles_what_both_did() {
         assert_eq!(done, AtomicResult::Done(None));
     }
     nodes.iter().for_each(|node| node.admin().heal());
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
     let unmet = run(&tables[1], put("new", "late", Expect::Absent)).await.unwrap();
     assert!(matches!(unmet, AtomicResult::Unmet(Some(_))), "{unmet:?}");
@@ -199,12 +203,15 @@ async fn conditions_and_numbers_are_checked_for_requests_from_any_node() {
     let (_nodes, tables) = cluster(2).await;
     for (round, table) in tables.iter().enumerate() {
         let key = format!("k{round}");
-        assert_eq!(told(run(table, put(&key, "a", Expect::Absent)).await.unwrap()), None);
+        assert_eq!(returned(run(table, put(&key, "a", Expect::Absent)).await.unwrap()), None);
         let expected = Expect::Value(b"b".as_slice().into());
         let unmet = run(table, put(&key, "c", expected)).await.unwrap();
-        assert_eq!(told(unmet).as_deref(), Some("a"));
+        assert_eq!(returned(unmet).as_deref(), Some("a"));
         let expected = Expect::Value(b"a".as_slice().into());
-        assert_eq!(told(run(table, put(&key, "c", expected)).await.unwrap()).as_deref(), Some("a"));
+        assert_eq!(
+            returned(run(table, put(&key, "c", expected)).await.unwrap()).as_deref(),
+            Some("a")
+        );
         let refused = run(table, add(&key, 1)).await.unwrap_err();
         assert_eq!(refused, WriteError::from(TransactionError::NotAnInteger));
         assert_eq!(value(table, key.as_bytes()), Some(b"c".to_vec()));
@@ -234,7 +241,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     };
     let receipts = [expire(&tables[0], b"ada"), expire(&tables[1], b"bob")];
     for (table, receipt) in tables.iter().zip(receipts) {
-        table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     cut_apart(&nodes[..1], &nodes[1..]);
     for table in &tables[1..] {

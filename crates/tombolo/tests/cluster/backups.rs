@@ -1,7 +1,7 @@
 //! Backups and restores.
 
 use crate::common::{
-    PATIENCE, builder, content, cut_apart, equal, start, transact, until, value, whole,
+    TEST_TIMEOUT, builder, content, cut_apart, equal, start, transact, until, until_healthy, value,
 };
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -71,11 +71,11 @@ async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
 }
 
 #[tokio::test]
-async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
+async fn a_backup_restores_bags_and_the_visible_sibling_into_another_cluster() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     let linked = start("n3", &[&one]).await;
-    whole(&[one.clone(), linked.clone()]).await;
+    until_healthy(&[one.clone(), linked.clone()]).await;
     let per = Versioned { field: "/v".to_owned(), per: Some("/id".to_owned()) };
     let plain = one.as_ref().raw_table_with("bag", bag(Policy::Newest)).await.unwrap();
     plain.insert_object(b"k\0", b"x", None).unwrap();
@@ -115,7 +115,7 @@ async fn a_backup_goes_into_another_cluster_with_bags_and_what_siblings_show() {
 }
 
 #[tokio::test]
-async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
+async fn a_restore_reaches_every_node_and_changes_no_other_table() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     for name in ["a", "b", "c"] {
@@ -125,7 +125,7 @@ async fn every_node_gets_what_one_restores_and_other_tables_are_left_alone() {
     }
     let all = file(&one, None).await;
     let linked = start("n3", &[&two]).await;
-    whole(&[two.clone(), linked.clone()]).await;
+    until_healthy(&[two.clone(), linked.clone()]).await;
     two.as_ref().raw_table_with("b", bag(Policy::Newest)).await.unwrap();
     let tables = restored(&two, &all, false).await;
     let refused = tables[1].refused.as_deref().unwrap();
@@ -158,7 +158,7 @@ async fn a_truncated_or_corrupt_backup_is_reported() {
 }
 
 #[tokio::test]
-async fn a_number_comes_back_with_its_increments() {
+async fn a_counter_is_restored_with_its_increments() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[]).await;
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
@@ -170,7 +170,7 @@ async fn a_number_comes_back_with_its_increments() {
         }
         let expect = Expect::Anything;
         let op = AtomicOp { key: vec![at], expect, edit: Edit::Add(1), tell_previous: false };
-        table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
+        table.write_atomic(op, Ack::Local, TEST_TIMEOUT).await.unwrap();
     }
     let before = content(&table);
     assert_eq!(before[..2], [(vec![0], b"6".to_vec()), (vec![1], b"1".to_vec())]);
@@ -229,7 +229,7 @@ async fn a_dry_run_finds_the_objects_of_a_bag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_one_moment_of_all_tables() {
+async fn a_backup_is_a_point_in_time_snapshot_of_all_tables() {
     let node = start("n1", &[]).await;
     let first =
         node.as_ref().raw_table_with("first", TableConfig::last_writer_wins()).await.unwrap();
@@ -261,7 +261,7 @@ async fn a_backup_is_one_moment_of_all_tables() {
 }
 
 #[tokio::test]
-async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
+async fn a_backup_that_is_not_read_is_cancelled_and_harms_no_other_backup() {
     let node = start("n1", &[]).await;
     let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let large = vec![1; 1 << 20];
@@ -280,7 +280,7 @@ async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
 }
 
 #[apply(simulated)]
-async fn a_node_that_has_not_joined_does_not_take_its_cluster_for_empty() {
+async fn a_node_that_has_not_joined_makes_no_empty_backup() {
     let empty = file(&start("other", &[]).await, None).await;
     let node = builder("n1").expect(2).start().await.unwrap();
     assert!(matches!(node.backup(None).await, Err(BackupError::TablesUnknown(_))));

@@ -2,8 +2,8 @@
 //! its node is catching up.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, transact, until, while_held,
-    whole,
+    TEST_TIMEOUT, builder, cluster, cut_apart, equal, heal_all, start, transact, until,
+    until_healthy, while_locked,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -76,7 +76,7 @@ async fn no_reader_on_any_node_sees_a_part_of_a_batch() {
         for number in 1..=2_000 {
             let receipt = write(&tables[0], number, 0);
             if number % 10 == 0 {
-                tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+                tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
                 assert!(!tables.iter().any(RawTable::is_catching_up), "no link has failed");
             }
         }
@@ -85,7 +85,7 @@ async fn no_reader_on_any_node_sees_a_part_of_a_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batches_stay_whole_through_cuts_unless_the_node_is_catching_up() {
+async fn batches_stay_atomic_through_cuts_unless_the_node_is_catching_up() {
     let (nodes, tables) = cluster(3).await;
     beside_readers(&tables, async || {
         let mut number = 0;
@@ -105,17 +105,17 @@ async fn batches_stay_whole_through_cuts_unless_the_node_is_catching_up() {
                 write(&tables[0], number, 0);
                 tokio::task::yield_now().await;
             }
-            whole(&nodes).await;
+            until_healthy(&nodes).await;
         }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batches_that_a_full_queue_dropped_come_whole_unless_the_node_is_catching_up() {
+async fn batches_that_a_full_queue_dropped_stay_atomic_unless_the_node_is_catching_up() {
     let (nodes, tables) = cluster(2).await;
     beside_readers(&tables, async || {
-        while_held(&tables[1], || {
+        while_locked(&tables[1], || {
             for number in 1..=32 {
                 write(&tables[0], number, 1 << 20);
             }
@@ -127,7 +127,7 @@ async fn batches_that_a_full_queue_dropped_come_whole_unless_the_node_is_catchin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync() {
+async fn a_batch_of_any_size_is_atomic_and_later_writes_need_no_sync() {
     let (nodes, tables) = cluster(3).await;
     beside_readers(&tables, async || {
         let value = [&1u64.to_be_bytes()[..], &vec![0; 24 << 20]].concat();
@@ -139,11 +139,11 @@ async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync
             }
         }
         // The peer takes in nothing, so all of this waits in the queue together.
-        while_held(&tables[1], || {
+        while_locked(&tables[1], || {
             batch.write().unwrap();
             (2..6).for_each(|number| _ = write(&tables[0], number, 1 << 20));
         });
-        tables[0].acknowledged(write(&tables[0], 6, 0), Ack::All, PATIENCE).await.unwrap();
+        tables[0].acknowledged(write(&tables[0], 6, 0), Ack::All, TEST_TIMEOUT).await.unwrap();
     })
     .await;
     assert_eq!(tables[1].len(), 18_003);
@@ -151,11 +151,11 @@ async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_by_a_sync_once_it_has_room() {
+async fn a_batch_above_the_memory_limit_of_a_peer_is_synced_once_memory_is_free() {
     let a = start("a", &[]).await;
     let b = builder("b").max_memory(1 << 20).join([a.status().address]).start().await.unwrap();
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = crate::common::tables(&nodes, "t").await;
     write(&tables[0], 1, 24 << 20);
     until("it does not fit", || nodes[1].status().summary.contains("b lacks at least")).await;
@@ -178,7 +178,7 @@ async fn a_batch_that_is_refused_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn objects_of_a_bag_go_together() {
+async fn a_batch_changes_the_objects_of_a_bag_atomically() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
     let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
@@ -189,7 +189,7 @@ async fn objects_of_a_bag_go_together() {
         here.insert_object(key, b"two", None).unwrap();
     }
     let receipt = here.batch().remove(b"k").remove_object(b"l", b"one").write().unwrap().unwrap();
-    here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    here.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     for table in [&here, &there] {
         assert!(table.objects(b"k").is_empty());
         assert_eq!(table.objects(b"l"), [b"two"]);

@@ -1,6 +1,8 @@
 //! Busy nodes: a step that outlasts every timeout breaks no link and ends no wait.
 
-use crate::common::{PATIENCE, builder, cluster, equal, start, tables, while_held, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, equal, start, tables, until_healthy, while_locked,
+};
 use crate::inherited::freezing::on_own_runtime;
 use crate::relay::relayed;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,13 +51,13 @@ fn assert_ops_came(node: &Node, from: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_whose_only_thread_is_held_stay_linked_and_are_waited_for() {
+async fn nodes_whose_only_thread_is_blocked_stay_linked_and_are_waited_for() {
     let events = Events::default();
     let a = events.node("a", &[]).start().await.unwrap();
     let (b, thread_of_b) = on_own_runtime(events.node("b", &[&a])).await;
     let (c, thread_of_c) = on_own_runtime(events.node("c", &[&a])).await;
     let nodes = [a, b, c];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     equal(&tables).await;
     let held = [thread_of_b.freeze().await, thread_of_c.freeze().await];
@@ -78,11 +80,11 @@ async fn a_node_whose_table_is_locked_stays_linked_and_is_waited_for() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).on_current_runtime().start().await.unwrap();
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     equal(&tables).await;
     let mut writers = Vec::new();
-    while_held(&tables[1], || {
+    while_locked(&tables[1], || {
         writers.extend([b"1", b"2"].map(|key| write_much(&tables[0], key)));
         std::thread::sleep(LONG);
     });
@@ -119,12 +121,12 @@ async fn a_request_and_its_reply_may_be_larger_than_any_record() {
     nodes[0].as_ref().set_procedure("twice", |_, argument| argument.repeat(2));
     let argument = vec![7; 70 << 20];
     let call = Call { procedure: "twice", argument: &argument, ..Call::default() };
-    let (_, answer) = tables[1].call(call, Ack::All, PATIENCE).await.unwrap();
+    let (_, answer) = tables[1].call(call, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert!(*answer == argument.repeat(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() {
+async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
     // No measurement of the clocks may meet the table, which the test holds without a notice.
     let rarely = Duration::from_secs(100);
     let calm = |name| builder(name).ping_interval(rarely).node_timeout(4 * rarely);
@@ -132,24 +134,24 @@ async fn a_large_batch_that_waits_holds_up_no_other_table_and_keeps_its_place() 
     let a = calm("a").start().await.unwrap();
     let b = calm("b").join([a.status().address]).on_current_runtime().start();
     let nodes = [a, runtime.spawn(b).await.unwrap().unwrap()];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let large = tables(&nodes, "large").await;
     equal(&large).await;
     let others = tables(&nodes, "other").await;
     equal(&others).await;
     let mut last = None;
-    while_held(&large[1], || {
+    while_locked(&large[1], || {
         let put = |batch: tombolo_node::RawBatch, key: u32| {
             batch.insert(&key.to_be_bytes(), &[7; 64], None)
         };
         (0..5_000).fold(large[0].batch(), put).write().unwrap();
         last = Some(large[0].insert(&0_u32.to_be_bytes(), b"later", None).unwrap());
         let receipt = others[0].insert(b"k", b"v", None).unwrap();
-        let acked = others[0].acknowledged(receipt, Ack::All, PATIENCE);
+        let acked = others[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT);
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(acked)).unwrap();
     });
-    large[0].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    large[0].acknowledged(last.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*large[1].get(&0_u32.to_be_bytes()).unwrap(), *b"later");
     assert_eq!(nodes[1].status().links[0].ops_in, 5_002, "no sync was needed");
     runtime.shutdown_background();

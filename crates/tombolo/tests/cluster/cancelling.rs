@@ -1,9 +1,9 @@
 //! Futures that are dropped while they hold something.
 
 use crate::backups::{file, options};
-use crate::common::{PATIENCE, builder, cluster, start, until, write};
+use crate::common::{TEST_TIMEOUT, builder, cluster, start, until, write};
 use crate::executors::poll_once;
-use crate::table_extensions::Verbs;
+use crate::table_extensions::TableExt;
 use std::task::Poll;
 use std::time::Duration;
 use tombolo::backup::RestoreError;
@@ -15,7 +15,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const LATE: (Ack, Duration) = (Ack::Count(9), Duration::from_millis(300));
 
 /// Repeats a call until it ends, and drops each future after one poll or a millisecond.
-async fn impatiently<F: Future>(call: impl Fn() -> F) -> F::Output {
+async fn with_cancellations<F: Future>(call: impl Fn() -> F) -> F::Output {
     let begun = std::time::Instant::now();
     loop {
         if let Poll::Ready(output) = poll_once(call()) {
@@ -24,12 +24,12 @@ async fn impatiently<F: Future>(call: impl Fn() -> F) -> F::Output {
         if let Ok(output) = tokio::time::timeout(Duration::from_millis(1), call()).await {
             return output;
         }
-        assert!(begun.elapsed() < 3 * PATIENCE, "the call makes no progress");
+        assert!(begun.elapsed() < 3 * TEST_TIMEOUT, "the call makes no progress");
     }
 }
 
 /// Checks that a worker which keeps dropping its futures gets all jobs, in their order.
-pub async fn work_impatiently(db: &Database) {
+pub async fn work_with_cancellations(db: &Database) {
     let list = db.list::<u32>("jobs");
     let stream = db.stream::<u32, u32>("entries");
     stream.create_group("g").await.unwrap();
@@ -38,8 +38,8 @@ pub async fn work_impatiently(db: &Database) {
         stream.push([(&0, &job)]).await.unwrap();
     }
     for job in 0..20 {
-        assert_eq!(impatiently(|| list.wait_pop_front(HOUR)).await, Ok(Some(job)));
-        let entries = impatiently(|| stream.wait_deliver("g", "c", 1, HOUR)).await.unwrap();
+        assert_eq!(with_cancellations(|| list.wait_pop_front(HOUR)).await, Ok(Some(job)));
+        let entries = with_cancellations(|| stream.wait_deliver("g", "c", 1, HOUR)).await.unwrap();
         assert_eq!(entries[0].1, Ok(vec![(0, job)]));
     }
     assert_eq!(list.pop_front().await, Ok(None));
@@ -49,12 +49,12 @@ pub async fn work_impatiently(db: &Database) {
 async fn a_worker_that_drops_its_futures_gets_every_job_in_order() {
     let (nodes, _) = cluster(2).await;
     for node in &nodes {
-        work_impatiently(&node.open::<Database>("db").await.unwrap()).await;
+        work_with_cancellations(&node.open::<Database>("db").await.unwrap()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has_left() {
+async fn cancelled_pops_and_takes_are_undone_with_their_expiry_before_the_node_leaves() {
     for (leaves, stays) in [(0, 1), (1, 0)] {
         let (nodes, _) = cluster(2).await;
         let db = nodes[stays].open::<Database>("db").await.unwrap();
@@ -65,12 +65,12 @@ async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has
         late.insert_atomic(&1, &1).ttl(HOUR).await.unwrap();
         late.insert_atomic(&2, &2).await.unwrap();
         for (key, job) in [("one", 1), ("three", 1), ("three", 2), ("three", 3)] {
-            let list = late_db.with_ack(Ack::All, PATIENCE).list::<u32>(key);
+            let list = late_db.with_ack(Ack::All, TEST_TIMEOUT).list::<u32>(key);
             list.push_back(&job).ttl(HOUR).keep_ttl().await.unwrap();
         }
         let mut changes = table.as_ref().watch_changes(tombolo_node::Filter::All);
         assert!(poll_once(late.with_ack(LATE.0, LATE.1).take(&2)).is_pending());
-        tokio::time::timeout(PATIENCE, changes.next()).await.expect("the value is taken");
+        tokio::time::timeout(TEST_TIMEOUT, changes.next()).await.expect("the value is taken");
         table.insert_atomic(&2, &20).await.unwrap();
         assert!(poll_once(late.with_ack(LATE.0, LATE.1).take(&1)).is_pending());
         assert!(poll_once(late_db.list::<u32>("one").pop_front()).is_pending());

@@ -1,6 +1,6 @@
 //! Links by certificates in place of the secret.
 
-use crate::common::{builder, equal, tables, until, whole};
+use crate::common::{builder, equal, tables, until, until_healthy};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use std::fs;
 use std::path::PathBuf;
@@ -8,19 +8,19 @@ use tempfile::TempDir;
 use tombolo::{Node, NodeBuilder};
 
 /// An authority with the files of what it issued.
-struct Authority {
+struct TestCa {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl TestCa {
+    fn new() -> TestCa {
         let dir = tempfile::tempdir().unwrap();
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::write(dir.path().join("ca"), params.self_signed(&key).unwrap().pem()).unwrap();
-        Authority { dir, issuer: Issuer::new(params, key) }
+        TestCa { dir, issuer: Issuer::new(params, key) }
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -42,7 +42,7 @@ impl Authority {
     }
 
     /// The same for a node that checks others by another authority.
-    fn node_that_trusts(&self, name: &str, trusted: &Authority) -> NodeBuilder {
+    fn node_that_trusts(&self, name: &str, trusted: &TestCa) -> NodeBuilder {
         self.issue(name);
         let key = self.file(&format!("{name}-key"));
         builder(name).certificate(self.file(name), key, trusted.file("ca"))
@@ -55,11 +55,11 @@ async fn join(node: NodeBuilder, to: &[&Node]) -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_certificates_link_over_tls() {
-    let authority = Authority::new();
-    let a = join(authority.node("a"), &[]).await;
-    let b = join(authority.node("b"), &[&a]).await;
+    let ca = TestCa::new();
+    let a = join(ca.node("a"), &[]).await;
+    let b = join(ca.node("b"), &[&a]).await;
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     assert!(nodes.iter().all(|node| node.status().links[0].encrypted));
     assert!(nodes[0].status().certificates[0].expires > nodes[0].status().now);
     let tables = tables(&nodes, "t").await;
@@ -70,37 +70,37 @@ async fn nodes_with_certificates_link_over_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_certificate_of_the_authority_is_refused_and_named() {
-    let authority = Authority::new();
-    let a = join(authority.node("a"), &[]).await;
-    let other = Authority::new();
-    let strangers = [
+async fn a_node_without_a_certificate_of_the_ca_is_refused_and_named() {
+    let ca = TestCa::new();
+    let a = join(ca.node("a"), &[]).await;
+    let other = TestCa::new();
+    let outsiders = [
         // Otherwise it would refuse the node before it shows its own certificate.
-        (other.node_that_trusts("mallory", &authority), "mallory"),
+        (other.node_that_trusts("mallory", &ca), "mallory"),
         (builder("secretive").secret("hush"), "--link-cert"),
         (builder("careless"), "--link-cert"),
     ];
-    for (stranger, named) in strangers {
+    for (outsider, named) in outsiders {
         // It must not find itself alone and begin a cluster before it is refused.
-        let stranger = join(stranger.bootstrap_timeout(None), &[&a]).await;
-        for node in [&a, &stranger] {
+        let outsider = join(outsider.bootstrap_timeout(None), &[&a]).await;
+        for node in [&a, &outsider] {
             let refused = || node.status().refusals.iter().any(|it| it.reason.contains("certifi"));
             until("the refusal is in the status", refused).await;
         }
         let named = |it: &tombolo::status::Refusal| it.reason.contains(named);
         until("the stranger is named", || a.status().refusals.iter().any(named)).await;
-        assert!(a.status().links.is_empty() && stranger.status().links.is_empty());
+        assert!(a.status().links.is_empty() && outsider.status().links.is_empty());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_changes_from_the_secret_to_certificates() {
-    let authority = Authority::new();
+    let ca = TestCa::new();
     let old = join(builder("old").secret("hush"), &[]).await;
-    let both = join(authority.node("both").secret("hush"), &[&old]).await;
-    whole(&[old.clone(), both.clone()]).await;
+    let both = join(ca.node("both").secret("hush"), &[&old]).await;
+    until_healthy(&[old.clone(), both.clone()]).await;
     old.leave().await;
-    let new = join(authority.node("new"), &[&both]).await;
+    let new = join(ca.node("new"), &[&both]).await;
     until("they are linked", || new.status().links.len() == 1).await;
     assert!(new.status().links[0].encrypted);
 }

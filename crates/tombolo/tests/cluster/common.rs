@@ -24,20 +24,20 @@ pub async fn cluster(count: usize) -> (Vec<Node>, Vec<RawTable>) {
     for number in 2..=count {
         nodes.push(start(&format!("n{number}"), &[&nodes[0]]).await);
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     (nodes, tables)
 }
 
 pub async fn tables(nodes: &[Node], name: &str) -> Vec<RawTable> {
-    declare(nodes, name, &TableConfig::last_writer_wins()).await
+    open_tables(nodes, name, &TableConfig::last_writer_wins()).await
 }
 
-pub async fn whole(nodes: &[Node]) {
+pub async fn until_healthy(nodes: &[Node]) {
     until("the cluster is whole", || {
         nodes.iter().all(|node| {
             let status = node.status();
-            let here = status.nodes.iter().filter(|member| !member.linked_to.is_empty());
+            let here = status.nodes.iter().filter(|listed| !listed.linked_to.is_empty());
             let alone = nodes.len() == 1 && status.cluster_state == ClusterState::Alone;
             alone || status.cluster_state == ClusterState::Healthy && here.count() == nodes.len()
         })
@@ -88,7 +88,7 @@ pub fn heal_all(nodes: &[Node]) {
     nodes.iter().for_each(|node| node.admin().heal());
 }
 
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a transaction on the node of `table`.
 pub fn transact<R>(
@@ -99,7 +99,7 @@ pub fn transact<R>(
 }
 
 /// Runs `during` while the table's lock is held, so that the table takes in nothing from its peers.
-pub fn while_held(table: &RawTable, during: impl FnOnce()) {
+pub fn while_locked(table: &RawTable, during: impl FnOnce()) {
     let table = table.clone();
     let (holds, held) = mpsc::channel();
     let (release, released) = mpsc::channel();
@@ -116,14 +116,14 @@ pub fn while_held(table: &RawTable, during: impl FnOnce()) {
     holder.join().unwrap().unwrap();
 }
 
-pub fn declared(policy: &str) -> TableConfig {
+pub fn config_with_policy(policy: &str) -> TableConfig {
     TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() }
 }
 
-pub async fn declare(nodes: &[Node], name: &str, declaration: &TableConfig) -> Vec<RawTable> {
+pub async fn open_tables(nodes: &[Node], name: &str, config: &TableConfig) -> Vec<RawTable> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.as_ref().raw_table_with(name, declaration.clone()).await.unwrap());
+        tables.push(node.as_ref().raw_table_with(name, config.clone()).await.unwrap());
     }
     tables
 }
@@ -131,18 +131,18 @@ pub async fn declare(nodes: &[Node], name: &str, declaration: &TableConfig) -> V
 /// Writes a record, and waits until every linked node has it.
 pub async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
     let receipt = table.insert(key, new, None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     receipt
 }
 
 /// Opens a port on the platform of the test. Nobody accepts its connections.
-pub fn silent_port() -> Listener {
+pub fn unresponsive_port() -> Listener {
     tombolo_platform::current().listen("127.0.0.1:0".parse().unwrap()).unwrap()
 }
 
 /// Returns an address at which nobody listens.
 pub fn free_address() -> SocketAddr {
-    silent_port().local_addr().unwrap()
+    unresponsive_port().local_addr().unwrap()
 }
 
 /// Runs a transaction on the bytes of a database.
@@ -150,5 +150,5 @@ pub async fn on_bytes<R>(
     database: &Database,
     run: impl FnMut(&mut Transaction<'_>) -> Result<R, WriteError>,
 ) -> Result<R, WriteError> {
-    Ok(database.as_ref().transaction(Ack::All, PATIENCE, run).await?.1)
+    Ok(database.as_ref().transaction(Ack::All, TEST_TIMEOUT, run).await?.1)
 }

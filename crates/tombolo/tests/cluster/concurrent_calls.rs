@@ -7,7 +7,7 @@
 //! Most tests run on a simulated machine. There the node cannot run between two polls of the test,
 //! so the calls are certain to meet in one flush or request. Races need real threads.
 
-use crate::common::{PATIENCE, cluster, declare, start, until, whole};
+use crate::common::{TEST_TIMEOUT, cluster, open_tables, start, until, until_healthy};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -41,7 +41,7 @@ impl<T> StartedCall<'_, T> {
     async fn result(self) -> T {
         match self.first_poll {
             Poll::Ready(result) => result,
-            Poll::Pending => timeout(3 * PATIENCE, self.future).await.expect("the call hangs"),
+            Poll::Pending => timeout(3 * TEST_TIMEOUT, self.future).await.expect("the call hangs"),
         }
     }
 }
@@ -76,9 +76,9 @@ impl Pair {
         let first = start("n1", &[]).await;
         let second = start("n2", &[&first]).await;
         let nodes = vec![first, second];
-        whole(&nodes).await;
-        declare(&nodes, "t", &config).await;
-        declare(&nodes, "other", &TableConfig::last_writer_wins()).await;
+        until_healthy(&nodes).await;
+        open_tables(&nodes, "t", &config).await;
+        open_tables(&nodes, "other", &TableConfig::last_writer_wins()).await;
         let leader = open(&nodes[0], "t").await;
         let follower = open(&nodes[1], "t").await;
         let other = open(&nodes[1], "other").await;
@@ -162,7 +162,8 @@ async fn a_concurrent_insert_times_out_with_its_receipt_if_the_peer_does_not_ack
     let pair = Pair::eventual().await;
     let _pause = pair.leader.pause();
     let _claim = claim_flush(&pair.other);
-    let insert = timeout(PATIENCE, pair.follower.insert("k", "1").timeout(PATIENCE / 10)).await;
+    let insert =
+        timeout(TEST_TIMEOUT, pair.follower.insert("k", "1").timeout(TEST_TIMEOUT / 10)).await;
     let Ok(Err(WriteError::Timeout(late))) = insert else { panic!("{insert:?}") };
     assert_eq!(late.missing, ["n1"]);
     assert!(late.receipt.is_some());
@@ -170,7 +171,7 @@ async fn a_concurrent_insert_times_out_with_its_receipt_if_the_peer_does_not_ack
 }
 
 #[apply(simulated)]
-async fn a_leaving_node_hands_over_its_concurrent_inserts() {
+async fn a_leaving_node_replicates_its_concurrent_inserts() {
     let pair = Pair::eventual().await;
     let _claim = claim_flush(&pair.other);
     let insert = pair.start_insert("k", "1");
@@ -186,7 +187,7 @@ async fn the_acknowledgements_of_an_old_write_name_a_node_that_has_joined_since(
     let inserts = vec![pair.start_insert("a", "1"), pair.start_insert("b", "1")];
     let receipt = results(inserts).await.remove(0).unwrap().receipt.unwrap();
     pair.nodes.push(start("n3", &[&pair.nodes[0]]).await);
-    whole(&pair.nodes).await;
+    until_healthy(&pair.nodes).await;
     let acked = pair.follower.acknowledged(receipt).ack(Ack::Count(3)).await.unwrap();
     assert_eq!(*acked.by, ["n1", "n3"]);
 }
@@ -212,7 +213,7 @@ async fn a_waiter_is_woken_although_the_waiters_before_it_are_never_polled_again
     // The timer comes first, so that its wake-up cannot make up for a lost one.
     tokio::select! {
         biased;
-        () = sleep(PATIENCE) => panic!("the waiter was not woken"),
+        () = sleep(TEST_TIMEOUT) => panic!("the waiter was not woken"),
         written = pair.follower.insert("last", "") => written.unwrap(),
     };
 }
@@ -225,7 +226,7 @@ async fn run_in_another_runtime(calls: impl FnOnce() + Send + 'static) {
         runtime.block_on(async { calls() });
         finish.send(()).unwrap();
     });
-    timeout(3 * PATIENCE, finished).await.expect("a call hangs").unwrap();
+    timeout(3 * TEST_TIMEOUT, finished).await.expect("a call hangs").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -312,7 +313,7 @@ async fn watch_values(pair: &Pair, write: impl AsyncFnOnce()) -> [Vec<String>; 2
     let mut all = [Vec::new(), Vec::new()];
     for (watch, values) in watches.iter_mut().zip(&mut all) {
         for _ in 0..50 {
-            match timeout(PATIENCE, watch.next()).await.expect("an event is missing") {
+            match timeout(TEST_TIMEOUT, watch.next()).await.expect("an event is missing") {
                 Some(WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) => {
                     values.push(String::from_utf8_lossy(&value).into_owned());
                 }
@@ -382,8 +383,8 @@ async fn a_call_with_a_large_result_is_not_executed_after_a_later_remove() {
         pair.follower.insert("k", &value).await.unwrap();
         let _request = send_first_request(&pair.other);
         let unmet = AtomicOp { expect: Expect::Absent, ..AtomicOp::new("k", Edit::Delete) };
-        let reading = start_call(raw.write_atomic(unmet, Ack::All, PATIENCE));
-        pair.follower.remove("k").timeout(PATIENCE).await.unwrap();
+        let reading = start_call(raw.write_atomic(unmet, Ack::All, TEST_TIMEOUT));
+        pair.follower.remove("k").timeout(TEST_TIMEOUT).await.unwrap();
         let found = reading.result().await.unwrap().1;
         assert_eq!(found, AtomicResult::Unmet(Some(value.as_bytes().into())));
     }
@@ -398,7 +399,7 @@ async fn a_full_table_executes_the_concurrent_calls_of_a_follower_in_their_order
     let refused = start_call(table.insert("new", &"b".repeat(500)));
     let replacing = start_call(table.insert("old", &"c".repeat(500)));
     // A call with another timeout takes another request.
-    table.remove("old").timeout(PATIENCE).await.unwrap();
+    table.remove("old").timeout(TEST_TIMEOUT).await.unwrap();
     assert_eq!(refused.result().await, Err(Refused::Memory.into()));
     replacing.result().await.unwrap();
     pair.assert_both_have("old", None);
@@ -413,7 +414,7 @@ async fn a_full_leader_refuses_only_the_calls_of_a_shared_request_that_need_memo
     let refused = start_call(pair.follower.insert("new", &"b".repeat(1_000)));
     let removal = start_call(pair.follower.remove("old"));
     // A call with another timeout takes another request, which must not overtake the removal.
-    let later = pair.follower.remove("old").timeout(2 * PATIENCE).await.unwrap();
+    let later = pair.follower.remove("old").timeout(2 * TEST_TIMEOUT).await.unwrap();
     assert_eq!(later.receipt, None);
     assert_eq!(refused.result().await, Err(Refused::Memory.into()));
     assert!(removal.result().await.unwrap().receipt.is_some());
@@ -453,7 +454,7 @@ async fn a_large_call_does_not_overtake_an_unsent_shared_call() {
 }
 
 /// Keeps the leader's sequencer busy with a long call, until the returned token is cancelled.
-async fn hold_up_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToken) {
+async fn block_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToken) {
     let gate = CancellationToken::new();
     let has_begun = CancellationToken::new();
     let tokens = [has_begun.clone(), gate.clone()];
@@ -464,7 +465,7 @@ async fn hold_up_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToke
     });
     let long = Call { procedure: "gated", long: true, ..Call::default() };
     let raw = pair.follower.as_ref();
-    let call = start_call(async move { raw.call(long, Ack::All, PATIENCE).await.is_ok() });
+    let call = start_call(async move { raw.call(long, Ack::All, TEST_TIMEOUT).await.is_ok() });
     has_begun.cancelled().await;
     (call, gate)
 }
@@ -472,7 +473,7 @@ async fn hold_up_leader(pair: &Pair) -> (StartedCall<'_, bool>, CancellationToke
 #[apply(simulated)]
 async fn dropping_one_call_of_a_shared_request_cancels_only_that_call() {
     let pair = Pair::ordered().await;
-    let (long, gate) = hold_up_leader(&pair).await;
+    let (long, gate) = block_leader(&pair).await;
     let keys = ["first", "dropped early", "dropped late", "last"];
     let [first, early, late, last] = keys.map(|key| start_call(pair.follower.insert(key, "")));
     drop(early);
@@ -516,7 +517,8 @@ async fn each_increment_takes_effect_at_most_once_if_the_leader_crashes() {
         let mut cluster = Cluster::start(3).await;
         open_database(&cluster[0]).await;
         open_database(&cluster[1]).await;
-        let counter = open_database(&cluster[2]).await.with_ack(Ack::All, PATIENCE).counter("k");
+        let counter =
+            open_database(&cluster[2]).await.with_ack(Ack::All, TEST_TIMEOUT).counter("k");
         counter.insert(0).await.unwrap();
         assert_eq!(cluster[2].leader(), "n0");
         let calls = (0..100).map(|_| start_call(counter.add(1))).collect();
@@ -553,7 +555,10 @@ async fn a_shared_request_that_is_repeated_on_a_new_link_is_executed_once() {
 }
 
 async fn send_bytes(table: &RawTable, procedure: &str, argument: &[u8]) -> Result<(), WriteError> {
-    table.call(Call { procedure, argument, ..Call::default() }, Ack::All, PATIENCE).await.map(drop)
+    table
+        .call(Call { procedure, argument, ..Call::default() }, Ack::All, TEST_TIMEOUT)
+        .await
+        .map(drop)
 }
 
 #[apply(simulated)]
@@ -602,7 +607,7 @@ async fn the_overlapping_writes_of_each_task_keep_their_order_on_many_threads() 
         let pair = Pair::with(config).await;
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..32 {
-            let table = pair.follower.with_ack(Ack::All, 3 * PATIENCE);
+            let table = pair.follower.with_ack(Ack::All, 3 * TEST_TIMEOUT);
             tasks.spawn(async move {
                 for round in 0..40 {
                     let key = format!("{task} {round}");
@@ -620,7 +625,7 @@ async fn the_overlapping_writes_of_each_task_keep_their_order_on_many_threads() 
                 }
             });
         }
-        timeout(6 * PATIENCE, tasks.join_all()).await.expect("a task hangs");
+        timeout(6 * TEST_TIMEOUT, tasks.join_all()).await.expect("a task hangs");
         assert_eq!(pair.leader.len(), 32 * 40);
     }
 }

@@ -1,6 +1,6 @@
 //! Bytes that change or get lost on their way between two nodes.
 
-use crate::common::{equal, tables, until, value, whole, write};
+use crate::common::{equal, tables, until, until_healthy, value, write};
 use crate::relay::relayed;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn damage(bytes: &mut [u8], armed: &AtomicUsize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_that_changes_on_its_way_ends_the_link_and_comes_again() {
+async fn a_value_that_is_corrupted_in_transit_closes_the_link_and_is_sent_again() {
     let armed = Arc::new(AtomicUsize::new(0));
     let relay = Arc::clone(&armed);
     let nodes = relayed(|node| node, move |bytes| damage(bytes, &relay)).await;
@@ -38,7 +38,7 @@ async fn a_value_that_changes_on_its_way_ends_the_link_and_comes_again() {
     })
     .await;
     assert_eq!(armed.load(Ordering::SeqCst), 0, "the relay changed nothing");
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
 }
 

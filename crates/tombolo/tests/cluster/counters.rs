@@ -1,6 +1,6 @@
 //! Numbers with increments are read and written like any other value.
 
-use crate::common::{PATIENCE, builder, content, transact, value};
+use crate::common::{TEST_TIMEOUT, builder, content, transact, value};
 use std::time::Duration;
 use tombolo::{Ack, Node, Policy, TableConfig, WatchEvent};
 use tombolo_node::{AtomicOp, Edit, Expect, Filter, RawTable};
@@ -15,7 +15,7 @@ async fn node_with_numbers() -> (Node, RawTable) {
 async fn add(table: &RawTable, key: &[u8], by: i64) {
     let edit = Edit::Add(by);
     let op = AtomicOp { key: key.to_vec(), expect: Expect::Anything, edit, tell_previous: false };
-    table.write_atomic(op, Ack::Local, PATIENCE).await.unwrap();
+    table.write_atomic(op, Ack::Local, TEST_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -40,7 +40,7 @@ async fn every_read_shows_the_increments() {
 }
 
 #[tokio::test]
-async fn a_plain_write_takes_the_increments_away() {
+async fn a_plain_write_discards_the_increments() {
     let (_node, table) = node_with_numbers().await;
     add(&table, b"n", 7).await;
     table.insert(b"n", b"1", None).unwrap();
@@ -57,7 +57,7 @@ async fn a_plain_write_takes_the_increments_away() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_the_number() {
+async fn a_watch_reports_the_value_with_its_increments() {
     let (_node, table) = node_with_numbers().await;
     add(&table, b"n", 1).await;
     let mut watch = table.watch(Filter::Key(b"n".to_vec()));

@@ -1,6 +1,7 @@
 use crate::common::on_bytes;
 use crate::common::{
-    PATIENCE, cluster, cut_apart, declare, equal, heal_all, start, transact, until, whole,
+    TEST_TIMEOUT, cluster, cut_apart, equal, heal_all, open_tables, start, transact, until,
+    until_healthy,
 };
 use std::time::{Duration, SystemTime};
 use tombolo::{Ack, Consistency, Database, Node, ReadError, TableConfig, WatchEvent, WriteError};
@@ -11,11 +12,11 @@ pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     let a = start("n1", &[]).await;
     let b = start("n2", &[&a]).await;
     let nodes = [a, b];
-    whole(&nodes).await;
-    declare(&nodes, "shop", &TableConfig::database(consistency)).await;
+    until_healthy(&nodes).await;
+    open_tables(&nodes, "shop", &TableConfig::database(consistency)).await;
     let databases = [
-        nodes[0].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
-        nodes[1].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
+        nodes[0].open::<Database>("shop").await.unwrap().with_ack(Ack::All, TEST_TIMEOUT),
+        nodes[1].open::<Database>("shop").await.unwrap().with_ack(Ack::All, TEST_TIMEOUT),
     ];
     (nodes, databases)
 }
@@ -48,7 +49,7 @@ async fn write_on_both_sides(consistency: Consistency) {
     b.sorted_set::<String>("board").insert("bob", 1.0).await.unwrap();
 
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     for database in [&a, &b] {
         until("the increments add up", || database.counter("visits").get() == Ok(6)).await;
         let cart = database.map::<String, i64>("cart");
@@ -69,7 +70,7 @@ async fn write_on_both_sides(consistency: Consistency) {
 }
 
 /// Returns the expiry in the first record of a lifetime that the watch begins with.
-async fn first_lifetime(mut watch: Watch) -> Option<SystemTime> {
+async fn first_ttl_record(mut watch: Watch) -> Option<SystemTime> {
     while let Some(WatchEvent::Insert { key, value, .. }) = watch.next().await {
         if Subject::of(&key).aspect == Aspect::Ttl {
             return Subject::of(&key).expiry(&value);
@@ -80,7 +81,7 @@ async fn first_lifetime(mut watch: Watch) -> Option<SystemTime> {
 
 /// The string hides the members of another type, which is no reason to lose its expiry.
 #[tokio::test(flavor = "multi_thread")]
-async fn increments_end_with_their_string_also_if_another_island_wrote_another_type() {
+async fn increments_expire_with_their_string_even_if_another_side_wrote_another_type() {
     let (nodes, [a, b]) = pair(Consistency::Eventual).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
@@ -88,17 +89,17 @@ async fn increments_end_with_their_string_also_if_another_island_wrote_another_t
     a.as_ref().insert(b"k", b"5", Some(end)).unwrap();
     b.map::<String, String>("k").insert("field", "value").await.unwrap();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("the string is shown", || b.counter("k").get() == Ok(5)).await;
     equal(&[a.as_ref().clone(), b.as_ref().clone()]).await;
     assert_eq!(a.counter("k").add(1).await, Ok(6));
     // Readers show the string's expiry. That of the increments is a record of its own.
-    let lifetimes = a.as_ref().watch(Filter::All);
-    assert_eq!(first_lifetime(lifetimes).await, Some(end));
+    let ttl_records = a.as_ref().watch(Filter::All);
+    assert_eq!(first_ttl_record(ttl_records).await, Some(end));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_key() {
+async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_extended_the_ttl() {
     let (nodes, [a, b]) = pair(Consistency::Eventual).await;
     a.set::<String>("likes").insert("ada").await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
@@ -115,7 +116,7 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
     until("it is over on one side", || a.set::<String>("likes").len() == Ok(0)).await;
     a.set::<String>("likes").insert("bob").await.unwrap();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     for database in [a, b] {
         let likes = database.set::<String>("likes");
         until("only the new one is left", || {
@@ -171,7 +172,7 @@ async fn a_scan_of_collections_may_read_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_of_one_key_begins_with_the_members_under_it() {
+async fn a_watch_of_one_key_begins_with_the_elements_of_that_key() {
     let node = start("n1", &[]).await;
     let shop = node.open::<Database>("shop").await.unwrap();
     shop.set::<String>("likes").insert("ada").await.unwrap();

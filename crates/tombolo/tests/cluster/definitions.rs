@@ -89,7 +89,7 @@ async fn a_conflict_that_came_before_its_function_is_resolved_with_it() {
 }
 
 #[apply(simulated)]
-async fn a_program_resolves_a_conflict_and_undoes_a_merge() {
+async fn an_application_resolves_a_conflict_and_undoes_a_merge() {
     let mut cluster = Cluster::start(2).await;
     let mut tables: Vec<Table<u8, u8>> = Vec::new();
     for (name, policy) in [("hand", Policy::MergeOnly), ("time", Policy::Newest)] {
@@ -244,7 +244,7 @@ async fn a_lease_restricts_the_removals_of_a_table_and_is_never_ignored() {
 }
 
 #[apply(simulated)]
-async fn a_write_sets_or_keeps_the_expiry_as_it_is_told() {
+async fn a_write_sets_or_keeps_the_expiry_as_its_options_say() {
     let cluster = Cluster::start(2).await;
     let is_hour = |left: Option<Duration>| left.is_some_and(|it| HOUR / 2 < it && it <= HOUR);
     let table: Online = cluster[1].open("t").await.unwrap();
@@ -307,7 +307,7 @@ async fn a_node_with_a_data_directory_restarts() {
 }
 
 #[apply(simulated)]
-async fn no_rule_and_no_option_is_lost_in_silence() {
+async fn no_rule_and_no_option_is_ignored_without_an_error() {
     let cluster = Cluster::start(1).await;
     let db: Database = cluster[0].open("db").await.unwrap();
     let expiring = cluster[0].open(Definition::<Database>::new("db").ttl(HOUR)).await;

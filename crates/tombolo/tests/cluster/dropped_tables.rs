@@ -1,6 +1,6 @@
 //! Tables that are dropped on every node.
 
-use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
+use crate::common::{TEST_TIMEOUT, builder, cluster, equal, start, tables, until, until_healthy};
 use std::sync::Arc;
 use tombolo::admin::AdminError;
 use tombolo::{Ack, Node, TableConfig, WatchEvent, WriteError};
@@ -13,7 +13,7 @@ fn lacks(node: &Node, name: &str) -> bool {
 }
 
 #[apply(simulated)]
-async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
+async fn a_dropped_table_is_gone_everywhere_and_can_be_created_again() {
     let (nodes, before) = cluster(3).await;
     before[0].insert(b"k", &[7; 100_000], None).unwrap();
     equal(&before).await;
@@ -34,11 +34,11 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     // The leader of the new table executes atomic operations.
     let edit = Edit::Put { value: b"1".as_slice().into(), expiry: Expiry::Default };
     let op = AtomicOp { key: b"a".into(), expect: Expect::Absent, edit, tell_previous: false };
-    anew[1].write_atomic(op, Ack::All, PATIENCE).await.unwrap();
+    anew[1].write_atomic(op, Ack::All, TEST_TIMEOUT).await.unwrap();
 }
 
 #[apply(simulated)]
-async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
+async fn a_watch_reports_all_changes_of_a_table_that_was_dropped_meanwhile() {
     let (nodes, tables) = cluster(1).await;
     let mut slow = tables[0].watch_changes(Filter::All);
     let mut other = tables[0].watch_changes(Filter::All);
@@ -86,7 +86,7 @@ async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     let kept = |name: &str| builder(name).data_dir(dir.path().join(name));
     let stays = kept("stays").start().await.unwrap();
     let goes = kept("goes").join([stays.status().address]).start().await.unwrap();
-    whole(&[stays.clone(), goes.clone()]).await;
+    until_healthy(&[stays.clone(), goes.clone()]).await;
     let records = tables(&[stays.clone(), goes.clone()], "t").await;
     records[0].insert(b"k", b"v", None).unwrap();
     equal(&records).await;
@@ -102,6 +102,6 @@ async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     assert!(lacks(&stays, "t"));
     until("it is gone", || lacks(&goes, "t") && lacks(&stays, "t")).await;
     let third = start("third", &[&goes]).await;
-    whole(&[goes, stays, third.clone()]).await;
+    until_healthy(&[goes, stays, third.clone()]).await;
     assert!(lacks(&third, "t"));
 }

@@ -1,6 +1,6 @@
 //! Reading another node's copy of a table.
 
-use crate::common::{PATIENCE, cluster, content, start, until};
+use crate::common::{TEST_TIMEOUT, cluster, content, start, until};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -20,7 +20,7 @@ async fn fill(table: &RawTable, count: u32, size: usize) {
     for number in 0..count {
         last = Some(table.insert(&number.to_be_bytes(), &vec![number as u8; size], None).unwrap());
     }
-    table.acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    table.acknowledged(last.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,8 +30,8 @@ async fn another_nodes_copy_is_read_in_parts() {
     let large = vec![7; 2 << 20];
     let latest = UNIX_EPOCH + Duration::from_millis(u64::MAX);
     let receipt = tables[0].insert(b"large", &large, Some(latest)).unwrap();
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
-    let dump = tables[1].remote_dump("n1", PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
+    let dump = tables[1].remote_dump("n1", TEST_TIMEOUT).await.unwrap();
     assert_eq!(records(&dump), content(&tables[0]));
     let (_, value) = dump.iter().find(|(key, _)| key == b"large").unwrap();
     assert_eq!((value.expires(), value.len()), (Some(latest), large.len()));
@@ -41,7 +41,7 @@ async fn another_nodes_copy_is_read_in_parts() {
     // Four dumps at the same time.
     let dumps = (0..4).map(|_| {
         let table = tables[1].clone();
-        tokio::spawn(async move { table.remote_dump("n1", PATIENCE).await.unwrap().len() })
+        tokio::spawn(async move { table.remote_dump("n1", TEST_TIMEOUT).await.unwrap().len() })
     });
     for dump in dumps.collect::<Vec<_>>() {
         assert_eq!(dump.await.unwrap(), 5_001);
@@ -49,7 +49,7 @@ async fn another_nodes_copy_is_read_in_parts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_has_each_lasting_key_exactly_once_despite_concurrent_writes() {
+async fn a_dump_has_each_undeleted_key_exactly_once_despite_concurrent_writes() {
     let (_nodes, tables) = cluster(2).await;
     fill(&tables[0], 3_000, 500).await;
     let over = Arc::new(AtomicBool::new(false));
@@ -63,12 +63,12 @@ async fn a_dump_has_each_lasting_key_exactly_once_despite_concurrent_writes() {
             table.insert(&(round % 3_000).to_be_bytes(), &[1; 400], None).unwrap();
             table.remove(&(5_000 + round % 1_777).to_be_bytes()).unwrap();
             let receipt = table.insert(&(5_000 + round % 2_000).to_be_bytes(), b"comes", None);
-            table.acknowledged(receipt.unwrap(), Ack::Local, PATIENCE).await.unwrap();
+            table.acknowledged(receipt.unwrap(), Ack::Local, TEST_TIMEOUT).await.unwrap();
             tokio::task::yield_now().await;
         }
     });
     for _ in 0..10 {
-        let dump = tables[1].remote_dump("n1", PATIENCE).await.unwrap();
+        let dump = tables[1].remote_dump("n1", TEST_TIMEOUT).await.unwrap();
         let keys: BTreeSet<&[u8]> = dump.iter().map(|(key, _)| &key[..]).collect();
         assert_eq!(keys.len(), dump.len(), "a key came twice");
         assert!((0..3_000u32).all(|number| keys.contains(&number.to_be_bytes()[..])));
@@ -78,10 +78,10 @@ async fn a_dump_has_each_lasting_key_exactly_once_despite_concurrent_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_that_cannot_be_had_says_why() {
+async fn a_failed_dump_reports_the_reason() {
     let (nodes, tables) = cluster(3).await;
     fill(&tables[0], 2_000, 1_000).await;
-    let error = tables[0].remote_dump("nobody", PATIENCE).await.unwrap_err();
+    let error = tables[0].remote_dump("nobody", TEST_TIMEOUT).await.unwrap_err();
     let linked = vec!["n2".to_owned(), "n3".to_owned()];
     match error {
         DumpError::NotLinked { node, linked: mut known } => {
@@ -93,29 +93,29 @@ async fn a_dump_that_cannot_be_had_says_why() {
     let error = tables[0].remote_dump("n2", Duration::ZERO).await.unwrap_err();
     assert_eq!(error, DumpError::Timeout { node: "n2".to_owned() });
     // A dump that timed out does not disturb the next one.
-    assert_eq!(tables[0].remote_dump("n2", PATIENCE).await.unwrap().len(), 2_000);
+    assert_eq!(tables[0].remote_dump("n2", TEST_TIMEOUT).await.unwrap().len(), 2_000);
 
     nodes[0].admin().cut("n2").unwrap();
-    let error = tables[0].remote_dump("n2", PATIENCE).await.unwrap_err();
+    let error = tables[0].remote_dump("n2", TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, DumpError::NotLinked { .. }), "{error}");
     nodes[0].admin().heal();
 
     let table = tables[0].clone();
     let looking = tokio::spawn(async move {
         loop {
-            if let Err(error) = table.remote_dump("n3", PATIENCE).await {
+            if let Err(error) = table.remote_dump("n3", TEST_TIMEOUT).await {
                 return error;
             }
         }
     });
     nodes[2].leave().await;
     let error = looking.await.unwrap();
-    let told = matches!(error, DumpError::Lost { .. } | DumpError::NotLinked { .. });
-    assert!(told, "{error}");
+    let is_expected = matches!(error, DumpError::Lost { .. } | DumpError::NotLinked { .. });
+    assert!(is_expected, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_the_table_says_so() {
+async fn a_dump_from_a_node_without_the_table_reports_that() {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
     until("they are linked", || a.status().nodes.len() == 2 && b.as_ref().raw_table("t").is_none())
@@ -126,7 +126,7 @@ async fn a_node_without_the_table_says_so() {
         let name = format!("t{number}");
         let table =
             a.as_ref().raw_table_with(&name, TableConfig::last_writer_wins()).await.unwrap();
-        match table.remote_dump("b", PATIENCE).await {
+        match table.remote_dump("b", TEST_TIMEOUT).await {
             Ok(records) => assert!(records.is_empty()),
             Err(DumpError::UnknownTable { node, table }) => {
                 assert_eq!((node.as_str(), table), ("b", name));

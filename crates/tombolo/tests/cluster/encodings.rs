@@ -1,7 +1,7 @@
 //! Typed tables know their encoding: they show and take JSON, and refuse other bytes.
 
 use crate::backups::{file, restored};
-use crate::common::{PATIENCE, builder, cut_apart, heal_all, start, until, whole};
+use crate::common::{TEST_TIMEOUT, builder, cut_apart, heal_all, start, until, until_healthy};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ struct Seat {
 }
 
 #[tokio::test]
-async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
+async fn values_are_shown_as_json_and_the_application_reads_what_json_wrote() {
     let node = start("a", &[]).await;
     let table = node.open::<Table<String, Account>>("t").await.unwrap();
     let json = r#"{"plan":"Free","share":0.1,"balance":2,"note":null,"id":1,"digest":[1],
@@ -100,7 +100,7 @@ where
 }
 
 #[tokio::test]
-async fn json_names_the_keys_that_the_program_looks_up() {
+async fn a_key_from_json_equals_the_key_that_the_application_looks_up() {
     let node = start("a", &[]).await;
     keys(&node, ["a".to_owned(), "17".to_owned()], [r#""a""#, "17"]).await;
     keys(&node, [-3_i16, 300], ["-3", "300"]).await;
@@ -128,7 +128,7 @@ async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
 }
 
 #[tokio::test]
-async fn an_object_from_json_is_the_one_that_the_program_has() {
+async fn an_object_from_json_equals_the_object_of_the_application() {
     let node = start("a", &[]).await;
     let bag = node.open::<Bag<u32, Seat>>("bag").await.unwrap();
     set(bag.as_ref(), "7", r#"{"row":1,"hall":"a"}"#).unwrap();
@@ -160,14 +160,14 @@ async fn raw_writes_of_other_bytes_are_refused() {
         raw.insert(key, b"two", None).err(),
         raw.batch().insert(key, b"two", None).write().err(),
         bag.as_ref().insert_object(key, b"two", None).err(),
-        raw.write(&[AtomicOp::new(*key, text)], Ack::All, PATIENCE).await.err(),
-        raw.write_atomic(AtomicOp::new(*key, Edit::Add(1)), Ack::All, PATIENCE).await.err(),
+        raw.write(&[AtomicOp::new(*key, text)], Ack::All, TEST_TIMEOUT).await.err(),
+        raw.write_atomic(AtomicOp::new(*key, Edit::Add(1)), Ack::All, TEST_TIMEOUT).await.err(),
         raw.try_transaction(Order::Table, nothing).err(),
-        raw.transaction(Ack::All, PATIENCE, nothing).await.err(),
-        raw.call(Call::default(), Ack::All, PATIENCE).await.err(),
+        raw.transaction(Ack::All, TEST_TIMEOUT, nothing).await.err(),
+        raw.call(Call::default(), Ack::All, TEST_TIMEOUT).await.err(),
     ];
     assert!(errors.iter().all(|error| *error == Some(WriteError::Typed)), "{errors:?}");
-    assert!(raw.resolve(key, Choice::Value(b"two"), None, Ack::All, PATIENCE).await.is_err());
+    assert!(raw.resolve(key, Choice::Value(b"two"), None, Ack::All, TEST_TIMEOUT).await.is_err());
     assert_eq!((table.len(), table.get("a").unwrap()), (1, Some(1)));
 }
 
@@ -206,7 +206,7 @@ async fn a_table_keeps_its_encoding() {
 async fn conflicts_are_shown_as_json() {
     let a = start("a", &[]).await;
     let nodes = [start("b", &[&a]).await, a];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let merge_only = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
     let here = nodes[0]
         .open::<Table<String, u8>>(Definition::from_config("t", merge_only.clone()))

@@ -1,6 +1,6 @@
 //! Encrypted links, as a relay between two nodes sees them.
 
-use crate::common::{equal, tables, until, whole};
+use crate::common::{equal, tables, until, until_healthy};
 use crate::relay::relayed;
 use std::sync::{Arc, Mutex};
 use tombolo::{Node, NodeBuilder};
@@ -68,7 +68,7 @@ async fn changed_repeated_or_missing_bytes_close_an_encrypted_link() {
             !is_old && since().is_some()
         })
         .await;
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         equal(&tables).await;
     }
 }

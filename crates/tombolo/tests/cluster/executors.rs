@@ -2,7 +2,7 @@
 //! `cargo xtask tidy` checks that no name is missing here.
 
 use crate::backups::options;
-use crate::common::{PATIENCE, builder};
+use crate::common::{TEST_TIMEOUT, builder};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -36,8 +36,8 @@ fn block_on<F: Future>(future: F) -> F::Output {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
-        thread::park_timeout(6 * PATIENCE);
-        assert!(begun.elapsed() < 6 * PATIENCE, "the call hangs");
+        thread::park_timeout(6 * TEST_TIMEOUT);
+        assert!(begun.elapsed() < 6 * TEST_TIMEOUT, "the call hangs");
     }
 }
 
@@ -55,10 +55,10 @@ macro_rules! each {
 }
 
 fn call_tables(node: &Node, consistency: Consistency) {
-    let declaration = TableConfig { consistency, ..TableConfig::last_writer_wins() };
+    let config = TableConfig { consistency, ..TableConfig::last_writer_wins() };
     let name = format!("table-{consistency}");
-    let table = block_on(node.open::<Table<u32, u32>>(Definition::from_config(&name, declaration)))
-        .unwrap();
+    let table =
+        block_on(node.open::<Table<u32, u32>>(Definition::from_config(&name, config))).unwrap();
     let mut watch = table.watch();
     let receipt = block_on(table.insert(&0, &0)).unwrap().receipt.unwrap();
     let table = table.with_ack(Ack::All, SHORT);
@@ -83,10 +83,10 @@ fn call_tables(node: &Node, consistency: Consistency) {
 fn call_keys(db: &Database) {
     let mut watch = db.watch("watched");
     assert!(poll_once(watch.changed()).is_pending());
-    block_on(db.with_ack(Ack::All, PATIENCE).counter("watched").add(1)).unwrap();
+    block_on(db.with_ack(Ack::All, TEST_TIMEOUT).counter("watched").add(1)).unwrap();
     assert!(block_on(watch.changed()));
     let value = db.value::<u32>("value");
-    each!(value.insert(&1), value.insert_new(&2), value.touch(PATIENCE), value.touch(None));
+    each!(value.insert(&1), value.insert_new(&2), value.touch(TEST_TIMEOUT), value.touch(None));
     each!(value.clear(), db.remove("value"), db.latest());
     each!(db.transaction(|_| Ok::<_, WriteError>(())));
     each!(db.counter("counter").add(1), db.counter("counter").insert(1));
@@ -105,9 +105,9 @@ fn call_keys(db: &Database) {
     each!(stream.wait_deliver("g", "c", 1, SHORT), stream.push([(&1, &1)]));
     each!(stream.deliver("g", "c", 1), stream.claim("g", "c", 1, SHORT));
     each!(stream.acknowledge("g", id), stream.remove(id), stream.trim(0), stream.remove_group("g"));
-    let lock = db.with_ack(Ack::All, PATIENCE).lock("lock");
+    let lock = db.with_ack(Ack::All, TEST_TIMEOUT).lock("lock");
     // With this lease, the next call hangs if a dropped one has kept the lock.
-    let lease = 100 * PATIENCE;
+    let lease = 100 * TEST_TIMEOUT;
     each!(lock.try_acquire(lease), lock.acquire(lease));
     each!(block_on(lock.acquire(lease)).unwrap().release());
     assert!(poll_once(block_on(lock.acquire(lease)).unwrap().lost()).is_pending());
@@ -138,7 +138,7 @@ fn call_node(node: &Node) {
     );
     let hiding = Definition::new("leased").policy(Policy::Newest).owner_down(OwnerDown::Hide);
     if let Ok(table) = block_on(node.open::<Table<u32, u32>>(hiding)) {
-        each!(table.lease(PATIENCE), async { table.lease(PATIENCE).await?.revoke().await });
+        each!(table.lease(TEST_TIMEOUT), async { table.lease(TEST_TIMEOUT).await?.revoke().await });
         each!(table.as_ref().revoke_leases(&[LeaseId::new(1)], Ack::All, SHORT));
     }
     each!(node.open::<Bag<u32, u32>>("bag"));
@@ -166,19 +166,19 @@ fn call_node(node: &Node) {
 fn call_admin(node: &Node, consistency: Consistency) {
     let admin = node.admin();
     let raw = node.as_ref().admin();
-    let declaration = || TableConfig { consistency, ..TableConfig::last_writer_wins() };
-    let table = block_on(node.as_ref().raw_table_with("changed", declaration())).unwrap();
-    each!(admin.alter("changed", declaration()), raw.alter_with("changed", |it| it));
+    let config = || TableConfig { consistency, ..TableConfig::last_writer_wins() };
+    let table = block_on(node.as_ref().raw_table_with("changed", config())).unwrap();
+    each!(admin.alter("changed", config()), raw.alter_with("changed", |it| it));
     #[cfg(feature = "strict")]
     if table.is_strict() {
-        each!(raw.reserve(1), raw.create_strict("changed", &declaration(), None));
+        each!(raw.reserve(1), raw.create_strict("changed", &config(), None));
         each!(raw.give_number(&table, (1, None)), raw.strict_tables_changed(0));
     }
     each!(admin.drop_table(table.name()));
 }
 
 #[test]
-fn no_call_needs_tokio_or_minds_being_dropped() {
+fn every_call_works_without_tokio_and_can_be_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = Vec::new();
     for name in ["a", "b", "c"] {
@@ -186,7 +186,7 @@ fn no_call_needs_tokio_or_minds_being_dropped() {
         let node = builder(name).join(join).data_dir(dir.path().join(name));
         nodes.push(block_on(node.start()).unwrap());
     }
-    nodes.iter().for_each(|node| block_on(node.wait_for_nodes(3, PATIENCE)).unwrap());
+    nodes.iter().for_each(|node| block_on(node.wait_for_nodes(3, TEST_TIMEOUT)).unwrap());
     let strict = cfg!(feature = "strict").then_some(Consistency::Strict);
     for consistency in [Consistency::Eventual, Consistency::Ordered].into_iter().chain(strict) {
         for node in &nodes[..2] {

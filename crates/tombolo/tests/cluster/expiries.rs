@@ -1,8 +1,10 @@
 //! A write that depends on the old value keeps its expiry.
 
-use crate::common::{PATIENCE, cluster, cut_apart, declare, declared, heal_all, until};
+use crate::common::{
+    TEST_TIMEOUT, cluster, config_with_policy, cut_apart, heal_all, open_tables, until,
+};
 use crate::database::pair;
-use crate::table_extensions::Verbs;
+use crate::table_extensions::TableExt;
 use std::time::{Duration, SystemTime};
 use tombolo::{Ack, Consistency, Table};
 use tombolo_node::Choice;
@@ -40,13 +42,13 @@ async fn changes_of_values_and_collections_keep_the_expiry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_resolves_a_conflict_gets_the_latest_expiry() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, "by hand", &declared("merge_only")).await;
+    let tables = open_tables(&nodes, "by hand", &config_with_policy("merge_only")).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     tables[0].insert(b"k", b"1", Some(SystemTime::now() + 2 * HOUR)).unwrap();
     tables[1].insert(b"k", b"2", Some(SystemTime::now() + HOUR)).unwrap();
     let latest = tables[0].get(b"k").unwrap().expires();
     heal_all(&nodes);
     until("there are siblings", || tables[1].siblings(b"k").len() == 2).await;
-    tables[1].resolve(b"k", Choice::Value(b"3"), None, Ack::All, PATIENCE).await.unwrap();
+    tables[1].resolve(b"k", Choice::Value(b"3"), None, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(tables[1].get(b"k").unwrap().expires(), latest);
 }

@@ -1,7 +1,7 @@
 //! Upkeep of collections in clusters of Rust programs alone.
 
 use crate::common::on_bytes;
-use crate::common::{PATIENCE, cut_apart, heal_all, transact, until, whole};
+use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, transact, until, until_healthy};
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tombolo_node::{Call, Transaction, TransactionError};
 use tombolo_world::{apply, simulated};
 
 /// Writes counters and sets that expire at once, and counters that are deleted.
-async fn leave_remains(database: &Database) {
+async fn write_garbage(database: &Database) {
     let fill = |at: &mut Transaction<'_>| {
         for number in 0..300_u16 {
             let [counter, set, deleted] =
@@ -39,7 +39,7 @@ async fn leave_remains(database: &Database) {
 async fn expired_collections_and_deleted_counters_are_freed() {
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
         let (_nodes, databases) = pair(consistency).await;
-        leave_remains(&databases[1]).await;
+        write_garbage(&databases[1]).await;
         until("no record is left", || databases.iter().all(|it| it.as_ref().is_empty())).await;
     }
 }
@@ -55,11 +55,11 @@ async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
 /// Repeats `write` until upkeep has freed some records meanwhile.
 async fn write_until_freed(write: fn(&mut Transaction<'_>) -> Result<(), TransactionError>) {
     let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
-    let mut most = 0;
+    let mut peak = 0;
     until("remains are freed", || {
         transact(leader.as_ref(), write).unwrap();
-        most = leader.as_ref().len().max(most);
-        leader.as_ref().len() + 5 < most
+        peak = leader.as_ref().len().max(peak);
+        leader.as_ref().len() + 5 < peak
     })
     .await;
 }
@@ -88,7 +88,7 @@ async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
 }
 
 #[apply(simulated)]
-async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collection() {
+async fn a_rollback_keeps_the_elements_that_follow_the_delete_of_a_large_collection() {
     let (_nodes, [node, _other]) = pair(Consistency::Eventual).await;
     let fill = |at: &mut Transaction<'_>| {
         (0..300_u16).try_for_each(|it| at.set_mut(b"k")?.insert(&it.to_be_bytes()).map(drop))
@@ -108,7 +108,7 @@ async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collecti
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn long_calls_do_not_hold_up_the_upkeep() {
+async fn long_calls_do_not_delay_garbage_collection() {
     let (nodes, [leader, _]) = pair(Consistency::Ordered).await;
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
@@ -117,18 +117,18 @@ async fn long_calls_do_not_hold_up_the_upkeep() {
         let _ = gate.lock().unwrap().recv();
         Vec::new()
     });
-    leave_remains(&leader).await;
+    write_garbage(&leader).await;
     let call = Call { procedure: "wait", long: true, ..Call::default() };
     let freed = async {
         until("no record is left", || leader.as_ref().is_empty()).await;
         drop(open);
     };
-    let (answer, ()) = tokio::join!(leader.as_ref().call(call, Ack::All, PATIENCE), freed);
+    let (answer, ()) = tokio::join!(leader.as_ref().call(call, Ack::All, TEST_TIMEOUT), freed);
     answer.unwrap();
 }
 
 #[apply(simulated)]
-async fn the_members_of_the_losing_type_reach_the_ledger() {
+async fn the_elements_of_the_losing_type_reach_the_conflict_log() {
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
         let (nodes, [a, b]) = pair(consistency).await;
         cut_apart(&nodes[..1], &nodes[1..]);
@@ -136,7 +136,7 @@ async fn the_members_of_the_losing_type_reach_the_ledger() {
         a.set::<String>("k").insert("loser").await.unwrap();
         b.map::<String, String>("k").insert("winner", "1").await.unwrap();
         heal_all(&nodes);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         until("the leader has noted it", || !a.as_ref().conflicts().is_empty()).await;
         assert_eq!(a.as_ref().conflicts()[0].key_text, "k loser");
         until("only the winner is left", || a.as_ref().len() == 1 && b.as_ref().len() == 1).await;

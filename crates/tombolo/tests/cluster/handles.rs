@@ -1,6 +1,6 @@
 //! The handles of a database: types, expiry, queues and locks.
 
-use crate::common::{PATIENCE, cluster, cut_apart, until};
+use crate::common::{TEST_TIMEOUT, cluster, cut_apart, until};
 use crate::database::pair;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -82,14 +82,14 @@ async fn waiting_workers_on_all_nodes_get_each_element_once() {
 }
 
 #[apply(simulated)]
-async fn an_element_of_another_type_is_handed_over_and_blocks_no_queue() {
+async fn an_element_of_another_type_is_returned_and_blocks_no_queue() {
     let (_nodes, [a, b]) = pair(Consistency::Eventual).await;
     a.list::<String>("jobs").push_back("odd").await.unwrap();
     let [jobs, working] = ["jobs", "working"].map(|key| b.list::<Job>(key));
     jobs.push_back(&Job { id: 1 }).await.unwrap();
     let Err(WriteError::Popped(error)) = jobs.pop_front().await else { panic!("it is no job") };
     assert_eq!(error.value::<String>().as_deref(), Some("odd"));
-    assert_eq!(jobs.wait_move_front_to(&working, PATIENCE).await, Ok(Some(Job { id: 1 })));
+    assert_eq!(jobs.wait_move_front_to(&working, TEST_TIMEOUT).await, Ok(Some(Job { id: 1 })));
     assert_eq!(jobs.move_front_to(&working).await, Ok(None));
     assert_eq!(working.range(..), Ok(vec![Job { id: 1 }]));
     assert_eq!(working.remove(&Job { id: 1 }).await, Ok(true));
@@ -216,14 +216,15 @@ async fn a_waiter_gets_an_element_that_reaches_it_before_the_leader() {
             .raw_table_with("jobs", TableConfig::database(Consistency::Eventual))
             .await
             .unwrap();
-        lists.push(node.open::<Database>("jobs").await.unwrap().with_ack(Ack::Local, PATIENCE));
+        lists.push(node.open::<Database>("jobs").await.unwrap().with_ack(Ack::Local, TEST_TIMEOUT));
     }
     let mut queues = JoinSet::new();
     for queue in 0..16_u8 {
         let [waiting, pushing] = [1, 2].map(|node| lists[node].list::<u32>([queue]));
         queues.spawn(async move {
             for job in 0..100 {
-                let both = tokio::join!(waiting.wait_pop_front(PATIENCE), pushing.push_back(&job));
+                let both =
+                    tokio::join!(waiting.wait_pop_front(TEST_TIMEOUT), pushing.push_back(&job));
                 assert_eq!(both.0, Ok(Some(job)));
             }
         });

@@ -1,13 +1,15 @@
 //! Members, pings, the freshness of copies, and the reasons why nodes went down.
 
-use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, tables, until, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, cut_apart, heal_all, start, tables, until, until_healthy,
+};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tombolo::status::{DownReason, Reach};
 use tombolo::{Kind, NodeEvent, PingError, TableConfig};
 
 #[tokio::test(flavor = "current_thread")]
-async fn members_and_their_leader_are_named_and_answer() {
+async fn the_nodes_and_their_leader_are_listed_and_reply_to_pings() {
     let (nodes, _tables) = cluster(3).await;
     for node in &nodes {
         assert_eq!(node.nodes(), ["n1", "n2", "n3"]);
@@ -23,43 +25,43 @@ async fn members_and_their_leader_are_named_and_answer() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_ping_of_all_is_answered_when_all_have_every_write() {
+async fn ping_all_returns_when_all_nodes_have_every_write() {
     let (nodes, tables) = cluster(3).await;
     let others = crate::common::tables(&nodes, "u").await;
     for number in 0..500_u32 {
         tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
         others[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
     }
-    nodes[0].ping_all(PATIENCE).await.unwrap();
+    nodes[0].ping_all(TEST_TIMEOUT).await.unwrap();
     for table in tables[1..].iter().chain(&others[1..]) {
         assert_eq!(table.len(), 500);
     }
     nodes[0].leave().await;
-    assert!(nodes[0].ping_all(PATIENCE).await.is_err(), "a node that has ended pings nobody");
+    assert!(nodes[0].ping_all(TEST_TIMEOUT).await.is_err(), "a node that has ended pings nobody");
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_node_is_ready_when_its_tables_are_synced_and_says_what_is_missing() {
     let (nodes, tables) = cluster(2).await;
-    nodes[0].wait_for_ready(PATIENCE).await.unwrap();
+    nodes[0].wait_for_ready(TEST_TIMEOUT).await.unwrap();
     let guard = tables[0].pause();
     let late = nodes[0].wait_for_ready(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(late.to_string(), "not ready: table t is paused on this node");
     assert!(nodes[0].status().summary.contains("table t is paused"));
     drop(guard);
-    nodes[0].wait_for_ready(PATIENCE).await.unwrap();
+    nodes[0].wait_for_ready(TEST_TIMEOUT).await.unwrap();
     let late = nodes[0].wait_for_nodes(3, Duration::from_millis(50)).await.unwrap_err();
     assert!(late.to_string().contains("2 of 3 nodes"), "{late}");
     let third = start("n3", &[&nodes[0]]).await;
-    nodes[0].wait_for_nodes(3, PATIENCE).await.unwrap();
-    third.wait_for_ready(PATIENCE).await.unwrap();
+    nodes[0].wait_for_nodes(3, TEST_TIMEOUT).await.unwrap();
+    third.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     assert!(third.as_ref().raw_table("t").is_some(), "ready means that the tables are there");
     third.leave().await;
-    assert!(third.wait_for_nodes(9, PATIENCE).await.is_err(), "it has stopped");
+    assert!(third.wait_for_nodes(9, TEST_TIMEOUT).await.is_err(), "it has stopped");
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn downs_are_remembered_with_their_reasons() {
+async fn the_history_records_why_each_node_went_down() {
     let (nodes, _tables) = cluster(3).await;
     let mut events = nodes[0].events();
     nodes[1].leave().await;
@@ -71,9 +73,9 @@ async fn downs_are_remembered_with_their_reasons() {
     let mut nodes = nodes;
     drop(nodes.pop());
     until("n3 is down", || nodes[0].down_history().len() == 2).await;
-    let silent = &nodes[0].down_history()[1];
-    assert_eq!(silent.node, "n3");
-    assert!(matches!(silent.reason, DownReason::Unreachable { .. }), "{silent:?}");
+    let unresponsive = &nodes[0].down_history()[1];
+    assert_eq!(unresponsive.node, "n3");
+    assert!(matches!(unresponsive.reason, DownReason::Unreachable { .. }), "{unresponsive:?}");
     let mut downs = Vec::new();
     while downs.len() < 2 {
         if let Some(NodeEvent::NodeDown { node, left }) = events.next().await {
@@ -87,13 +89,13 @@ async fn downs_are_remembered_with_their_reasons() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_newer_process_of_a_name_is_a_reason_to_be_down() {
+async fn a_node_is_down_when_a_newer_process_takes_its_name() {
     let (nodes, tables) = cluster(2).await;
     drop(tables);
     let mut nodes = nodes;
     drop(nodes.pop());
     let again = start("n2", &[&nodes[0]]).await;
-    whole(&[nodes[0].clone(), again.clone()]).await;
+    until_healthy(&[nodes[0].clone(), again.clone()]).await;
     let reasons: Vec<DownReason> =
         nodes[0].down_history().into_iter().map(|down| down.reason).collect();
     assert_eq!(reasons.len(), 1, "{reasons:?}");
@@ -133,7 +135,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
+async fn nodes_are_available_joined_or_in_conflict_as_in_cets() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
     // Tables of different kinds can never merge, so neither declaration gives way.
@@ -155,7 +157,7 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn joined_are_those_with_which_every_table_is_synced() {
+async fn a_node_counts_as_joined_once_every_table_is_synced_with_it() {
     let (nodes, _tables) = cluster(3).await;
     let _more = tables(&nodes, "u").await;
     until("all joined", || nodes[0].status().joined == ["n2", "n3"]).await;
@@ -168,13 +170,13 @@ async fn joined_are_those_with_which_every_table_is_synced() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn addresses_without_tombolo_are_told_apart() {
+async fn another_protocol_and_a_closed_port_are_reported_differently() {
     let a = start("a", &[]).await;
     // One address leads to another protocol, the other to no process.
-    let stranger = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let strange = stranger.local_addr().unwrap().to_string();
+    let outsider = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let strange = outsider.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = stranger.accept().await {
+        while let Ok((mut stream, _)) = outsider.accept().await {
             let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         }
     });
@@ -199,12 +201,12 @@ async fn addresses_without_tombolo_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_leaves_after_a_split_takes_no_write_along() {
+async fn a_node_that_leaves_after_a_partition_loses_no_write() {
     // The rate limit makes the sync after the split last for seconds.
     let first = builder("n1").sync_rate(1_000_000).start().await.unwrap();
     let second = start("n2", &[&first]).await;
     let nodes = [first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
@@ -224,13 +226,13 @@ async fn a_node_that_restarts_at_once_goes_down_before_it_comes_up() {
     let name = nodes[1].name().to_owned();
     drop((nodes.pop(), tables));
     let _again = start(&name, &[&nodes[0]]).await;
-    let mut told = Vec::new();
-    while told.len() < 2 {
+    let mut reported = Vec::new();
+    while reported.len() < 2 {
         match events.next().await.unwrap() {
-            NodeEvent::NodeDown { .. } => told.push("down"),
-            NodeEvent::NodeUp { .. } => told.push("up"),
+            NodeEvent::NodeDown { .. } => reported.push("down"),
+            NodeEvent::NodeUp { .. } => reported.push("up"),
             _ => {}
         }
     }
-    assert_eq!(told, ["down", "up"]);
+    assert_eq!(reported, ["down", "up"]);
 }

@@ -1,6 +1,6 @@
 //! Hooks, resolvers and back-ends that block or panic: the node goes on, and its status names them.
 
-use crate::common::{PATIENCE, builder, start, transact, until, value, whole};
+use crate::common::{TEST_TIMEOUT, builder, start, transact, until, until_healthy, value};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -36,17 +36,17 @@ async fn replicates(one: &Node, other: &Node) {
     let to = other.as_ref().raw_table_with("alive", TableConfig::last_writer_wins()).await.unwrap();
     for key in [b"a", b"b", b"c"] {
         let receipt = from.insert(key, b"v", None).unwrap();
-        from.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        from.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
         assert_eq!(value(&to, key).as_deref(), Some(&b"v"[..]));
     }
 }
 
 #[apply(simulated)]
-async fn a_hook_that_blocks_is_named_and_holds_up_nothing_else() {
+async fn a_hook_that_blocks_is_reported_and_delays_nothing_else() {
     let gate = Gate::default();
     let blocks = gate.clone();
-    let heard = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&heard);
+    let hook_calls = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&hook_calls);
     let one = builder("n1")
         .on_event(move |_| blocks.wait())
         .on_event(move |_| {
@@ -56,9 +56,9 @@ async fn a_hook_that_blocks_is_named_and_holds_up_nothing_else() {
         .await
         .unwrap();
     let other = start("n2", &[&one]).await;
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     replicates(&one, &other).await;
-    until("the other hook is called", || heard.load(SeqCst) > 0).await;
+    until("the other hook is called", || hook_calls.load(SeqCst) > 0).await;
     until("the status names it", || {
         let long = one.status().long_tasks;
         long.iter().any(|task| task.what == "on_event hook 1" && task.age > Duration::from_secs(1))
@@ -70,7 +70,7 @@ async fn a_hook_that_blocks_is_named_and_holds_up_nothing_else() {
 }
 
 #[apply(simulated)]
-async fn a_hook_that_panics_is_told_once_and_called_again() {
+async fn a_hook_that_panics_is_reported_once_and_called_again() {
     let calls = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&calls);
     let one = builder("n1")
@@ -84,7 +84,7 @@ async fn a_hook_that_panics_is_told_once_and_called_again() {
     let mut events = one.events();
     for name in ["n2", "n3"] {
         let other = start(name, &[&one]).await;
-        one.wait_for_nodes(2, PATIENCE).await.unwrap();
+        one.wait_for_nodes(2, TEST_TIMEOUT).await.unwrap();
         other.leave().await;
         until("it is down", || one.down_history().iter().any(|down| down.node == name)).await;
     }
@@ -96,16 +96,16 @@ async fn a_hook_that_panics_is_told_once_and_called_again() {
     assert_eq!(fault.cause, "it panicked: cannot bear that n3 is down");
     let other = start("n4", &[&one]).await;
     replicates(&one, &other).await;
-    let mut told = 0;
+    let mut fault_events = 0;
     loop {
         match events.next().await {
-            Some(NodeEvent::Fault { .. }) => told += 1,
+            Some(NodeEvent::Fault { .. }) => fault_events += 1,
             Some(NodeEvent::NodeUp { node }) if node == "n4" => break,
             Some(_) => {}
             None => panic!("the node ended"),
         }
     }
-    assert_eq!(told, 1);
+    assert_eq!(fault_events, 1);
 }
 
 /// Starts two nodes with siblings in a table. The first node resolves them with `resolve`.
@@ -119,18 +119,18 @@ async fn siblings(
         .start()
         .await
         .unwrap();
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     let policy = Policy::Resolve("r".to_owned());
-    let declaration = TableConfig { policy, ..TableConfig::default() };
-    let a = one.as_ref().raw_table_with("s", declaration.clone()).await.unwrap();
-    let b = other.as_ref().raw_table_with("s", declaration).await.unwrap();
+    let config = TableConfig { policy, ..TableConfig::default() };
+    let a = one.as_ref().raw_table_with("s", config.clone()).await.unwrap();
+    let b = other.as_ref().raw_table_with("s", config).await.unwrap();
     one.admin().cut("n2").unwrap();
     other.admin().cut("n1").unwrap();
     a.insert(b"k", b"1", None).unwrap();
     b.insert(b"k", b"2", None).unwrap();
     one.admin().heal();
     other.admin().heal();
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     until("there are siblings", || a.siblings(b"k").len() == 2).await;
     (one, other)
 }
@@ -161,12 +161,12 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     assert_eq!(transact(&table, |at| at.append(b"k", b"3")), Err(WriteError::Unresolved));
     let receipt = other.as_ref().raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
     let far = other.as_ref().raw_table("s").unwrap();
-    far.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    far.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     gate.0.store(true, SeqCst);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
+async fn a_rename_that_waits_for_a_resolver_blocks_no_writer() {
     let gate = Gate::default();
     let asked = Arc::new(AtomicBool::new(false));
     gate.0.store(true, SeqCst);
@@ -186,14 +186,14 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
         tokio::task::spawn_blocking(move || transact(&renames, |at| at.rename(b"k", b"new")));
     until("the resolver is asked", || asked.load(SeqCst)).await;
     let writer = tokio::task::spawn_blocking(move || table.insert(b"other", b"v", None));
-    let written = tokio::time::timeout(PATIENCE, writer).await;
+    let written = tokio::time::timeout(TEST_TIMEOUT, writer).await;
     gate.0.store(true, SeqCst);
     written.expect("the table is not locked").unwrap().unwrap();
     assert_eq!(renamed.await.unwrap(), Err(WriteError::Unresolved), "the resolver keeps both");
 }
 
 #[apply(simulated)]
-async fn a_resolver_that_panics_is_told_once_with_its_table() {
+async fn a_resolver_that_panics_is_reported_once_with_its_table() {
     let (one, other) = siblings(|_, _| panic!("no idea")).await;
     until("it is told", || one.status().faults.iter().any(|fault| fault.count > 1)).await;
     let faults = one.status().faults;
@@ -209,9 +209,11 @@ async fn a_resolver_that_panics_is_told_once_with_its_table() {
 }
 
 /// A back-end that calls a function of the test for each answer.
-struct Acts<F>(F);
+struct FunctionBackend<F>(F);
 
-impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery for Acts<F> {
+impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery
+    for FunctionBackend<F>
+{
     fn name(&self) -> String {
         "acts".to_owned()
     }
@@ -222,11 +224,11 @@ impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery for
 }
 
 #[apply(simulated)]
-async fn a_back_end_that_panics_is_asked_again() {
+async fn a_back_end_that_panics_is_queried_again() {
     let other = start("n2", &[]).await;
     let address = other.status().address;
     let mut asked = 0;
-    let acts = Acts(move || {
+    let acts = FunctionBackend(move || {
         asked += 1;
         assert!(asked > 2, "the registry is not there");
         let mut found = Found::default();
@@ -242,7 +244,7 @@ async fn a_back_end_that_panics_is_asked_again() {
             && status.faults.iter().any(|fault| fault.what == "discovery by acts")
     })
     .await;
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     until("it works", || {
         let discovery = one.status().discovery;
         discovery.works && discovery.backends[0].phase == DiscoveryPhase::Regular
@@ -252,16 +254,16 @@ async fn a_back_end_that_panics_is_asked_again() {
 }
 
 #[apply(simulated)]
-async fn a_back_end_that_blocks_is_named_and_the_others_are_heard() {
+async fn a_back_end_that_blocks_is_reported_and_the_others_are_used() {
     let other = start("n2", &[]).await;
     let gate = Gate::default();
     let blocks = gate.clone();
-    let acts = Acts(move || {
+    let acts = FunctionBackend(move || {
         blocks.wait();
         Ok(Found::default())
     });
     let one = builder("n1").join([other.status().address]).discovery(acts).start().await.unwrap();
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     replicates(&one, &other).await;
     until("the status names it", || {
         let status = one.status();
@@ -271,24 +273,24 @@ async fn a_back_end_that_blocks_is_named_and_the_others_are_heard() {
     })
     .await;
     // The node has joined without an answer of this back-end.
-    one.wait_for_ready(PATIENCE).await.unwrap();
+    one.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     gate.0.store(true, SeqCst);
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_back_end_is_asked_at_once_when_a_node_comes_or_goes() {
+async fn a_back_end_is_queried_at_once_when_a_node_comes_or_goes() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
     let one = builder("n1").start().await.unwrap();
     let address = one.status().address;
-    let acts = Acts(move || {
+    let acts = FunctionBackend(move || {
         count.fetch_add(1, SeqCst);
         let mut found = Found::default();
         found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     });
     let other = builder("n2").discovery(acts).start().await.unwrap();
-    whole(&[one.clone(), other.clone()]).await;
+    until_healthy(&[one.clone(), other.clone()]).await;
     // The first request is a regular one. The second follows as soon as n1 is linked, long before
     // the regular interval of five seconds ends.
     until("it was asked again for n1", || asked.load(SeqCst) >= 2).await;
@@ -304,7 +306,7 @@ async fn a_back_end_is_asked_at_once_when_a_node_comes_or_goes() {
 mod example;
 
 #[apply(simulated)]
-async fn the_back_end_of_the_example_is_asked() {
+async fn the_back_end_of_the_example_is_queried() {
     // A process with threads cannot set environment variables safely. So the test uses an existing
     // variable without addresses, and a missing one, which is an error.
     let unset = example::Environment("TOMBOLO_NO_SUCH_VARIABLE".to_owned());

@@ -1,11 +1,12 @@
 use crate::common::{
-    PATIENCE, cluster, cut_apart, equal, heal_all, start, tables, until, value, whole, write,
+    TEST_TIMEOUT, cluster, cut_apart, equal, heal_all, start, tables, until, until_healthy, value,
+    write,
 };
 use std::time::Duration;
 use tombolo::{Ack, Kind, TableConfig};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
+async fn sides_merge_without_losing_a_write_or_undoing_a_delete() {
     let (nodes, tables) = cluster(3).await;
     for key in [b"both", b"gone", b"kept", b"late"] {
         write(&tables[0], key, b"before").await;
@@ -21,7 +22,7 @@ async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
     write(&tables[2], b"both", b"second").await;
     write(&tables[1], b"late", b"written after the delete").await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
     for table in &tables {
         assert_eq!(value(table, b"only1").as_deref(), Some(&b"1"[..]));
@@ -38,7 +39,7 @@ async fn islands_join_without_losing_a_write_or_bringing_back_a_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_anew_is_whole_again_ten_times_in_a_row() {
+async fn a_node_that_restarts_empty_is_healthy_again_ten_times_in_a_row() {
     let (mut nodes, mut shared) = cluster(3).await;
     for number in 0..2_000u32 {
         shared[0].insert(&number.to_be_bytes(), &[1; 64], None).unwrap();
@@ -54,14 +55,14 @@ async fn a_node_that_starts_anew_is_whole_again_ten_times_in_a_row() {
         assert!(table.len() > 1_000, "a table may be written once it was filled");
         nodes.push(again);
         shared.push(table);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         equal(&shared).await;
         assert_eq!(shared[2].len(), 2_000 - round as usize - 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writers_go_on_while_a_node_is_filled() {
+async fn writers_go_on_during_the_initial_sync_of_a_node() {
     let (mut nodes, mut shared) = cluster(2).await;
     for number in 0..20_000u32 {
         shared[0].insert(&number.to_be_bytes(), &[1; 100], None).unwrap();
@@ -76,7 +77,7 @@ async fn writers_go_on_while_a_node_is_filled() {
     nodes.push(start("n3", &[&nodes[0]]).await);
     shared.extend(tables(&nodes[2..], "t").await);
     writing.await.unwrap();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&shared).await;
     assert_eq!(value(&shared[2], &10u32.to_be_bytes()).as_deref(), Some(&b"new"[..]));
 }
@@ -99,7 +100,7 @@ async fn a_partial_split_is_bridged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
+async fn a_table_with_another_config_is_refused_with_both_configs() {
     let (nodes, _) = cluster(3).await;
     let short =
         TableConfig { ttl: Some(Duration::from_millis(60_000)), ..TableConfig::last_writer_wins() };
@@ -114,21 +115,21 @@ async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
     let text = error.to_string();
     assert!(text.contains("ttl=60000ms on") && text.contains("owner_down=keep here"), "{text}");
     let receipt = table.insert(b"k", b"v", None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     let expires = |record: Option<tombolo_node::RawRecord<'_>>| record.unwrap().expires.unwrap();
     let there = nodes[2].as_ref().raw_table("sessions").unwrap();
     assert_eq!(there.read(b"k", expires), table.read(b"k", expires));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
+async fn a_table_with_another_config_on_each_side_of_a_partition_does_not_merge() {
     let (nodes, shared) = cluster(2).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let mut apart = Vec::new();
     for (node, kind) in nodes.iter().zip([Kind::Set, Kind::OrderedSet]) {
-        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        let table = node.as_ref().raw_table_with("torn", declaration).await.unwrap();
+        let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
+        let table = node.as_ref().raw_table_with("torn", config).await.unwrap();
         table.insert(node.name().as_bytes(), b"v", None).unwrap();
         apart.push(table);
     }
@@ -145,5 +146,5 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     equal(&shared).await;
     assert!(apart.iter().all(|table| table.len() == 1), "nothing of it passed");
     let receipt = apart[0].insert(b"k", b"v", None).unwrap();
-    apart[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    apart[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
 }

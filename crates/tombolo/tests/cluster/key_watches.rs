@@ -1,7 +1,7 @@
 //! Watched keys: the condition of a call, and the wait for an element.
 
 use crate::common::on_bytes;
-use crate::common::{PATIENCE, until};
+use crate::common::{TEST_TIMEOUT, until};
 use crate::database::pair;
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -29,7 +29,7 @@ async fn passes(follower: &Database, watch: &KeyWatch) -> bool {
     let before = follower.counter("calls").get().unwrap();
     for procedure in ["of the leader", "of the follower"] {
         let call = Call { procedure, unless_changed: &[watch], ..Call::default() };
-        match follower.as_ref().call(call, Ack::All, PATIENCE).await {
+        match follower.as_ref().call(call, Ack::All, TEST_TIMEOUT).await {
             Ok(_) | Err(WriteError::Refused(Refused::Changed)) => {}
             Err(error) => panic!("{error}"),
         }
@@ -61,14 +61,14 @@ async fn a_key_that_came_and_went_has_changed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_came_and_went_is_noticed_by_a_node_that_missed_both_writes() {
     let (_nodes, [leader, follower]) = nodes(Consistency::Ordered).await;
-    let leader = leader.with_ack(Ack::Local, PATIENCE);
+    let leader = leader.with_ack(Ack::Local, TEST_TIMEOUT);
     let watch = watch(&follower, "k");
     let pause = follower.as_ref().pause();
     leader.counter("k").insert(1).await.unwrap();
     leader.remove("k").await.unwrap();
     drop(pause);
     let call = Call { procedure: "of the leader", unless_changed: &[&watch], ..Call::default() };
-    let refused = follower.as_ref().call(call, Ack::All, PATIENCE).await;
+    let refused = follower.as_ref().call(call, Ack::All, TEST_TIMEOUT).await;
     assert_eq!(refused.unwrap_err(), Refused::Changed.into());
 }
 
@@ -123,7 +123,7 @@ async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
     leader.set::<String>("other").insert("1").await.unwrap();
     assert!(!has_arrival(&mut first));
     leader.set::<String>("jobs").insert("1").await.unwrap();
-    timeout(PATIENCE, first.arrival()).await.unwrap();
+    timeout(TEST_TIMEOUT, first.arrival()).await.unwrap();
     assert!(![&mut first, &mut second, &mut third].into_iter().any(has_arrival));
     drop(first);
     assert!(!has_arrival(&mut third));
@@ -133,5 +133,5 @@ async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
     leader.set::<String>("late").insert("1").await.unwrap();
     assert!(has_arrival(&mut late), "it came before the wait began");
     nodes[0].admin().drop_table("shop").await.unwrap();
-    timeout(PATIENCE, third.arrival()).await.unwrap();
+    timeout(TEST_TIMEOUT, third.arrival()).await.unwrap();
 }

@@ -1,4 +1,6 @@
-use crate::common::{PATIENCE, builder, cluster, free_address, start, tables, until, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, free_address, start, tables, until, until_healthy,
+};
 use std::time::{Duration, UNIX_EPOCH};
 use tombolo::discovery::File;
 use tombolo::status::{ClusterState, NodeState};
@@ -15,7 +17,7 @@ async fn seeds_may_come_up_later_and_in_any_order() {
         let builder = builder(&format!("n{number}")).listen(addresses[number]);
         nodes.push(builder.join(seeds.clone()).start().await.unwrap());
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +29,7 @@ async fn a_discovery_file_that_appears_late_with_a_wrong_line_is_used() {
     assert_eq!(b.status().cluster_state, ClusterState::Joining);
     let lines = format!("# our nodes\nnot an address\n{} # a\n", a.status().address);
     std::fs::write(&path, lines).unwrap();
-    whole(&[a, b.clone()]).await;
+    until_healthy(&[a, b.clone()]).await;
     let discovery = b.status().discovery;
     assert!(!discovery.works && discovery.error.unwrap().contains(":2:"));
 }
@@ -37,12 +39,12 @@ async fn a_goodbye_is_no_failure() {
     let a = start("a", &[]).await;
     let b = start("c", &[]).await;
     let c = builder("b").join([a.status().address, b.status().address]).start().await.unwrap();
-    whole(&[a.clone(), b.clone(), c.clone()]).await;
+    until_healthy(&[a.clone(), b.clone(), c.clone()]).await;
     c.leave().await;
     assert_eq!(c.stopped().await, StopReason::Left);
     until("the others know", || {
         let left = |node: &tombolo::Node| {
-            node.status().nodes.iter().any(|member| member.state == NodeState::Left)
+            node.status().nodes.iter().any(|listed| listed.state == NodeState::Left)
         };
         [&a, &b]
             .into_iter()
@@ -70,7 +72,7 @@ async fn a_second_node_of_a_name_is_refused_and_stops() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
-    whole(&[a.clone(), b.clone(), c.clone()]).await;
+    until_healthy(&[a.clone(), b.clone(), c.clone()]).await;
     let twin = builder("b").join([a.status().address]).start().await;
     let Err(StartError::Stopped(StopReason::NameTaken(reason))) = twin else {
         panic!("a twin must not start");
@@ -98,7 +100,7 @@ async fn another_secret_and_another_cluster_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_and_a_wrong_address_are_told() {
+async fn a_port_in_use_and_a_wrong_address_are_reported() {
     let a = start("a", &[]).await;
     let taken = builder("b").listen(a.status().address.parse().unwrap()).start().await;
     assert!(matches!(taken, Err(StartError::Listen { .. })));
@@ -113,11 +115,11 @@ async fn a_port_in_use_and_a_wrong_address_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_the_callers_runtime_is_one_like_any_other() {
+async fn a_node_can_run_on_the_runtime_of_its_caller() {
     let a = builder("a").on_current_runtime().start().await.unwrap();
     let b = start("b", &[&a]).await;
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     tables[0].insert(b"k", b"v", None).unwrap();
     until("it crosses", || tables[1].len() == 1).await;
@@ -165,14 +167,14 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
     let start = |after| builder("n2").join([address.clone()]).started_after(after).start();
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
     let ahead = start(tombolo_platform::wall() + ten_days).await.unwrap();
-    whole(&[first.clone(), ahead.clone()]).await;
+    until_healthy(&[first.clone(), ahead.clone()]).await;
     ahead.leave().await;
     let next = match start(UNIX_EPOCH).await {
         // The daemon starts again in the same way.
         Err(StartError::Stopped(StopReason::Outranked { started })) => start(started).await,
         other => other,
     };
-    whole(&[first, next.unwrap()]).await;
+    until_healthy(&[first, next.unwrap()]).await;
 }
 
 /// The newer process has a link already when it meets a node that remembers the later start time.
@@ -182,22 +184,22 @@ async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
     let ahead = builder("n2").join([first.status().address]);
     let ahead = ahead.started_after(tombolo_platform::wall() + ten_days).start().await.unwrap();
-    whole(&[first.clone(), ahead.clone()]).await;
+    until_healthy(&[first.clone(), ahead.clone()]).await;
     drop(ahead);
     let other = start("n3", &[]).await;
     let later = start("n2", &[&other]).await;
-    whole(&[other.clone(), later.clone()]).await;
+    until_healthy(&[other.clone(), later.clone()]).await;
     let _bridge = start("n4", &[&first, &other]).await;
-    let reason = tokio::time::timeout(PATIENCE, later.stopped()).await.unwrap();
+    let reason = tokio::time::timeout(TEST_TIMEOUT, later.stopped()).await.unwrap();
     assert!(matches!(reason, StopReason::Outranked { .. }), "{reason}");
 }
 
 #[apply(simulated)]
-async fn nodes_without_reconnects_stay_apart_until_they_are_told() {
+async fn nodes_without_reconnects_stay_disconnected_until_an_operator_heals() {
     let a = builder("a").reconnect(None).start().await.unwrap();
     let b = builder("b").reconnect(None).join([a.status().address]).start().await.unwrap();
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes[0].admin().cut("b").unwrap();
     until("both count the other as down", || nodes.iter().all(|it| it.other_nodes().is_empty()))
         .await;
@@ -205,5 +207,5 @@ async fn nodes_without_reconnects_stay_apart_until_they_are_told() {
     let reaches = nodes[1].status().discovery.nodes;
     assert!(matches!(reaches[0].reach, tombolo::status::Reach::Node(_)), "{reaches:?}");
     nodes[0].admin().heal();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
 }

@@ -1,7 +1,7 @@
 //! The memory limit and eviction. All nodes of a test are one process, so they share one count of
 //! allocated bytes; each has its own limit.
 
-use crate::common::{PATIENCE, builder, cluster, equal, start, transact, until, value};
+use crate::common::{TEST_TIMEOUT, builder, cluster, equal, start, transact, until, value};
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 use tombolo::status::ClusterState;
@@ -54,7 +54,7 @@ async fn a_node_that_joins_evicts_nothing() {
 }
 
 #[tokio::test]
-async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
+async fn a_bag_with_too_little_memory_for_all_objects_accepts_none() {
     let node = start("n1", &[]).await;
     let bag = node.open::<Bag<String, Vec<u8>>>("b").await.unwrap();
     let limit = TableConfig { max_memory: Some(100_000), ..bag.as_ref().config() };
@@ -76,10 +76,10 @@ async fn a_full_leader_refuses_atomic_operations_that_grow() {
     let value = b"1".as_slice().into();
     let edit = Edit::Put { value, expiry: Expiry::Default };
     let op = AtomicOp { key: b"k".into(), expect: Expect::Absent, edit, tell_previous: false };
-    let refused = table.write_atomic(op.clone(), Ack::All, PATIENCE).await.unwrap_err();
+    let refused = table.write_atomic(op.clone(), Ack::All, TEST_TIMEOUT).await.unwrap_err();
     assert_eq!(refused, WriteError::Refused(Refused::Memory));
     node.set_max_memory(None);
-    table.write_atomic(op, Ack::All, PATIENCE).await.unwrap();
+    table.write_atomic(op, Ack::All, TEST_TIMEOUT).await.unwrap();
 }
 
 /// Fills a table beyond the limit of the first node, which writes. Returns the number of records.
@@ -98,7 +98,7 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
         // Key 0 is read all the time.
         tables[0].read(&0u32.to_be_bytes(), |_| ());
         let receipt = tables[0].insert(&key, &value, expires(number)).unwrap();
-        tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     equal(&tables).await;
     let is_there = |number: u32| tables[1].read(&number.to_be_bytes(), |record| record.is_some());
@@ -118,7 +118,7 @@ async fn a_table_that_evicts_takes_every_write_and_stays_equal() {
 }
 
 #[tokio::test]
-async fn a_collection_is_evicted_as_a_whole() {
+async fn a_collection_is_evicted_entirely() {
     let (nodes, tables) = cluster(2).await;
     let evicts =
         TableConfig { evict: Evict::AllKeysLru, policy: Policy::Newest, ..TableConfig::default() };
@@ -135,7 +135,7 @@ async fn a_collection_is_evicted_as_a_whole() {
             at.members(&0_u32.to_be_bytes(), CollectionType::Hash).map(drop)
         };
         let (receipt, ()) = transact(&tables[0], fill).unwrap();
-        tables[0].acknowledged(receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
+        tables[0].acknowledged(receipt.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     equal(&tables).await;
     let members = |number: u32| {
@@ -189,7 +189,7 @@ async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
 }
 
 #[tokio::test]
-async fn only_records_that_expire_are_evicted_if_that_is_declared() {
+async fn only_records_that_expire_are_evicted_if_that_is_configured() {
     let far = cluster_time() + Duration::from_secs(10_000);
     let expires = |number: u32| {
         (!number.is_multiple_of(4)).then_some(far + Duration::from_millis(number.into()))

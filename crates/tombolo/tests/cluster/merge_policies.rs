@@ -1,8 +1,8 @@
 //! Results of each policy after a network split.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, declare, declared, equal, heal_all, start, until, value,
-    whole, write,
+    TEST_TIMEOUT, builder, cluster, config_with_policy, cut_apart, equal, heal_all, open_tables,
+    start, until, until_healthy, value, write,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -14,9 +14,9 @@ use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
-async fn split(declaration: &TableConfig) -> (Vec<Node>, Vec<RawTable>) {
+async fn split(config: &TableConfig) -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "x", declaration).await;
+    let tables = open_tables(&nodes, "x", config).await;
     write(&tables[0], b"before", b"0").await;
     // A write does not wait for a peer that is just declaring the table. The peer gets the record
     // by its first sync.
@@ -40,14 +40,14 @@ fn no_siblings(nodes: &[Node]) -> bool {
 
 #[apply(simulated)]
 async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
-    let (nodes, tables) = split(&declared("newest")).await;
+    let (nodes, tables) = split(&config_with_policy("newest")).await;
     write(&tables[0], b"both", b"first").await;
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     write(&tables[1], b"both", b"second").await;
     tables[2].remove(b"before").unwrap();
     write(&tables[0], b"before", b"written meanwhile").await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("all read the same", || {
         read_everywhere(&tables, b"both", Some(b"second"))
             && read_everywhere(&tables, b"before", Some(b"written meanwhile"))
@@ -61,15 +61,15 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     assert_eq!(noted.lost[0].value.as_deref(), Some(&b"first"[..]));
     // The conflict has the same id on every node, so it can be undone on another node than the one
     // that recorded it.
-    tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap();
+    tables[1].undo(&noted.id, Ack::Local, TEST_TIMEOUT).await.unwrap();
     until("it is undone", || read_everywhere(&tables, b"both", Some(b"first"))).await;
-    let again = tables[1].undo(&noted.id, Ack::Local, PATIENCE).await.unwrap_err();
+    let again = tables[1].undo(&noted.id, Ack::Local, TEST_TIMEOUT).await.unwrap_err();
     assert!(again.to_string().contains("was written after the conflict"), "{again}");
 }
 
 #[apply(simulated)]
 async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
-    let (nodes, tables) = split(&declared("merge_only")).await;
+    let (nodes, tables) = split(&config_with_policy("merge_only")).await;
     write(&tables[0], b"both", b"one").await;
     tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     write(&tables[1], b"both", b"two").await;
@@ -79,7 +79,7 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     assert!(tables.iter().all(|table| table.unresolved(10).is_empty()), "nothing is stable yet");
     let mut events = nodes[2].events();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("every node has the alarm", || {
         tables.iter().all(|table| table.unresolved(10).len() == 1)
     })
@@ -87,7 +87,7 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     let open = &tables[2].unresolved(10)[0];
     assert_eq!((&open.key[..], open.siblings.len()), (&b"both"[..], 2));
     assert!(read_everywhere(&tables, b"both", Some(b"two")));
-    let told = async {
+    let reported = async {
         while let Some(event) = events.next().await {
             if let NodeEvent::Conflict { key, .. } = event {
                 return key;
@@ -95,14 +95,14 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
         }
         panic!("the node ended");
     };
-    assert_eq!(tokio::time::timeout(PATIENCE, told).await.unwrap(), b"both");
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, reported).await.unwrap(), b"both");
     let wrong = tables[0]
-        .resolve(b"both", Choice::Take("n9:1"), None, Ack::Local, PATIENCE)
+        .resolve(b"both", Choice::Take("n9:1"), None, Ack::Local, TEST_TIMEOUT)
         .await
         .unwrap_err();
     assert!(wrong.to_string().contains("n1:"), "{wrong}");
     let older = open.siblings[0].dot.clone();
-    tables[0].resolve(b"both", Choice::Take(&older), None, Ack::Local, PATIENCE).await.unwrap();
+    tables[0].resolve(b"both", Choice::Take(&older), None, Ack::Local, TEST_TIMEOUT).await.unwrap();
     until("the alarm is over", || tables.iter().all(|table| table.unresolved(10).is_empty())).await;
     assert!(read_everywhere(&tables, b"both", Some(b"one")));
     let settled = tables[1].conflicts();
@@ -114,13 +114,13 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
 
 #[apply(simulated)]
 async fn the_value_with_the_greater_field_stays_and_one_without_it_loses() {
-    let (nodes, tables) = split(&declared("last_version(/version)")).await;
+    let (nodes, tables) = split(&config_with_policy("last_version(/version)")).await;
     write(&tables[1], b"higher", br#"{"version":7}"#).await;
     write(&tables[0], b"higher", br#"{"version":10}"#).await;
     write(&tables[0], b"without", br#"{"version":1}"#).await;
     write(&tables[1], b"without", b"no json").await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("all agree", || {
         read_everywhere(&tables, b"higher", Some(br#"{"version":10}"#))
             && read_everywhere(&tables, b"without", Some(br#"{"version":1}"#))
@@ -131,12 +131,12 @@ async fn the_value_with_the_greater_field_stays_and_one_without_it_loses() {
 }
 
 #[apply(simulated)]
-async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
+async fn bags_are_united_and_objects_with_one_secondary_key_are_versions() {
     let (nodes, _) = cluster(2).await;
-    let bag = TableConfig { kind: Kind::Bag, ..declared("newest") };
-    let bags = declare(&nodes, "bag", &bag).await;
-    let per = TableConfig { kind: Kind::Bag, ..declared("last_version(/v,per=/id)") };
-    let versions = declare(&nodes, "versions", &per).await;
+    let bag = TableConfig { kind: Kind::Bag, ..config_with_policy("newest") };
+    let bags = open_tables(&nodes, "bag", &bag).await;
+    let per = TableConfig { kind: Kind::Bag, ..config_with_policy("last_version(/v,per=/id)") };
+    let versions = open_tables(&nodes, "versions", &per).await;
     bags[0].insert_object(b"k", b"common", None).unwrap();
     until("n2 has it", || bags[1].contains_object(b"k", b"common")).await;
     cut(&nodes).await;
@@ -154,7 +154,7 @@ async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
         }
     }
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let expected = [r#"{"id":"a","v":1}"#, r#"{"id":"b","v":2}"#, r#"{"id":"c","v":0}"#];
     until("bags are united", || {
         let texts = |table: &RawTable| {
@@ -195,11 +195,13 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
     let one = start("n1", vec![]).await.unwrap();
     let two = start("n2", vec![one.status().address]).await.unwrap();
     let nodes = [one, two];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let names = ["union", "fickle", "broken", "absent"];
     let mut tables = Vec::new();
     for name in names {
-        tables.push(declare(&nodes, name, &declared(&format!("resolve({name})"))).await);
+        tables.push(
+            open_tables(&nodes, name, &config_with_policy(&format!("resolve({name})"))).await,
+        );
     }
     cut(&nodes).await;
     for table in &tables {
@@ -208,7 +210,7 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
         write(&table[1], b"k", b"b,c").await;
     }
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("the union is written", || {
         read_everywhere(&tables[0], b"k", Some(b"a,b,c")) && tables[0][1].siblings(b"k").len() == 1
     })
@@ -227,13 +229,13 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
 }
 
 #[apply(simulated)]
-async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
+async fn records_are_hidden_while_their_owner_is_down() {
     let (nodes, _) = cluster(2).await;
-    let hide = TableConfig { owner_down: OwnerDown::Hide, ..declared("newest") };
+    let hide = TableConfig { owner_down: OwnerDown::Hide, ..config_with_policy("newest") };
     let refused = TableConfig { owner_down: OwnerDown::Hide, ..TableConfig::last_writer_wins() };
     let error = nodes[0].as_ref().raw_table_with("refused", refused).await.err().unwrap();
     assert!(error.to_string().contains("newest"), "{error}");
-    let tables = declare(&nodes, "sessions", &hide).await;
+    let tables = open_tables(&nodes, "sessions", &hide).await;
     let downs = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&downs);
     let third = builder("n3").join([nodes[0].status().address]).on_node_down(async move |node| {
@@ -275,8 +277,8 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
 }
 
 #[apply(simulated)]
-async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what() {
-    let (nodes, tables) = split(&declared("larger_side_wins")).await;
+async fn the_smaller_side_loses_a_conflict_and_its_conflict_log_lists_the_losses() {
+    let (nodes, tables) = split(&config_with_policy("larger_side_wins")).await;
     write(&tables[0], b"both", b"of the smaller").await;
     write(&tables[0], b"exclusive", b"of the smaller").await;
     tables[0].remove(b"before").unwrap();
@@ -292,15 +294,15 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     })
     .await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
-    let ledger = tables[0].conflicts();
-    let about = |key: &[u8]| ledger.iter().find(|conflict| conflict.key == key);
+    let conflict_log = tables[0].conflicts();
+    let about = |key: &[u8]| conflict_log.iter().find(|conflict| conflict.key == key);
     let lost = about(b"exclusive").expect("the exclusive write is listed");
     assert_eq!(lost.lost[0].value.as_deref(), Some(&b"of the smaller"[..]));
     assert_eq!(about(b"before").map(|one| one.outcome), Some(Outcome::Overruled));
-    assert!(about(b"both").is_some() && about(b"other").is_none(), "{ledger:?}");
-    tables[0].undo(&lost.id, Ack::Local, PATIENCE).await.unwrap();
+    assert!(about(b"both").is_some() && about(b"other").is_none(), "{conflict_log:?}");
+    tables[0].undo(&lost.id, Ack::Local, TEST_TIMEOUT).await.unwrap();
     until("the exclusive write is back", || {
         read_everywhere(&tables, b"exclusive", Some(b"of the smaller"))
     })
@@ -308,8 +310,8 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
 }
 
 #[apply(simulated)]
-async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
-    let (nodes, tables) = split(&declared("ignore")).await;
+async fn the_merge_of_a_table_with_policy_ignore_is_blocked_until_a_side_is_chosen() {
+    let (nodes, tables) = split(&config_with_policy("ignore")).await;
     write(&tables[0], b"one", b"1").await;
     write(&tables[1], b"two", b"2").await;
     heal_all(&nodes);
@@ -339,9 +341,9 @@ async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
 #[apply(simulated)]
 async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     let hold = "kind=set policy=newest";
-    let declaration = TableConfig { merge: tombolo::Merge::Manual, ..declared("newest") };
-    assert!(declaration.to_string().starts_with(hold));
-    let (nodes, tables) = split(&declaration).await;
+    let config = TableConfig { merge: tombolo::Merge::Manual, ..config_with_policy("newest") };
+    assert!(config.to_string().starts_with(hold));
+    let (nodes, tables) = split(&config).await;
     write(&tables[0], b"one", b"1").await;
     write(&tables[0], b"both", b"a").await;
     write(&tables[1], b"both", b"b").await;
@@ -366,14 +368,14 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
             && read_everywhere(&tables, b"before", None)
     })
     .await;
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
 }
 
 #[apply(simulated)]
 async fn a_policy_is_altered_while_writers_go_on() {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "x", &TableConfig::last_writer_wins()).await;
+    let tables = open_tables(&nodes, "x", &TableConfig::last_writer_wins()).await;
     write(&tables[0], b"old", b"1").await;
     let writer = tables[1].clone();
     let writes = tokio::spawn(async move {
@@ -393,8 +395,8 @@ async fn a_policy_is_altered_while_writers_go_on() {
             .to_string()
             .contains("cannot be altered")
     );
-    assert!(nodes[0].admin().alter("y", declared("newest")).await.is_err());
-    nodes[2].admin().alter("x", declared("merge_only")).await.unwrap();
+    assert!(nodes[0].admin().alter("y", config_with_policy("newest")).await.is_err());
+    nodes[2].admin().alter("x", config_with_policy("merge_only")).await.unwrap();
     until("all know it", || tables.iter().all(|table| table.config().policy == Policy::MergeOnly))
         .await;
     writes.await.unwrap();
@@ -407,7 +409,7 @@ async fn a_policy_is_altered_while_writers_go_on() {
     // The first declaration is still accepted from programs that do not know the alteration. Any
     // other one is refused.
     nodes[0].as_ref().raw_table_with("x", TableConfig::last_writer_wins()).await.unwrap();
-    assert!(nodes[0].as_ref().raw_table_with("x", declared("ignore")).await.is_err());
+    assert!(nodes[0].as_ref().raw_table_with("x", config_with_policy("ignore")).await.is_err());
 }
 
 #[apply(simulated)]
@@ -438,7 +440,7 @@ async fn typed_tables_give_functions_for_versions_and_conflicts() {
         versions[node]
             .acknowledged(acked.receipt.unwrap())
             .ack(Ack::Count(1))
-            .timeout(PATIENCE)
+            .timeout(TEST_TIMEOUT)
             .await
             .unwrap();
         carts[node].insert(&key, &cart).await.unwrap();
@@ -465,8 +467,8 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
     let mut tables = Vec::new();
     for (name, kind) in [("set", Kind::Set), ("ordered", Kind::OrderedSet)] {
         for node in &nodes {
-            let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-            let seats = Definition::<Table<Seat, i32>>::from_config(name, declaration);
+            let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
+            let seats = Definition::<Table<Seat, i32>>::from_config(name, config);
             tables.push(node.open(seats.resolve("sum", sum)).await.unwrap());
         }
     }
@@ -485,7 +487,7 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
 
 #[apply(simulated)]
 async fn a_rehearsal_shows_what_a_heal_will_do_before_anything_crosses() {
-    let (nodes, tables) = split(&declared("newest")).await;
+    let (nodes, tables) = split(&config_with_policy("newest")).await;
     write(&tables[0], b"one", b"1").await;
     write(&tables[1], b"two", b"2").await;
     // Only one node rehearses, but the other side has to wait for the merge, too.
@@ -504,6 +506,6 @@ async fn a_rehearsal_shows_what_a_heal_will_do_before_anything_crosses() {
         value(&tables[0], b"two").is_some() && value(&tables[2], b"one").is_some()
     })
     .await;
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
 }

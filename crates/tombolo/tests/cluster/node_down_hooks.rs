@@ -1,7 +1,9 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
-use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{
+    TEST_TIMEOUT, builder, config_with_policy, cut_apart, heal_all, start, until, until_healthy,
+};
+use crate::table_extensions::TableExt;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tombolo::{
@@ -13,11 +15,11 @@ use tombolo_world::{apply, simulated};
 
 type Sessions = Table<String, u32>;
 
-async fn open(nodes: &[Node], declaration: &TableConfig) -> Vec<Sessions> {
+async fn open(nodes: &[Node], config: &TableConfig) -> Vec<Sessions> {
     let mut tables = Vec::new();
     for node in nodes {
         tables.push(
-            node.open::<Table<_, _>>(Definition::from_config("sessions", declaration.clone()))
+            node.open::<Table<_, _>>(Definition::from_config("sessions", config.clone()))
                 .await
                 .unwrap(),
         );
@@ -30,7 +32,7 @@ async fn three() -> Vec<Node> {
     let second = start("n2", &[&first]).await;
     let third = start("n3", &[&first]).await;
     let nodes = vec![first, second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes
 }
 
@@ -59,7 +61,7 @@ struct Hooked {
 async fn hooked(consistency: Consistency) -> Hooked {
     let (gate, opened) = unbounded_channel::<()>();
     let opened = tokio::sync::Mutex::new(opened);
-    let declaration = move || TableConfig { consistency, ..TableConfig::last_writer_wins() };
+    let config = move || TableConfig { consistency, ..TableConfig::last_writer_wins() };
     let first = start("n1", &[]).await;
     let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
         let _ = opened.lock().await.recv().await;
@@ -68,7 +70,7 @@ async fn hooked(consistency: Consistency) -> Hooked {
         }
         let sessions = down
             .guarded()
-            .open::<Table<_, _>>(Definition::from_config("sessions", declaration()))
+            .open::<Table<_, _>>(Definition::from_config("sessions", config()))
             .await
             .unwrap();
         let theirs = keys(&sessions).into_iter().filter(|key| key.starts_with(down.name()));
@@ -77,8 +79,8 @@ async fn hooked(consistency: Consistency) -> Hooked {
     });
     let third = start("n3", &[&first]).await;
     let nodes = vec![first, second.start().await.unwrap(), third];
-    whole(&nodes).await;
-    let tables = open(&nodes, &declaration()).await;
+    until_healthy(&nodes).await;
+    let tables = open(&nodes, &config()).await;
     tables[2].insert("n3/old", &1).await.unwrap();
     tables[2].insert("n3/again", &1).await.unwrap();
     tables[0].insert("n3/of n1", &1).await.unwrap();
@@ -87,7 +89,7 @@ async fn hooked(consistency: Consistency) -> Hooked {
 
 /// Lets the returned n3 write, and only then lets the hook go on.
 async fn returns_first(Hooked { nodes, tables, gate }: Hooked) {
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     tables[2].insert("n3/new", &2).await.unwrap();
     tables[2].insert("n3/again", &2).await.unwrap();
     until("n2 has the new records", || tables[1].get("n3/again").unwrap() == Some(2)).await;
@@ -97,7 +99,7 @@ async fn returns_first(Hooked { nodes, tables, gate }: Hooked) {
 }
 
 #[apply(simulated)]
-async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
+async fn a_slow_hook_cannot_remove_what_a_restarted_node_wrote() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
         let mut hooked = hooked(consistency).await;
         let Hooked { nodes, tables, .. } = &mut hooked;
@@ -110,7 +112,7 @@ async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
 }
 
 #[apply(simulated)]
-async fn a_slow_hook_spares_what_a_node_wrote_after_a_healed_cut() {
+async fn a_slow_hook_cannot_remove_what_a_node_wrote_after_a_healed_cut() {
     let hooked = hooked(Consistency::Eventual).await;
     cut_apart(&hooked.nodes[..2], &hooked.nodes[2..]);
     until("n3 is down", || counts_as_down(&hooked.nodes[1], "n3")).await;
@@ -120,7 +122,7 @@ async fn a_slow_hook_spares_what_a_node_wrote_after_a_healed_cut() {
 
 /// The last writer wins in this table, and the removal is the later write.
 #[apply(simulated)]
-async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
+async fn a_hook_cannot_remove_a_new_record_that_has_not_arrived_yet() {
     let Hooked { nodes, tables, gate } = hooked(Consistency::Eventual).await;
     cut_apart(&nodes[..2], &nodes[2..]);
     tables[2].insert("n3/again", &2).await.unwrap();
@@ -132,7 +134,7 @@ async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
 }
 
 #[apply(simulated)]
-async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
+async fn records_that_name_a_down_node_are_removed_whoever_wrote_them() {
     let mut nodes = three().await;
     let mut tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     tables.iter().for_each(|it| it.remove_when_down(|node, key, _| key.starts_with(node)));
@@ -166,7 +168,7 @@ async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
 }
 
 #[apply(simulated)]
-async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
+async fn an_object_that_two_nodes_added_stays_when_the_later_node_goes_down() {
     let mut nodes = three().await;
     let hiding = TableConfig {
         kind: Kind::Bag,
@@ -196,7 +198,7 @@ async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
 async fn of_two_equal_sides_only_one_removes() {
     let first = start("n1", &[]).await;
     let nodes = [start("n2", &[&first]).await, first];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
@@ -211,7 +213,7 @@ async fn of_two_equal_sides_only_one_removes() {
 }
 
 #[apply(simulated)]
-async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
+async fn a_hook_pops_no_protected_element() {
     let (gate, opened) = unbounded_channel();
     let opened = tokio::sync::Mutex::new(opened);
     let first = builder("n1").on_node_down(async move |down| {
@@ -247,7 +249,7 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
 
 /// The hook's node leads in one round, and follows in the other.
 #[apply(simulated)]
-async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_return() {
+async fn a_procedure_that_a_hook_calls_cannot_remove_what_the_returned_node_wrote() {
     for (hooked, other, long) in [("n1", "n2", true), ("n2", "n1", false)] {
         let (gate, opened) = unbounded_channel();
         let opened = tokio::sync::Mutex::new(opened);
@@ -255,7 +257,7 @@ async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_retu
             let Some(()) = opened.lock().await.recv().await else { return };
             let table = down.guarded().as_ref().raw_table("homes").unwrap();
             let call = Call { procedure: "clear", long, ..Call::default() };
-            table.call(call, Ack::All, PATIENCE).await.unwrap();
+            table.call(call, Ack::All, TEST_TIMEOUT).await.unwrap();
         });
         let first = first.start().await.unwrap();
         let nodes = [start(other, &[&first]).await, first];
@@ -318,8 +320,8 @@ async fn attack(table: Sessions, db: Database) {
 
 /// Starts a node whose hook passes its values on.
 async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<NodeDownEvent>) {
-    let (tell, told) = unbounded_channel();
-    (node.on_node_down(async move |down| drop(tell.send(down))).start().await.unwrap(), told)
+    let (sender, events) = unbounded_channel();
+    (node.on_node_down(async move |down| drop(sender.send(down))).start().await.unwrap(), events)
 }
 
 #[apply(simulated)]
@@ -327,11 +329,11 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
     for (name, consistency) in
         [("n1", Consistency::Eventual), ("n1", Consistency::Ordered), ("n3", Consistency::Ordered)]
     {
-        let (hooked, mut told) = passing_on(builder(name)).await;
+        let (hooked, mut events) = passing_on(builder(name)).await;
         let open = async |node: &Node| {
-            let declaration = TableConfig { consistency, ..TableConfig::last_writer_wins() };
+            let config = TableConfig { consistency, ..TableConfig::last_writer_wins() };
             let table: Sessions = node
-                .open::<Table<_, _>>(Definition::from_config("sessions", declaration))
+                .open::<Table<_, _>>(Definition::from_config("sessions", config))
                 .await
                 .unwrap();
             (
@@ -345,14 +347,14 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
         let visit = async |number: u8| {
             let node = start("n2", &[&hooked]).await;
             let (table, db) = open(&node).await;
-            whole(&[hooked.clone(), node.clone()]).await;
+            until_healthy(&[hooked.clone(), node.clone()]).await;
             table.insert("k", &u32::from(number)).await.unwrap();
             db.map::<u8, u8>("map").insert(&number, &number).await.unwrap();
             db.counter("counter").add(number.into()).await.unwrap();
             node
         };
         visit(1).await.leave().await;
-        let (guarded, guarded_db) = open(told.recv().await.unwrap().guarded()).await;
+        let (guarded, guarded_db) = open(events.recv().await.unwrap().guarded()).await;
         let _returned = visit(2).await;
         tokio::spawn(attack(guarded, guarded_db)).await.unwrap();
         assert_eq!((table.get("k"), table.remaining("k")), (Ok(Some(2)), None));
@@ -363,9 +365,9 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
 
 #[apply(simulated)]
 async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet() {
-    let (first, mut told) = passing_on(builder("n1")).await;
+    let (first, mut events) = passing_on(builder("n1")).await;
     let nodes = [start("n2", &[&first]).await, first];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     let map =
         async |node: &Node| node.open::<Database>("db").await.unwrap().map::<String, u32>("map");
@@ -381,7 +383,7 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     write(&tables[0], &maps[0], "again", 1).await;
     write(&tables[0], &maps[0], "old", 1).await;
     cut_apart(&nodes[..1], &nodes[1..]);
-    let down = told.recv().await.unwrap();
+    let down = events.recv().await.unwrap();
     until("n2 is alone", || nodes[0].other_nodes().is_empty()).await;
     write(&tables[0], &maps[0], "again", 2).await;
     let guarded: Sessions = down.guarded().open::<Table<_, _>>("sessions").await.unwrap();
@@ -398,41 +400,41 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
 }
 
 #[apply(simulated)]
-async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
-    let (first, mut told) = passing_on(builder("n1")).await;
+async fn a_hook_cannot_remove_a_value_that_was_merged_with_a_new_write_of_the_node() {
+    let (first, mut events) = passing_on(builder("n1")).await;
     let second = builder("n2").join([first.status().address]).start().await.unwrap();
     let nodes = [first, second];
-    whole(&nodes).await;
-    let tables = open(&nodes, &declared("resolve(union)")).await;
+    until_healthy(&nodes).await;
+    let tables = open(&nodes, &config_with_policy("resolve(union)")).await;
     for node in &nodes {
         let union = Definition::<Table<String, u32>>::new(tables[0].as_ref().name())
             .resolve("union", |_, all| all.into_iter().reduce(|a, b| a | b));
         node.open(union).await.unwrap();
     }
     cut_apart(&nodes[..1], &nodes[1..]);
-    let down = told.recv().await.unwrap();
+    let down = events.recv().await.unwrap();
     tables[0].insert("k", &1).await.unwrap();
     tables[1].insert("k", &2).await.unwrap();
     heal_all(&nodes);
     let is_merged = || nodes[0].status().tables.iter().all(|table| table.siblings == 0);
     until("the outcome is written", || tables[0].get("k") == Ok(Some(3)) && is_merged()).await;
-    let guarded = open(&[down.guarded().clone()], &declared("resolve(union)")).await;
+    let guarded = open(&[down.guarded().clone()], &config_with_policy("resolve(union)")).await;
     guarded[0].remove("k").await.unwrap();
     assert_eq!(tables[0].get("k"), Ok(Some(3)));
 }
 
 #[apply(simulated)]
 async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
-    let daemon = start("n1", &[]).await;
-    drop(start("app", &[&daemon]).await);
-    until("it is down", || counts_as_down(&daemon, "app")).await;
-    let (_app, mut told) = passing_on(builder("app").join([daemon.status().address])).await;
-    let down = tokio::time::timeout(3 * PATIENCE, told.recv()).await.unwrap().unwrap();
+    let server = start("n1", &[]).await;
+    drop(start("app", &[&server]).await);
+    until("it is down", || counts_as_down(&server, "app")).await;
+    let (_app, mut events) = passing_on(builder("app").join([server.status().address])).await;
+    let down = tokio::time::timeout(3 * TEST_TIMEOUT, events.recv()).await.unwrap().unwrap();
     assert_eq!(down.name(), "app");
 }
 
 #[apply(simulated)]
-async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
+async fn a_majority_that_forms_later_removes_the_records_of_an_unresponsive_node() {
     let nodes = three().await;
     let tables = open(&nodes, &TableConfig::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
@@ -450,7 +452,7 @@ async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
 }
 
 /// All three nodes end at once, and two start again from their snapshots.
-async fn power_cut(declaration: TableConfig, by_hook: bool) {
+async fn power_cut(config: TableConfig, by_hook: bool) {
     let dir = tempfile::tempdir().unwrap();
     for (age, names) in [("old", &["n1", "n2", "n3"][..]), ("new", &["n1", "n2"])] {
         let mut nodes: Vec<Node> = Vec::new();
@@ -471,7 +473,7 @@ async fn power_cut(declaration: TableConfig, by_hook: bool) {
             nodes.iter().all(|it| it.other_nodes().len() + 1 == names.len())
         })
         .await;
-        let tables = open(&nodes, &declaration).await;
+        let tables = open(&nodes, &config).await;
         for (name, table) in names.iter().zip(&tables) {
             table.insert(&format!("{name}/{age}"), &1).await.unwrap();
         }

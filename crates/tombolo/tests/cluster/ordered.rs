@@ -2,10 +2,10 @@
 
 use crate::common::on_bytes;
 use crate::common::{
-    PATIENCE, cluster, content, cut_apart, declare, equal, heal_all, transact, until, value,
+    TEST_TIMEOUT, cluster, content, cut_apart, equal, heal_all, open_tables, transact, until, value,
 };
 use crate::database::pair;
-use crate::table_extensions::Verbs;
+use crate::table_extensions::TableExt;
 use crate::table_extensions::dump;
 use std::time::Duration;
 use tombolo::conflict::ResolveError;
@@ -36,7 +36,7 @@ async fn typed() -> (Vec<Node>, Table<u32, u32>, Table<u32, u32>) {
 
 async fn put(table: &RawTable, key: &[u8], value: &[u8]) -> Acked {
     let op = AtomicOp::new(key, Edit::Put { value: value.into(), expiry: Expiry::Default });
-    table.write(&[op], Ack::All, PATIENCE).await.unwrap().0
+    table.write(&[op], Ack::All, TEST_TIMEOUT).await.unwrap().0
 }
 
 /// Checks that the leader, which is the first node, has made all writes.
@@ -114,7 +114,7 @@ async fn a_typed_write_waits_for_the_end_of_a_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_that_cannot_wait_are_refused() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, "o", &ordered()).await;
+    let tables = open_tables(&nodes, "o", &ordered()).await;
     put(&tables[1], b"k", b"kept").await;
     for table in &tables {
         assert_eq!(table.insert(b"k", b"", None), Err(WriteError::Ordered));
@@ -126,10 +126,10 @@ async fn writes_that_cannot_wait_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_belongs_to_the_node_that_asked_for_it() {
+async fn a_forwarded_record_is_owned_by_its_requester() {
     let (mut nodes, _) = cluster(2).await;
     let hide = TableConfig { policy: Policy::Newest, owner_down: OwnerDown::Hide, ..ordered() };
-    let tables = declare(&nodes, "o", &hide).await;
+    let tables = open_tables(&nodes, "o", &hide).await;
     put(&tables[0], b"of the leader", b"").await;
     put(&tables[1], b"of the follower", b"").await;
     nodes.pop().unwrap().leave().await;
@@ -173,9 +173,9 @@ async fn a_follower_resolves_and_undoes_conflicts() {
     let (nodes, _) = cluster(2).await;
     // With `last_writer_wins`, the leader might merge first, and alone have the ledger's entry.
     let decides = TableConfig { policy: Policy::Newest, ..ordered() };
-    let decides = declare(&nodes, "decides", &decides).await;
+    let decides = open_tables(&nodes, "decides", &decides).await;
     let keeps = TableConfig { policy: Policy::MergeOnly, ..ordered() };
-    let keeps = declare(&nodes, "keeps", &keeps).await;
+    let keeps = open_tables(&nodes, "keeps", &keeps).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     for tables in [&decides, &keeps] {
@@ -188,20 +188,20 @@ async fn a_follower_resolves_and_undoes_conflicts() {
 
     until("the merge is noted", || !decides[1].conflicts().is_empty()).await;
     let noted = decides[1].conflicts().remove(0);
-    decides[1].undo(&noted.id, Ack::All, PATIENCE).await.unwrap();
+    decides[1].undo(&noted.id, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert!(decides.iter().all(|table| value(table, b"k") == noted.lost[0].value));
-    let again = decides[1].undo(&noted.id, Ack::All, PATIENCE).await;
+    let again = decides[1].undo(&noted.id, Ack::All, TEST_TIMEOUT).await;
     assert_eq!(again, Err(ResolveError::Changed("k".to_owned())));
 
     let older = keeps[1].siblings(b"k").remove(0);
-    keeps[1].resolve(b"k", Choice::Take(&older.dot), None, Ack::All, PATIENCE).await.unwrap();
+    keeps[1].resolve(b"k", Choice::Take(&older.dot), None, Ack::All, TEST_TIMEOUT).await.unwrap();
     for table in &keeps {
         assert_eq!((value(table, b"k"), table.siblings(b"k").len()), (older.value.clone(), 1));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_100_000_members_passes_through_a_follower() {
+async fn a_transaction_of_100_000_elements_passes_through_a_follower() {
     let (_nodes, [leader, follower]) = pair(Consistency::Ordered).await;
     let follower = follower.with_ack(Ack::All, HOUR);
     // Each insert opens the set again, and so reads the transaction's own writes.
@@ -227,7 +227,7 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
 async fn the_leader_evicts_for_the_writes_of_a_follower() {
     let (nodes, _) = cluster(2).await;
     let small = TableConfig { evict: Evict::AllKeysLru, max_memory: Some(100_000), ..ordered() };
-    let tables = declare(&nodes, "o", &small).await;
+    let tables = open_tables(&nodes, "o", &small).await;
     for key in 0..50 {
         put(&tables[1], &[key], &[key; 10_000]).await;
         assert!(value(&tables[1], &[key]).is_some());
@@ -257,7 +257,10 @@ async fn a_counter_never_outlives_its_expiry() {
         );
         for (argument, long) in [(&b"long"[..], true), (b"short", false)] {
             let call = Call { procedure: "limit", argument, long, ..Call::default() };
-            assert_eq!(*follower.as_ref().call(call, Ack::Local, PATIENCE).await.unwrap().1, [1]);
+            assert_eq!(
+                *follower.as_ref().call(call, Ack::Local, TEST_TIMEOUT).await.unwrap().1,
+                [1]
+            );
         }
     }
     for _ in 0..5_000 {

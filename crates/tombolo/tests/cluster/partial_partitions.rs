@@ -1,6 +1,6 @@
 //! Requests over sockets while some links are cut.
 
-use crate::common::{PATIENCE, cluster, equal, heal_all, until, value, whole};
+use crate::common::{TEST_TIMEOUT, cluster, equal, heal_all, until, until_healthy, value};
 use tombolo::{Ack, Node};
 use tombolo_node::{AtomicOp, AtomicResult, Edit, RawTable};
 use tombolo_world::{apply, simulated};
@@ -8,7 +8,8 @@ use tombolo_world::{apply, simulated};
 /// Adds 1 to a counter. Returns the sum, which the node must show at once.
 async fn count(table: &RawTable, ack: Ack) -> u64 {
     let add = AtomicOp::new("n", Edit::Add(1));
-    let (_, AtomicResult::Done(Some(sum))) = table.write_atomic(add, ack, PATIENCE).await.unwrap()
+    let (_, AtomicResult::Done(Some(sum))) =
+        table.write_atomic(add, ack, TEST_TIMEOUT).await.unwrap()
     else {
         panic!("an addition tells its sum");
     };
@@ -45,7 +46,7 @@ async fn connected_nodes_count_in_one_order_whatever_links_are_cut() {
             }
         }
         heal_all(&nodes);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
     }
     equal(&tables).await;
 }
@@ -74,7 +75,7 @@ async fn a_preferred_node_leads_whatever_its_name() {
             count(&tables[1], Ack::All).await;
         }
     };
-    tokio::time::timeout(3 * PATIENCE, counting).await.expect("the preferred node leads");
+    tokio::time::timeout(3 * TEST_TIMEOUT, counting).await.expect("the preferred node leads");
     let before = writes();
     count(&tables[0], Ack::All).await;
     assert_eq!(writes(), before + 1);

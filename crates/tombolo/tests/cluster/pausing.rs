@@ -1,6 +1,6 @@
 //! Paused tables, after the pause tests of CETS.
 
-use crate::common::{PATIENCE, cluster, content, declare, equal, until, value};
+use crate::common::{TEST_TIMEOUT, cluster, content, equal, open_tables, until, value};
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo::{Ack, Encoding, Table, TableConfig, WriteError};
@@ -11,7 +11,7 @@ use tombolo_world::{apply, simulated};
 async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Table<u32, u32>) {
     let (nodes, _) = cluster(count).await;
     let typed = TableConfig { encoding: Encoding::Typed, ..TableConfig::last_writer_wins() };
-    let tables = declare(&nodes, "numbers", &typed).await;
+    let tables = open_tables(&nodes, "numbers", &typed).await;
     let table = nodes[0].open::<Table<_, _>>("numbers").await.unwrap();
     (nodes, tables, table)
 }
@@ -31,7 +31,7 @@ async fn let_them_wait() {
 }
 
 #[apply(simulated)]
-async fn a_table_that_is_paused_twice_moves_when_both_guards_are_gone() {
+async fn a_table_that_is_paused_twice_resumes_when_both_guards_are_dropped() {
     let (nodes, tables, table) = typed_cluster(2).await;
     let first = tables[0].pause();
     let second = table.pause();
@@ -117,7 +117,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
 }
 
 #[apply(simulated)]
-async fn a_pause_in_the_middle_of_the_line_costs_nobody_his_place() {
+async fn a_second_pause_keeps_the_order_of_the_waiting_writers() {
     let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
     let turn_taker = table.as_ref().clone();
@@ -151,7 +151,7 @@ fn futures_poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 }
 
 #[apply(simulated)]
-async fn a_writer_that_gives_up_leaves_the_line_and_writes_nothing() {
+async fn a_cancelled_writer_leaves_the_queue_and_writes_nothing() {
     let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
     let mut first = Box::pin(table.insert(&1, &1));
@@ -174,7 +174,7 @@ async fn writes_elsewhere_wait(tables: &[RawTable]) {
     assert_eq!(late.unwrap_err().missing, ["n2"]);
     assert_eq!(value(&tables[1], b"far"), None, "it is not let in");
     drop(guard);
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(value(&tables[1], b"far").as_deref(), Some(&b"1"[..]));
 }
 
@@ -186,15 +186,15 @@ async fn a_write_on_another_node_waits_for_the_paused_one() {
 }
 
 #[apply(simulated)]
-async fn a_ping_of_all_names_the_node_that_is_paused() {
+async fn ping_all_names_the_node_that_is_paused() {
     let (nodes, tables) = cluster(3).await;
-    nodes[0].ping_all(PATIENCE).await.unwrap();
+    nodes[0].ping_all(TEST_TIMEOUT).await.unwrap();
     let guard = tables[2].pause();
     tables[0].insert(b"k", b"v", None).unwrap();
     let missing = nodes[0].ping_all(Duration::from_millis(200)).await.unwrap_err().missing;
     assert_eq!(missing, ["n3"]);
     drop(guard);
-    nodes[0].ping_all(PATIENCE).await.unwrap();
+    nodes[0].ping_all(TEST_TIMEOUT).await.unwrap();
     assert_eq!(value(&tables[2], b"k").as_deref(), Some(&b"v"[..]));
 }
 

@@ -1,8 +1,8 @@
 //! Procedures: a call reaches the one that it names, whichever node leads.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, declare, declared, heal_all, tables, transact, until,
-    value, whole,
+    TEST_TIMEOUT, builder, cluster, config_with_policy, cut_apart, heal_all, open_tables, tables,
+    transact, until, until_healthy, value,
 };
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
@@ -12,7 +12,7 @@ use tombolo_node::{Call, RawTable, Transaction};
 
 async fn call(table: &RawTable, procedure: &str, long: bool) -> Result<String, WriteError> {
     let call = Call { procedure, long, ..Call::default() };
-    let (_, answer) = table.call(call, Ack::All, PATIENCE).await?;
+    let (_, answer) = table.call(call, Ack::All, TEST_TIMEOUT).await?;
     Ok(String::from_utf8(answer.to_vec()).unwrap())
 }
 
@@ -57,7 +57,7 @@ async fn a_procedure_that_the_leader_lacks_runs_on_the_caller_and_counts_once() 
 }
 
 #[tokio::test]
-async fn a_long_call_holds_neither_the_table_nor_the_thread_of_its_caller() {
+async fn a_long_call_blocks_neither_the_table_nor_the_thread_of_its_caller() {
     // The procedure runs on the leader, or on the caller if the leader lacks it.
     for has_it in 0..2 {
         let (nodes, tables) = cluster(2).await;
@@ -113,14 +113,14 @@ async fn a_long_call_ends_although_its_key_changes_all_the_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
+async fn a_leader_whose_call_hangs_cancels_the_call_and_steps_down() {
     let quick = |name| {
         builder(name).ping_interval(Duration::from_millis(100)).node_timeout(Duration::from_secs(1))
     };
     let a = quick("a").start().await.unwrap();
     let b = quick("b").join([a.status().address]).start().await.unwrap();
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
@@ -138,21 +138,21 @@ async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
     let line = nodes[0].status().summary;
     assert!(line.starts_with("stuck: a call on table t"), "{line}");
     drop(open);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     assert_eq!(value(&tables[0], b"never"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_that_reads_an_unresolved_conflict_needs_the_procedure_on_its_own_node() {
     let (nodes, _) = cluster(2).await;
-    let tables = declare(&nodes, "x", &declared("merge_only")).await;
+    let tables = open_tables(&nodes, "x", &config_with_policy("merge_only")).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     tables[0].insert(b"n", b"1", None).unwrap();
     tables[1].insert(b"n", b"2", None).unwrap();
     heal_all(&nodes);
     until("both values are kept", || tables.iter().all(|it| it.siblings(b"n").len() == 2)).await;
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
 
     let append = |at: &mut Transaction<'_>, _: &[u8]| {
         _ = at.append(b"n", b"0");

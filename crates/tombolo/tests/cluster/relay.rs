@@ -1,6 +1,6 @@
 //! A relay between two nodes, which can read and change what passes.
 
-use crate::common::{builder, free_address, whole};
+use crate::common::{builder, free_address, until_healthy};
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +20,7 @@ pub async fn relayed(
         let node = settings(builder(name)).listen(address).advertise(&relay).join(join);
         nodes.push(node.start().await.unwrap());
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes
 }
 

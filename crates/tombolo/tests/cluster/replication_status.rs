@@ -1,29 +1,31 @@
 //! Questions about replication: receipts, convergence, progress, digests, order.
 
-use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, heal_all, start, until, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, cut_apart, equal, heal_all, start, until, until_healthy,
+};
 use std::ops::{Bound, ControlFlow};
 use std::time::{Duration, UNIX_EPOCH};
 use tombolo::{Ack, Kind, Node, NodeEvent, TableConfig};
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
-async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
+async fn a_wait_for_a_receipt_ends_when_every_node_has_the_write() {
     let (nodes, tables) = cluster(3).await;
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     assert_eq!(receipt.sequence(), 1);
-    tables[0].acknowledged(receipt, Ack::Stable, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::Stable, TEST_TIMEOUT).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     until("n1 is alone", || nodes[0].status().links.is_empty()).await;
     let alone = tables[0].insert(b"k", b"w", None).unwrap();
-    tables[0].acknowledged(alone, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(alone, Ack::All, TEST_TIMEOUT).await.unwrap();
     let short = Duration::from_millis(300);
     tables[0].acknowledged(alone, Ack::Stable, short).await.unwrap_err();
     heal_all(&nodes);
-    tables[0].acknowledged(alone, Ack::Stable, PATIENCE).await.unwrap();
+    tables[0].acknowledged(alone, Ack::Stable, TEST_TIMEOUT).await.unwrap();
 }
 
 #[apply(simulated)]
-async fn a_table_reports_convergence_or_the_members_that_are_behind() {
+async fn a_table_reports_convergence_or_the_nodes_that_are_behind() {
     let (nodes, tables) = cluster(3).await;
     for number in 0..50u32 {
         tables[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
@@ -36,7 +38,7 @@ async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     }
     let apart = tables[0].converged();
     assert!(!apart.converged);
-    assert_eq!(apart.nodes.iter().map(|member| member.lacks).collect::<Vec<_>>(), [7, 7]);
+    assert_eq!(apart.nodes.iter().map(|peer| peer.lacks).collect::<Vec<_>>(), [7, 7]);
     let digest = tables[0].digest(UNIX_EPOCH);
     assert!(digest.at_rest && digest.parts.len() == 256);
     let other = tables[1].digest(UNIX_EPOCH);
@@ -70,14 +72,14 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     let mut events = third.events();
     let progress = || third.status().tables.iter().find_map(|table| table.progress.clone());
     until("it says how far it is", || {
-        progress().is_some_and(|far| {
-            let tells = far.received > 1_000 && far.remaining.is_some();
-            tells && far.from.len() == 2 && far.expected > far.received
+        progress().is_some_and(|progress| {
+            let has_estimate = progress.received > 1_000 && progress.remaining.is_some();
+            has_estimate && progress.from.len() == 2 && progress.expected > progress.received
         })
     })
     .await;
     let filled = third.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
-    whole(&[first.clone(), second.clone(), third.clone()]).await;
+    until_healthy(&[first.clone(), second.clone(), third.clone()]).await;
     equal(&[table, other, filled]).await;
     let bytes: [u64; 2] = [sent(&first), sent(&second)];
     let all = bytes[0] + bytes[1];
@@ -91,7 +93,7 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(PATIENCE, complete).await.unwrap(), "t");
+    assert_eq!(tokio::time::timeout(TEST_TIMEOUT, complete).await.unwrap(), "t");
 }
 
 #[apply(simulated)]
@@ -107,7 +109,7 @@ async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
     tables[1].remove(b"a").unwrap();
     tables[1].remove(b"b").unwrap();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
     let sync = |node: &Node| {
         let status = node.status();

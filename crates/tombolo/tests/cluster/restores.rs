@@ -1,7 +1,9 @@
 //! Restores work on keys: afterwards each equals the backup's, on every node.
 
 use crate::backups::{counts, file, options, restored, try_restore};
-use crate::common::{PATIENCE, cluster, content, cut_apart, declare, heal_all, start, until};
+use crate::common::{
+    TEST_TIMEOUT, cluster, content, cut_apart, heal_all, open_tables, start, until,
+};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
@@ -12,7 +14,7 @@ use tombolo_world::{apply, simulated};
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "db", &TableConfig::database(Consistency::Ordered)).await;
+    let tables = open_tables(&nodes, "db", &TableConfig::database(Consistency::Ordered)).await;
     assert_ne!(tables[2].info().leader, nodes[2].name());
     (nodes, tables)
 }
@@ -22,7 +24,7 @@ async fn write(
     mut run: impl FnMut(&mut Transaction<'_>) -> Result<(), TransactionError>,
 ) {
     let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(run(at)?);
-    table.transaction(Ack::All, PATIENCE, run).await.unwrap();
+    table.transaction(Ack::All, TEST_TIMEOUT, run).await.unwrap();
 }
 
 /// Returns type, value and expiry of every key as text. The names of elements are left out.
@@ -100,7 +102,7 @@ async fn a_follower_restores_every_type_over_every_other_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_differs_only_in_its_members_or_their_order_is_restored() {
+async fn a_key_that_differs_only_in_its_elements_or_their_order_is_restored() {
     let (nodes, tables) = database().await;
     write(&tables[0], |at| {
         fill(at, b"order", 2, 0)?;
@@ -127,7 +129,7 @@ async fn a_key_that_differs_only_in_its_members_or_their_order_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_collections_are_restored_in_pieces_and_a_cut_file_leaves_them_alone() {
+async fn large_collections_are_restored_in_pieces_and_a_truncated_file_changes_none() {
     let (nodes, tables) = database().await;
     // Text that does not compress, so that a collection spans several blocks.
     let text =
@@ -163,7 +165,7 @@ async fn large_collections_are_restored_in_pieces_and_a_cut_file_leaves_them_alo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
+async fn an_expired_key_is_not_restored_and_removes_no_newer_key() {
     let (nodes, tables) = database().await;
     let mut soon = cluster_time();
     write(&tables[0], |at| {
@@ -238,7 +240,7 @@ async fn a_restore_ends_only_when_the_peers_have_the_data_even_if_it_writes_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_names_the_members_that_are_down() {
+async fn a_restore_names_the_nodes_that_are_down() {
     let (nodes, tables) = cluster(3).await;
     cut_apart(&nodes[..2], &nodes[2..]);
     until("the link is gone", || tables[0].info().other_nodes == ["n2"]).await;
@@ -265,7 +267,7 @@ async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
         let batch = (0..32).fold(tables[0].batch(), |batch, key| batch.insert(&[key], value, None));
         batch.write().unwrap().unwrap()
     };
-    tables[0].acknowledged(write(b"saved"), Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(write(b"saved"), Ack::All, TEST_TIMEOUT).await.unwrap();
     let file = file(&nodes[1], None).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     write(&vec![0; 1 << 20]);
@@ -277,7 +279,7 @@ async fn a_node_that_is_catching_up_compares_no_key_before_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_restored_in_a_split_delivers_the_entries_of_the_other_island() {
+async fn a_stream_that_is_restored_in_a_partition_delivers_the_entries_of_the_other_side() {
     let (nodes, _) = database().await;
     let mut streams = Vec::new();
     for node in &nodes {
@@ -298,7 +300,7 @@ async fn a_stream_that_is_restored_in_a_split_delivers_the_entries_of_the_other_
         all.iter().map(|(id, _)| *id).eq([saved, other])
     };
     until("the islands have merged", || (0..3).all(has_both)).await;
-    let delivered = streams[0].wait_deliver("g", "c", 9, PATIENCE).await.unwrap();
+    let delivered = streams[0].wait_deliver("g", "c", 9, TEST_TIMEOUT).await.unwrap();
     assert!(delivered.iter().map(|(id, _)| *id).eq([saved, other]));
 }
 
@@ -363,27 +365,27 @@ async fn a_table_with_another_policy_is_restored() {
     let file = file(&source, None).await;
     for policy in policies {
         let node = start("n2", &[]).await;
-        let declaration = TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() };
-        let table = node.as_ref().raw_table_with("t", declaration.clone()).await.unwrap();
+        let config = TableConfig { policy: policy.parse().unwrap(), ..TableConfig::default() };
+        let table = node.as_ref().raw_table_with("t", config.clone()).await.unwrap();
         // Under `last_writer_wins` the restored key must beat the tombstone of this delete.
         table.insert(b"key", b"2", None).unwrap();
         table.remove(b"key").unwrap();
         let report = restored(&node, &file, false).await.remove(0);
         assert_eq!(report.kept_policy.is_some(), policy != "last_writer_wins");
-        assert_eq!((content(&table), table.config()), (content(&saved), declaration));
+        assert_eq!((content(&table), table.config()), (content(&saved), config));
     }
 }
 
 #[tokio::test]
 async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
-    let declared = |kind, policy: &str| TableConfig {
+    let config_of = |kind, policy: &str| TableConfig {
         kind,
         policy: policy.parse().unwrap(),
         ..TableConfig::default()
     };
     let cases = [
-        [declared(Kind::Set, "newest"), declared(Kind::Set, "merge_only")],
-        [declared(Kind::Bag, "newest"), declared(Kind::Bag, "last_modified(per=/id)")],
+        [config_of(Kind::Set, "newest"), config_of(Kind::Set, "merge_only")],
+        [config_of(Kind::Bag, "newest"), config_of(Kind::Bag, "last_modified(per=/id)")],
     ];
     for [saved, known] in cases {
         let [source, node] = [start("n1", &[]).await, start("n2", &[]).await];
@@ -397,7 +399,7 @@ async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
 async fn a_restore_into_a_table_whose_merge_is_blocked_says_so() {
     let (nodes, _) = cluster(2).await;
     let ignores = TableConfig { policy: Policy::Ignore, ..TableConfig::default() };
-    let tables = declare(&nodes, "apart", &ignores).await;
+    let tables = open_tables(&nodes, "apart", &ignores).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("the nodes are apart", || nodes.iter().all(|it| it.other_nodes().is_empty())).await;
     tables[0].insert(b"key", b"1", None).unwrap();

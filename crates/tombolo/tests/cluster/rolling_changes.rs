@@ -1,6 +1,6 @@
 //! Changes that roll through a running cluster, one node after the other, without a loss.
 
-use crate::common::{builder, content, equal, tables, until, whole};
+use crate::common::{builder, content, equal, tables, until, until_healthy};
 use std::path::Path;
 use tombolo::admin::AdminError;
 use tombolo::{Node, NodeBuilder};
@@ -31,7 +31,7 @@ async fn restart(nodes: &mut [Node], at: usize, change: impl Fn(NodeBuilder) -> 
     until("its port is free", free).await;
     let successor = builder(nodes[at].name()).listen(addresses[at].parse().unwrap());
     nodes[at] = change(successor.join(addresses.clone())).start().await.unwrap();
-    whole(nodes).await;
+    until_healthy(nodes).await;
     let tables = tables(nodes, "t").await;
     equal(&tables).await;
     assert_eq!(content(&tables[at]).len(), 100);
@@ -44,7 +44,7 @@ async fn filled(change: impl Fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
         let join: Vec<String> = nodes.iter().map(|node| node.status().address).collect();
         nodes.push(change(builder(name).join(join)).start().await.unwrap());
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     for number in 0..100u8 {
         tables[0].insert(&[number], b"kept", None).unwrap();
@@ -74,7 +74,7 @@ async fn the_status_shows_which_peers_do_not_know_the_new_secret() {
     let last =
         builder("n4").secret("new").accept_secret("old").join([joins]).start().await.unwrap();
     nodes.push(last);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let old = |node: &Node| {
         let links = node.status().links.into_iter().filter(|link| link.old_secret);
         let mut peers: Vec<String> = links.map(|link| link.peer).collect();
@@ -102,11 +102,11 @@ async fn a_new_cluster_name_takes_two_passes_and_loses_nothing() {
 }
 
 #[apply(simulated)]
-async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down() {
+async fn a_new_node_learns_the_release_of_every_node_even_of_one_that_is_down() {
     let mut nodes = filled(|node| node).await;
     let knows = |node: &Node, count| {
-        let members = node.status().nodes;
-        let releases = members.iter().filter_map(|member| member.release.as_deref());
+        let listed_nodes = node.status().nodes;
+        let releases = listed_nodes.iter().filter_map(|listed| listed.release.as_deref());
         releases.filter(|release| *release == env!("CARGO_PKG_VERSION")).count() == count
     };
     until("all know each other's releases", || nodes.iter().all(|node| knows(node, 3))).await;
@@ -122,11 +122,11 @@ async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down(
 }
 
 #[apply(simulated)]
-async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
+async fn a_node_that_left_before_the_others_restarted_blocks_the_end_of_the_upgrade() {
     let dir = Path::new("/data");
     let first = next_release(builder("stays")).data_dir(dir).start().await.unwrap();
     let goes = builder("goes").join([first.status().address]).start().await.unwrap();
-    whole(&[first.clone(), goes.clone()]).await;
+    until_healthy(&[first.clone(), goes.clone()]).await;
     goes.leave().await;
     until("it has left", || first.status().links.is_empty()).await;
     // The snapshots of tables have the members.
@@ -138,26 +138,26 @@ async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
     let second = next_release(builder("stays")).data_dir(dir).start().await.unwrap();
     let names_it = |error: AdminError| error.to_string().contains("release of goes");
     until("the finish is refused", || second.admin().finish_upgrade().is_err_and(names_it)).await;
-    assert!(second.status().nodes.iter().any(|member| member.name == "goes"));
+    assert!(second.status().nodes.iter().any(|listed| listed.name == "goes"));
     second.admin().forget("goes").unwrap();
     assert_eq!(second.admin().finish_upgrade(), Ok(NEXT));
 }
 
 #[tokio::test]
-async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
+async fn a_node_does_not_start_at_a_protocol_version_that_its_release_lacks() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("level");
     let start = || builder("n1").data_dir(dir.path()).start();
-    for (level, remedy) in [
+    for (file_text, remedy) in [
         (NEXT.to_string(), "start that release"),
         ("15".to_owned(), "tombolo backup"),
         ("16".to_owned(), "tombolo backup"),
         (String::new(), "from another node"),
     ] {
-        std::fs::write(&file, &level).unwrap();
+        std::fs::write(&file, &file_text).unwrap();
         let error = start().await.unwrap_err().to_string();
         assert!(error.contains(remedy), "{error}");
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), level);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), file_text);
         assert_eq!(dir.path().read_dir().unwrap().count(), 1);
     }
     std::fs::write(&file, CURRENT.to_string()).unwrap();
@@ -220,7 +220,7 @@ async fn a_node_of_an_old_release_is_refused_whichever_side_dials() {
 #[apply(simulated)]
 async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finished() {
     let dir = |name: &str| Path::new("/data").join(name);
-    let saved_level = |name: &str| disk::read_to_string(dir(name).join("level")).unwrap();
+    let saved_version = |name: &str| disk::read_to_string(dir(name).join("level")).unwrap();
     let levels = |nodes: &[Node]| {
         nodes.iter().map(|node| node.status().protocol_version).collect::<Vec<_>>()
     };
@@ -239,10 +239,10 @@ async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finis
     // Only the operator raises the version, even if all nodes speak the next one.
     restart(&mut nodes, 2, next_release).await;
     assert_eq!(levels(&nodes), [CURRENT; 3]);
-    assert_eq!(saved_level("n2"), format!("{CURRENT}\n"));
+    assert_eq!(saved_version("n2"), format!("{CURRENT}\n"));
     until("the finish succeeds", || nodes[0].admin().finish_upgrade() == Ok(NEXT)).await;
     until("all nodes follow", || levels(&nodes) == [NEXT; 3]).await;
-    assert_eq!([saved_level("n1"), saved_level("n2")], [NEXT; 2].map(|it| format!("{it}\n")));
+    assert_eq!([saved_version("n1"), saved_version("n2")], [NEXT; 2].map(|it| format!("{it}\n")));
 
     // A node without files learns the version in the handshake.
     restart(&mut nodes, 2, next_release).await;

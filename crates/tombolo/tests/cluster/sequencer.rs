@@ -1,6 +1,6 @@
 //! The order of requests. Every test runs on both back ends: the leases, and the log.
 
-use crate::common::{PATIENCE, builder, until, whole};
+use crate::common::{TEST_TIMEOUT, builder, until, until_healthy};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -34,17 +34,17 @@ on_both!(
     a_call_whose_caller_has_left_is_not_executed,
     a_watched_key_must_not_come_and_go_while_its_call_waits,
     a_watch_sees_the_call_just_before_its_own,
-    a_full_table_refuses_only_writes_that_need_room,
+    a_full_table_refuses_only_writes_that_need_memory,
     a_procedure_that_panics_or_is_missing_changes_nothing,
-    a_call_that_hangs_is_given_up_and_the_next_one_runs,
+    a_call_that_hangs_is_cancelled_and_the_next_one_runs,
     calls_that_hang_take_few_threads_however_often_they_are_repeated,
-    upkeep_frees_an_expired_collection_on_all_nodes,
+    garbage_collection_frees_an_expired_collection_on_all_nodes,
 );
 
 /// The limit of the table, in bytes.
-const ROOM: usize = 64 << 10;
+const TABLE_LIMIT: usize = 64 << 10;
 
-type Answer = Result<String, WriteError>;
+type CallResult = Result<String, WriteError>;
 
 /// Three nodes with one table. The leader is the first.
 struct Cluster {
@@ -62,8 +62,8 @@ fn append(at: &mut Transaction<'_>, argument: &[u8]) -> Vec<u8> {
     at.get(b"log").unwrap().unwrap()
 }
 
-async fn call(table: &RawTable, call: Call<'_>) -> Answer {
-    let (_, answer) = table.call(call, Ack::All, PATIENCE).await?;
+async fn call(table: &RawTable, call: Call<'_>) -> CallResult {
+    let (_, answer) = table.call(call, Ack::All, TEST_TIMEOUT).await?;
     Ok(String::from_utf8(answer.to_vec()).unwrap())
 }
 
@@ -72,7 +72,7 @@ fn short<'a>(procedure: &'a str, argument: &'a [u8]) -> Call<'a> {
 }
 
 async fn read(table: &RawTable, key: &str) -> Option<String> {
-    let value = table.read_latest(PATIENCE, |at| at.get(key.as_bytes())).await;
+    let value = table.read_latest(TEST_TIMEOUT, |at| at.get(key.as_bytes())).await;
     value.unwrap().unwrap().map(|bytes| String::from_utf8(bytes).unwrap())
 }
 
@@ -87,10 +87,10 @@ impl Cluster {
                 .node_timeout(Duration::from_secs(1));
             nodes.push(node.start().await.unwrap());
         }
-        whole(&nodes).await;
-        let max_memory = Some(ROOM as u64);
-        let declaration = TableConfig { max_memory, ..TableConfig::database(consistency) };
-        let mut tables = crate::common::declare(&nodes, "t", &declaration).await;
+        until_healthy(&nodes).await;
+        let max_memory = Some(TABLE_LIMIT as u64);
+        let config = TableConfig { max_memory, ..TableConfig::database(consistency) };
+        let mut tables = crate::common::open_tables(&nodes, "t", &config).await;
         let (gate, begun) = set_procedures(&nodes);
         let voters = |node: &Node| node.status().strict.map(|group| group.nodes.len());
         let is_settled = |node: &Node| voters(node).is_none_or(|voters| voters == 3);
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// Begins a long call that appends `0`, and stays in its procedure until the gate opens.
-    async fn hold_up(&self) -> JoinHandle<Answer> {
+    async fn block_sequencer(&self) -> JoinHandle<CallResult> {
         let table = self.tables[1].clone();
         let long = Call { long: true, ..short("gated", b"0") };
         let running = tokio::spawn(async move { call(&table, long).await });
@@ -160,7 +160,7 @@ async fn in_order<A, B>(one: impl Future<Output = A>, two: impl Future<Output = 
 }
 
 async fn calls_wait_behind_a_long_one_in_the_order_in_which_they_came(mut cluster: Cluster) {
-    let first = cluster.hold_up().await;
+    let first = cluster.block_sequencer().await;
     let gate = cluster.gate.take();
     let [leader, follower, _] = &cluster.tables[..] else { unreachable!() };
     let mut second = std::pin::pin!(call(follower, short("append", &LARGE)));
@@ -174,7 +174,7 @@ async fn calls_wait_behind_a_long_one_in_the_order_in_which_they_came(mut cluste
 
 async fn a_read_does_not_wait_for_a_long_call(mut cluster: Cluster) {
     call(&cluster.tables[2], short("append", b"a")).await.unwrap();
-    let long = cluster.hold_up().await;
+    let long = cluster.block_sequencer().await;
     for table in &cluster.tables {
         assert_eq!(read(table, "log").await.as_deref(), Some("a"));
     }
@@ -190,18 +190,18 @@ async fn a_long_call_takes_effect_once_although_the_leader_gets_a_new_link(mut c
     for calls in 1..=12 {
         let (gate, begun) = set_procedures(&cluster.nodes);
         cluster.begun = begun;
-        let long = cluster.hold_up().await;
+        let long = cluster.block_sequencer().await;
         cluster.nodes[0].admin().cut(cluster.nodes[2].name()).unwrap();
         cluster.nodes[0].admin().heal();
         tokio::time::sleep(Duration::from_millis(500)).await;
         drop(gate);
         assert_eq!(long.await.unwrap(), Ok("0".repeat(calls)));
-        whole(&cluster.nodes).await;
+        until_healthy(&cluster.nodes).await;
     }
 }
 
 async fn a_call_whose_caller_has_left_is_not_executed(mut cluster: Cluster) {
-    let long = cluster.hold_up().await;
+    let long = cluster.block_sequencer().await;
     let own = call(&cluster.tables[0], short("append", b"x"));
     let of_peer = call(&cluster.tables[2], short("append", &LARGE));
     cluster.until_queued(true, in_order(own, of_peer)).await;
@@ -212,8 +212,8 @@ async fn a_call_whose_caller_has_left_is_not_executed(mut cluster: Cluster) {
 }
 
 /// Queues `before` and then a call that watches the key `k`. Returns the answer to that.
-async fn watched_behind(mut cluster: Cluster, before: [Call<'_>; 2]) -> Answer {
-    let _long = cluster.hold_up().await;
+async fn watched_behind(mut cluster: Cluster, before: [Call<'_>; 2]) -> CallResult {
+    let _long = cluster.block_sequencer().await;
     let gate = cluster.gate.take();
     let table = &cluster.tables[0];
     let watch = table.watch_keys([&b"k"[..]]);
@@ -236,14 +236,14 @@ async fn a_watch_sees_the_call_just_before_its_own(cluster: Cluster) {
     assert_eq!(watched_behind(cluster, before).await, Err(Refused::Changed.into()));
 }
 
-async fn a_full_table_refuses_only_writes_that_need_room(cluster: Cluster) {
+async fn a_full_table_refuses_only_writes_that_need_memory(cluster: Cluster) {
     let table = &cluster.tables[1];
-    let most = &LARGE[..ROOM * 3 / 4];
-    call(table, short("put", most)).await.unwrap();
-    let too_much = call(table, short("put", &LARGE[..ROOM])).await;
+    let large_value = &LARGE[..TABLE_LIMIT * 3 / 4];
+    call(table, short("put", large_value)).await.unwrap();
+    let too_much = call(table, short("put", &LARGE[..TABLE_LIMIT])).await;
     assert_eq!(too_much, Err(Refused::Memory.into()));
     // The table has no room for this value beside the one that it replaces.
-    call(table, short("put", most)).await.unwrap();
+    call(table, short("put", large_value)).await.unwrap();
     call(table, short("delete", b"")).await.unwrap();
     assert_eq!(read(table, "k").await, None);
 }
@@ -260,14 +260,14 @@ async fn a_procedure_that_panics_or_is_missing_changes_nothing(cluster: Cluster)
     assert_eq!(call(&cluster.tables[2], short("append", b"1")).await.as_deref(), Ok("1"));
 }
 
-async fn a_call_that_hangs_is_given_up_and_the_next_one_runs(mut cluster: Cluster) {
-    let long = cluster.hold_up().await;
+async fn a_call_that_hangs_is_cancelled_and_the_next_one_runs(mut cluster: Cluster) {
+    let long = cluster.block_sequencer().await;
     let next = call(&cluster.tables[2], short("append", b"1")).await;
     assert_eq!(next.as_deref(), Ok("1"));
     assert_eq!(long.await.unwrap(), Err(Refused::Overdue.into()));
     assert_eq!(cluster.nodes[0].status().cluster_state, ClusterState::Stuck);
     cluster.gate = None;
-    whole(&cluster.nodes).await;
+    until_healthy(&cluster.nodes).await;
     assert_eq!(read(&cluster.tables[0], "log").await.as_deref(), Some("1"));
 }
 
@@ -278,16 +278,16 @@ async fn calls_that_hang_take_few_threads_however_often_they_are_repeated(mut cl
     }
     assert!(cluster.begun.load(SeqCst) <= 12, "four on each node that has led");
     cluster.gate = None;
-    whole(&cluster.nodes).await;
+    until_healthy(&cluster.nodes).await;
     assert_eq!(call(&cluster.tables[1], long).await.as_deref(), Ok("0"));
 }
 
-async fn upkeep_frees_an_expired_collection_on_all_nodes(cluster: Cluster) {
+async fn garbage_collection_frees_an_expired_collection_on_all_nodes(cluster: Cluster) {
     let fill = |at: &mut Transaction<'_>| {
         (0..50).try_for_each(|member| at.set_mut(b"set")?.insert(&[member]).map(drop))?;
         let soon = at.now() + Duration::from_millis(200);
         at.set_expiry(b"set", Some(soon)).map_err(WriteError::from)
     };
-    cluster.tables[1].transaction(Ack::All, PATIENCE, fill).await.unwrap();
+    cluster.tables[1].transaction(Ack::All, TEST_TIMEOUT, fill).await.unwrap();
     until("no record is left", || cluster.tables.iter().all(RawTable::is_empty)).await;
 }

@@ -1,6 +1,6 @@
 //! Restarts from snapshots: by difference, of a whole cluster, from damaged files.
 
-use crate::common::{builder, content, equal, start, tables, until, value, whole};
+use crate::common::{builder, content, equal, start, tables, until, until_healthy, value};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tombolo::{Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy, StartError, TableConfig};
@@ -29,11 +29,11 @@ fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
 }
 
 #[apply(simulated)]
-async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
+async fn a_restarted_node_syncs_only_the_difference_and_undoes_no_delete() {
     let dir = tempfile::tempdir().unwrap();
     let stays = start("stays", &[]).await;
     let goes = kept_start("goes", dir.path(), &[&stays]).await;
-    whole(&[stays.clone(), goes.clone()]).await;
+    until_healthy(&[stays.clone(), goes.clone()]).await;
     let records = tables(&[stays.clone(), goes.clone()], "t").await;
     for number in 0..2_000u32 {
         records[0].insert(&number.to_be_bytes(), b"value", None).unwrap();
@@ -59,18 +59,18 @@ async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
 }
 
 #[apply(simulated)]
-async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
+async fn a_cluster_whose_nodes_all_stopped_has_everything_again() {
     let dir = tempfile::tempdir().unwrap();
     let one = kept_start("n1", dir.path(), &[]).await;
     let two = kept_start("n2", dir.path(), &[&one]).await;
-    whole(&[one.clone(), two.clone()]).await;
+    until_healthy(&[one.clone(), two.clone()]).await;
     let names = ["plain", "objects", "with siblings / and: a name \u{e4}"];
     let bag = TableConfig { kind: Kind::Bag, policy: Policy::Newest, ..TableConfig::default() };
     let merge = TableConfig { policy: Policy::MergeOnly, ..TableConfig::default() };
-    let declared = [TableConfig::last_writer_wins(), bag, merge];
-    for (name, declared) in names.iter().zip(&declared) {
+    let configs = [TableConfig::last_writer_wins(), bag, merge];
+    for (name, config) in names.iter().zip(&configs) {
         for node in [&one, &two] {
-            node.as_ref().raw_table_with(name, declared.clone()).await.unwrap();
+            node.as_ref().raw_table_with(name, config.clone()).await.unwrap();
         }
     }
     let at = |node: &Node, name: &str| node.as_ref().raw_table(name).unwrap();
@@ -99,7 +99,7 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
 
     let one = kept_start("n1", dir.path(), &[]).await;
     let two = kept_start("n2", dir.path(), &[&one]).await;
-    whole(&[one.clone(), two.clone()]).await;
+    until_healthy(&[one.clone(), two.clone()]).await;
     for (name, fingerprint) in names.iter().zip(before) {
         equal(&[at(&one, name), at(&two, name)]).await;
         assert_eq!(at(&one, name).fingerprint(), fingerprint, "{name}");
@@ -251,8 +251,8 @@ async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let file = one_snapshot(dir.path(), "tombolo").await;
     let unfinished = file.with_extension("snapshot.tmp");
-    let whole = std::fs::read(&file).unwrap();
-    std::fs::write(&unfinished, &whole[..whole.len() / 2]).unwrap();
+    let bytes = std::fs::read(&file).unwrap();
+    std::fs::write(&unfinished, &bytes[..bytes.len() / 2]).unwrap();
     let node = kept_start("n1", dir.path(), &[]).await;
     assert_eq!(value(&node.as_ref().raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
     assert!(!unfinished.exists());
@@ -285,7 +285,7 @@ async fn writers_go_on_while_a_snapshot_is_made_and_it_holds_what_was_there() {
 }
 
 #[tokio::test]
-async fn every_interval_will_do() {
+async fn every_snapshot_interval_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let often = builder("often").data_dir(dir.path().join("often")).snapshot_every(Duration::ZERO);
     let often = often.start().await.unwrap();
@@ -300,7 +300,7 @@ async fn every_interval_will_do() {
 }
 
 #[apply(simulated)]
-async fn a_forgotten_member_does_not_return_with_the_snapshot_of_an_idle_table() {
+async fn a_forgotten_node_does_not_return_with_the_snapshot_of_an_idle_table() {
     let dir = Path::new("/data");
     let first = kept_start("stays", dir, &[]).await;
     let goes = start("goes", &[&first]).await;

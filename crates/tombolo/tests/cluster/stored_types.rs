@@ -1,7 +1,7 @@
 //! Types of keys and values that typed tables store, or refuse.
 
-use crate::common::{cluster, cut_apart, heal_all, start, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{cluster, cut_apart, heal_all, start, until, until_healthy};
+use crate::table_extensions::TableExt;
 use crate::table_extensions::dump;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -91,7 +91,7 @@ async fn keys_are_found_again_and_read_as_they_were_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_of_another_version_reads_the_fields_that_it_knows() {
+async fn an_application_of_another_version_reads_the_fields_that_it_knows() {
     #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
     struct Newer {
         age: u64,
@@ -131,11 +131,11 @@ async fn the_greatest_version_of_a_typed_value_stays() {
     let (nodes, _) = cluster(2).await;
     let field = "/version".to_owned();
     let policy = Policy::LastVersion(Versioned { field, per: None });
-    let declared = TableConfig { policy, ..TableConfig::default() };
+    let config = TableConfig { policy, ..TableConfig::default() };
     let mut pages = Vec::new();
     for node in &nodes {
         pages.push(
-            node.open::<Table<u8, Page>>(Definition::from_config("pages", declared.clone()))
+            node.open::<Table<u8, Page>>(Definition::from_config("pages", config.clone()))
                 .await
                 .unwrap(),
         );
@@ -144,7 +144,7 @@ async fn the_greatest_version_of_a_typed_value_stays() {
     pages[0].insert(&1, &Page { version: 300 }).await.unwrap();
     pages[1].insert(&1, &Page { version: 20 }).await.unwrap();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let newest = || pages.iter().all(|table| table.get(&1) == Ok(Some(Page { version: 300 })));
     until("both have the greater version", newest).await;
 }

@@ -1,4 +1,4 @@
-use crate::common::{PATIENCE, cut_apart, heal_all, until, whole};
+use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, until, until_healthy};
 use crate::database::pair;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn a_group_delivers_the_entries_of_the_other_side_that_lie_before_its_last
         assert!(drain(&a).await.into_iter().eq(1..=100));
 
         heal_all(&nodes);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         until("both have all", || a.len() == Ok(201) && b.len() == Ok(201)).await;
         until("both have caught up", || nodes.iter().all(|it| it.catching_up().is_empty())).await;
         assert!(drain(&b).await.into_iter().eq(1_001..=1_100));
@@ -61,10 +61,10 @@ async fn an_entry_wakes_every_reader_and_every_group_and_stays_pending() {
     }
     let push = databases[0].transaction(|t| t.write(a.push([("apples", &3)])));
     let (one, other, packer, clerk, id) = tokio::join!(
-        b.wait_after(StreamId::MIN, 9, PATIENCE),
-        b.wait_after(StreamId::MIN, 9, PATIENCE),
-        b.wait_deliver("packers", "ada", 9, PATIENCE),
-        b.wait_deliver("clerks", "bob", 9, PATIENCE),
+        b.wait_after(StreamId::MIN, 9, TEST_TIMEOUT),
+        b.wait_after(StreamId::MIN, 9, TEST_TIMEOUT),
+        b.wait_deliver("packers", "ada", 9, TEST_TIMEOUT),
+        b.wait_deliver("clerks", "bob", 9, TEST_TIMEOUT),
         async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             push.await.unwrap()

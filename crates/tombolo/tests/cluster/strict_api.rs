@@ -1,8 +1,8 @@
 //! Tables, databases, locks and backups of Rust programs, with `consistency=strict`.
 
 use crate::backups::{counts, file, options, try_restore};
-use crate::common::{builder, cut_apart, equal, heal_all, start, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{builder, cut_apart, equal, heal_all, start, until, until_healthy};
+use crate::table_extensions::TableExt;
 use crate::table_extensions::dump;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -25,7 +25,7 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
         let node = builder(name).join(join).data_dir(dir.path().join(name));
         nodes.push(node.start().await.unwrap());
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut databases = Vec::new();
     for node in &nodes {
         let database = node
@@ -193,7 +193,7 @@ async fn the_records_of_a_node_that_goes_down_are_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_that_drops_its_futures_gets_every_job_of_a_strict_queue() {
     let (_dir, _nodes, databases) = trio().await;
-    crate::cancelling::work_impatiently(&databases[1]).await;
+    crate::cancelling::work_with_cancellations(&databases[1]).await;
 }
 
 #[apply(simulated)]

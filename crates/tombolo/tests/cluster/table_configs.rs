@@ -1,6 +1,8 @@
 //! Nodes that declare one table in different ways.
 
-use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, value, whole};
+use crate::common::{
+    TEST_TIMEOUT, cluster, cut_apart, heal_all, start, until, until_healthy, value,
+};
 use std::time::Duration;
 use tombolo::status::ClusterState;
 use tombolo::{
@@ -15,8 +17,8 @@ fn of_kind(kind: Kind) -> TableConfig {
 
 /// Declares a table differently on two nodes at the same time. Returns the table of the node whose
 /// declaration holds.
-async fn race(nodes: &[Node], name: &str, declared: [TableConfig; 2]) -> RawTable {
-    let [first, second] = declared;
+async fn race(nodes: &[Node], name: &str, configs: [TableConfig; 2]) -> RawTable {
+    let [first, second] = configs;
     let both = tokio::join!(
         nodes[0].as_ref().raw_table_with(name, first.clone()),
         nodes[1].as_ref().raw_table_with(name, second.clone())
@@ -33,7 +35,7 @@ async fn race(nodes: &[Node], name: &str, declared: [TableConfig; 2]) -> RawTabl
 }
 
 #[apply(simulated)]
-async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_told() {
+async fn of_two_concurrent_configs_one_wins_and_the_other_caller_gets_an_error() {
     let (nodes, _) = cluster(3).await;
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let minute =
@@ -48,22 +50,22 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
         let name = format!("t{number}");
         let table = race(&nodes, &name, pair).await;
         let receipt = table.insert(b"k", b"v", None).unwrap();
-        table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
         for node in &nodes {
             let there = node.as_ref().raw_table_with(&name, table.config()).await.unwrap();
             until("every node has it", || value(&there, b"k").is_some()).await;
         }
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
 }
 
 /// Two islands have tables with the same name that can never merge.
 #[apply(simulated)]
-async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
+async fn tables_that_can_never_merge_are_reported_and_block_nothing() {
     let one = start("n1", &[]).await;
     let other = start("n2", &[&one]).await;
     let nodes = [one, other];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let set = nodes[0].as_ref().raw_table_with("t", of_kind(Kind::Set)).await.unwrap();
@@ -81,14 +83,14 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
         let error = node.wait_for_ready(std::time::Duration::ZERO).await.unwrap_err();
         assert!(error.to_string().contains("kind=ordered_set"), "{error}");
         let receipt = table.insert(b"later", b"v", None).unwrap();
-        table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     assert_eq!(value(&set, b"k").as_deref(), Some(&b"set"[..]));
     assert_eq!(value(&ordered, b"k").as_deref(), Some(&b"ordered"[..]));
 }
 
 #[apply(simulated)]
-async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
+async fn a_mismatch_that_an_alteration_could_fix_is_refused_with_that_advice() {
     let node = start("n1", &[]).await;
     node.open::<Table<u8, u8>>("t").await.unwrap();
     let minute =
@@ -133,7 +135,7 @@ async fn the_first_write_after_a_race_of_kinds_waits_for_every_node() {
 }
 
 #[apply(simulated)]
-async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
+async fn a_default_ttl_that_one_side_configured_applies_after_the_partition() {
     let (nodes, _) = cluster(2).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;

@@ -12,14 +12,16 @@ pub fn dump<T, E>(records: impl Iterator<Item = Result<T, E>>) -> Vec<T> {
 
 type Found<K, V> = Result<Option<(K, V)>, ReadError>;
 
-pub trait Steps<K, V> {
+pub trait KeySteps<K, V> {
     fn first(&self) -> Found<K, V>;
     fn last(&self) -> Found<K, V>;
     fn next(&self, key: &K) -> Found<K, V>;
     fn previous(&self, key: &K) -> Found<K, V>;
 }
 
-impl<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned> Steps<K, V> for Table<K, V> {
+impl<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned> KeySteps<K, V>
+    for Table<K, V>
+{
     fn first(&self) -> Found<K, V> {
         Ok(self.range(..)?.next().transpose()?)
     }
@@ -37,7 +39,7 @@ impl<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned> Steps<K, 
     }
 }
 
-pub trait Verbs<K, V> {
+pub trait TableExt<K, V> {
     fn insert_atomic<Q: Serialize + ?Sized>(&self, key: &Q, value: &V) -> Write<'static, Option<V>>
     where
         K: EncodesAs<Q>;
@@ -67,7 +69,7 @@ pub trait Verbs<K, V> {
         K: Sync;
 }
 
-impl<K, V> Verbs<K, V> for Table<K, V>
+impl<K, V> TableExt<K, V> for Table<K, V>
 where
     K: Serialize + DeserializeOwned + 'static,
     V: Serialize + DeserializeOwned + Clone + PartialEq + Send + Sync + 'static,

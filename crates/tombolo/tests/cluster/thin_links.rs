@@ -2,7 +2,9 @@
 //!
 //! No test measures a time. Each checks that a small write is done while the bulk is on its way.
 
-use crate::common::{PATIENCE, builder, equal, free_address, tables, until, value, whole, write};
+use crate::common::{
+    TEST_TIMEOUT, builder, equal, free_address, tables, until, until_healthy, value, write,
+};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -41,7 +43,7 @@ impl ThinLink {
             let node = builder(name).listen(address).advertise(&relay).join(join);
             nodes.push(node.start().await.unwrap());
         }
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         ThinLink { nodes, is_thin, is_stalled }
     }
 
@@ -135,7 +137,7 @@ async fn an_overflow_costs_another_table_no_op() {
     let receipt = rooms[0].insert(b"lobby", b"ada", None).unwrap();
     fill(&cache[0], 80, 100_000);
     assert!(link.nodes[0].status().links[0].overflows > 0);
-    let acked = rooms[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = rooms[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
     link.finish(&cache).await;
 }
@@ -240,7 +242,7 @@ async fn a_returning_node_fetches_the_missed_writes_from_one_peer() {
     link.is_thin.store(true, Relaxed);
     returning.admin().heal();
     equal(&cache).await;
-    whole(&link.nodes).await;
+    until_healthy(&link.nodes).await;
     let received: u64 = returning.status().links.iter().map(|link| link.bytes_in).sum();
     assert!(received < 6 * MB as u64, "{received} bytes came for 4 MB");
 }

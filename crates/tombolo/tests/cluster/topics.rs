@@ -1,6 +1,8 @@
 //! Publishing and subscribing across nodes.
 
-use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, until, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, cut_apart, heal_all, start, until, until_healthy,
+};
 use crate::inherited::freezing::{freezable, on_own_runtime};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ async fn next(subscriber: &mut Subscriber) -> (String, String) {
 }
 
 async fn is_cut_off(subscriber: &mut Subscriber) {
-    assert_eq!(tokio::time::timeout(3 * PATIENCE, subscriber.next()).await, Ok(None));
+    assert_eq!(tokio::time::timeout(3 * TEST_TIMEOUT, subscriber.next()).await, Ok(None));
     assert!(subscriber.is_cut_off());
 }
 
@@ -81,7 +83,7 @@ async fn a_split_cuts_off_only_the_subscribers_that_have_missed_a_message() {
     heal_all(&nodes);
     is_cut_off(&mut missing).await;
     nodes.push(start("n3", &[&nodes[0]]).await);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     for node in &nodes[1..] {
         until("the subscription is known", || node.subscribers("news") == 1).await;
         node.publish("news", node.name()).unwrap();
@@ -122,13 +124,13 @@ async fn a_subscriber_without_a_topic_or_of_an_ended_node_ends_too() {
     nodes[0].leave().await;
     let late = nodes[0].subscribe("news").await.unwrap();
     for mut subscriber in [without, late] {
-        let next = tokio::time::timeout(PATIENCE, subscriber.next()).await;
+        let next = tokio::time::timeout(TEST_TIMEOUT, subscriber.next()).await;
         assert_eq!(next.expect("it ends"), None);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn costly_patterns_cost_their_subscriber_its_place_and_nobody_else() {
+async fn costly_patterns_cut_off_only_their_own_subscriber() {
     let (nodes, _) = crate::common::cluster(2).await;
     let mut greedy = nodes[0].subscriber(1 << 20);
     let pattern = |number: usize| format!("*{}{number}", "a".repeat(2_000));
@@ -215,7 +217,7 @@ async fn a_subscription_is_confirmed_while_a_linked_node_is_suspended() {
     let two = start("n2", &[&one]).await;
     let (three, freezer) = freezable("n3", &[&one]).await;
     let nodes = [one, two, three];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let frozen = freezer.freeze().await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
     assert_eq!(nodes[1].publish("news", "healthy"), Ok(1));
@@ -225,12 +227,12 @@ async fn a_subscription_is_confirmed_while_a_linked_node_is_suspended() {
 }
 
 #[tokio::test]
-async fn a_subscription_is_confirmed_while_a_node_behind_another_one_stands_still() {
+async fn a_subscription_is_confirmed_while_an_indirectly_linked_node_is_frozen() {
     let one = start("n1", &[]).await;
     let two = start("n2", &[&one]).await;
     let (three, freezer) = on_own_runtime(builder("n3").join([one.status().address])).await;
     let nodes = [one, two, three];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     cut_apart(&nodes[..1], &nodes[2..]);
     let _frozen = freezer.freeze().await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
@@ -244,7 +246,7 @@ async fn a_subscription_waits_for_no_other_site_but_gets_the_reply_to_a_request_
     let far = builder("n2").zone("us/a").join([near.status().address]);
     let (far, freezer) = on_own_runtime(far).await;
     let nodes = [near, far];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut requests = nodes[1].subscribe("requests").await.unwrap();
     until("n1 knows the subscription", || nodes[0].subscribers("requests") == 1).await;
     // n2 says that it is busy, so the failure detector alone would not end the wait.
@@ -258,11 +260,11 @@ async fn a_subscription_waits_for_no_other_site_but_gets_the_reply_to_a_request_
 }
 
 #[tokio::test]
-async fn a_node_that_stands_still_gets_every_counted_message_and_then_the_gap() {
+async fn a_frozen_node_gets_every_counted_message_and_then_the_gap() {
     let publisher = start("n1", &[]).await;
     let node = builder("n2").join([publisher.status().address]).on_current_runtime();
     let nodes = [publisher, node.start().await.unwrap()];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut subscriber = nodes[1].subscriber(usize::MAX);
     subscriber.subscribe_matching("n*").unwrap();
     let mut other = nodes[1].subscribe("weather").await.unwrap();

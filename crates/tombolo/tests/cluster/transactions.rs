@@ -1,7 +1,7 @@
 //! Transactions: several keys are read and written as if nobody else wrote.
 
 use crate::common::{
-    PATIENCE, builder, cluster, cut_apart, equal, heal_all, transact, until, value,
+    TEST_TIMEOUT, builder, cluster, cut_apart, equal, heal_all, transact, until, value,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -42,7 +42,7 @@ async fn bank() -> (Vec<Node>, Vec<RawTable>) {
         batch.insert(key, MONEY.to_string().as_bytes(), None)
     });
     let opened = opened.write().unwrap().unwrap();
-    tables[0].acknowledged(opened, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(opened, Ack::All, TEST_TIMEOUT).await.unwrap();
     (nodes, tables)
 }
 
@@ -57,20 +57,20 @@ fn total(table: &RawTable) -> i64 {
 /// the number of those that are unsure.
 async fn transfers(table: RawTable, from: usize, over: Arc<AtomicBool>) -> (Vec<u64>, u64) {
     let mut done = Vec::new();
-    let mut unsure = 0;
+    let mut uncertain = 0;
     let argument = [ACCOUNTS[from % 4], ACCOUNTS[(from + 1) % 4]].concat();
     while !over.load(Ordering::Relaxed) {
         match table
-            .call(Call { long: from.is_multiple_of(2), ..long(&argument) }, Ack::All, PATIENCE)
+            .call(Call { long: from.is_multiple_of(2), ..long(&argument) }, Ack::All, TEST_TIMEOUT)
             .await
         {
             Ok((_, answer)) => done.push(String::from_utf8_lossy(&answer).parse().unwrap()),
-            Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => unsure += 1,
+            Err(WriteError::Uncertain { .. } | WriteError::Timeout(_)) => uncertain += 1,
             Err(WriteError::NoLeader) => {}
             Err(error) => panic!("{error}"),
         }
     }
-    (done, unsure)
+    (done, uncertain)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,10 +102,13 @@ async fn transfers_from_all_nodes_happen_once_each_and_nobody_sees_half() {
     let results = tasks.join_all().await;
     equal(&tables).await;
     let mut done: Vec<u64> = results.iter().flat_map(|(done, _)| done.clone()).collect();
-    let unsure: u64 = results.iter().map(|(_, unsure)| unsure).sum();
+    let uncertain: u64 = results.iter().map(|(_, uncertain)| uncertain).sum();
     let counted = count(&tables[0]);
     let sure = done.len() as u64;
-    assert!(sure <= counted && counted <= sure + unsure, "{sure} + {unsure}, counted {counted}");
+    assert!(
+        sure <= counted && counted <= sure + uncertain,
+        "{sure} + {uncertain}, counted {counted}"
+    );
     done.sort_unstable();
     done.dedup();
     assert_eq!(done.len() as u64, sure, "two transfers saw the same count");
@@ -114,7 +117,7 @@ async fn transfers_from_all_nodes_happen_once_each_and_nobody_sees_half() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_that_fails_changes_nothing() {
     let (nodes, tables) = cluster(2).await;
-    let unset = tables[1].call(long(b""), Ack::All, PATIENCE).await;
+    let unset = tables[1].call(long(b""), Ack::All, TEST_TIMEOUT).await;
     assert!(matches!(unset, Err(WriteError::Refused(Refused::NoProcedure))), "{unset:?}");
     for node in &nodes {
         node.as_ref().set_procedure("p", |at, argument| {
@@ -123,9 +126,9 @@ async fn a_procedure_that_fails_changes_nothing() {
             argument.to_vec()
         });
     }
-    tables[1].call(long(b"kept"), Ack::All, PATIENCE).await.unwrap();
+    tables[1].call(long(b"kept"), Ack::All, TEST_TIMEOUT).await.unwrap();
     for call in [long(b"panic"), Call { long: false, ..long(b"panic") }] {
-        let panicked = tables[1].call(call, Ack::All, PATIENCE).await;
+        let panicked = tables[1].call(call, Ack::All, TEST_TIMEOUT).await;
         assert!(matches!(panicked, Err(WriteError::Refused(Refused::Panicked))), "{panicked:?}");
     }
     for table in &tables {
@@ -134,7 +137,7 @@ async fn a_procedure_that_fails_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
+async fn a_call_that_was_cancelled_before_its_turn_is_not_executed() {
     let node = builder("n").start().await.unwrap();
     let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     let (open, gate) = mpsc::channel::<()>();
@@ -150,7 +153,7 @@ async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
     });
     let call = |argument: &'static [u8]| {
         let table = table.clone();
-        async move { table.call(long(argument), Ack::Local, PATIENCE).await }
+        async move { table.call(long(argument), Ack::Local, TEST_TIMEOUT).await }
     };
     let first = tokio::spawn(call(b"first"));
     until("the first call runs", || has_begun.load(Ordering::Relaxed)).await;
@@ -167,12 +170,12 @@ async fn a_call_that_was_given_up_before_its_turn_is_not_executed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_in_each_island_merges_like_any_other_write() {
+async fn a_call_on_each_side_merges_like_any_other_write() {
     let (nodes, tables) = bank().await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes[1].status().links.len() == 1).await;
     for (table, accounts) in [(&tables[0], b"ab"), (&tables[2], b"cd")] {
-        table.call(long(accounts), Ack::All, PATIENCE).await.unwrap();
+        table.call(long(accounts), Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     heal_all(&nodes);
     equal(&tables).await;
@@ -209,7 +212,7 @@ async fn a_transaction_sees_its_own_writes_and_drops_those_of_a_failed_attempt()
 }
 
 #[tokio::test]
-async fn a_look_runs_again_if_the_first_collection_of_the_table_came_meanwhile() {
+async fn a_read_transaction_runs_again_if_the_first_collection_was_created_meanwhile() {
     let node = builder("n").start().await.unwrap();
     let newest = TableConfig { policy: Policy::Newest, ..TableConfig::default() };
     let table = node.as_ref().raw_table_with("t", newest).await.unwrap();

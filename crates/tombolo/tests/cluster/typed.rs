@@ -1,8 +1,8 @@
 //! Typed tables, bags and records over several nodes.
 
-use crate::common::{PATIENCE, start, until, whole};
-use crate::table_extensions::Steps;
-use crate::table_extensions::Verbs;
+use crate::common::{TEST_TIMEOUT, start, until, until_healthy};
+use crate::table_extensions::KeySteps;
+use crate::table_extensions::TableExt;
 use crate::table_extensions::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ async fn two() -> [Node; 2] {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
     let nodes = [a, b];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes
 }
 
@@ -52,11 +52,11 @@ fn churn(table: &Table<i64, u64>, over: &Arc<AtomicBool>) -> tokio::task::JoinHa
     })
 }
 
-async fn iterates_exactly_once(declaration: TableConfig) {
+async fn iterates_exactly_once(config: TableConfig) {
     let [a, b] = two().await;
     let here =
-        a.open::<Table<i64, u64>>(Definition::from_config("t", declaration.clone())).await.unwrap();
-    let there = b.open::<Table<i64, u64>>(Definition::from_config("t", declaration)).await.unwrap();
+        a.open::<Table<i64, u64>>(Definition::from_config("t", config.clone())).await.unwrap();
+    let there = b.open::<Table<i64, u64>>(Definition::from_config("t", config)).await.unwrap();
     let staying: Vec<(i64, u64)> = (0..3_000).map(|number| (number, 0)).collect();
     here.insert_many(staying).await.unwrap();
     let over = Arc::new(AtomicBool::new(false));
@@ -213,19 +213,16 @@ async fn a_bag_holds_many_objects_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_live_as_long_as_they_are_told() {
+async fn records_expire_after_their_ttl() {
     let [a, b] = two().await;
     let ttl = Duration::from_secs(100);
-    let declaration = TableConfig {
+    let config = TableConfig {
         ttl: Some(Duration::from_millis(100_000)),
         ..TableConfig::last_writer_wins()
     };
-    let here = a
-        .open::<Table<u8, String>>(Definition::from_config("t", declaration.clone()))
-        .await
-        .unwrap();
-    let there =
-        b.open::<Table<u8, String>>(Definition::from_config("t", declaration)).await.unwrap();
+    let here =
+        a.open::<Table<u8, String>>(Definition::from_config("t", config.clone())).await.unwrap();
+    let there = b.open::<Table<u8, String>>(Definition::from_config("t", config)).await.unwrap();
     let about = |left: Option<Duration>, all: Duration| {
         left.is_some_and(|left| left > all / 2 && left <= all)
     };
@@ -259,7 +256,7 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     // Nine nodes can never acknowledge. The future is dropped while it waits, and the records are
     // written all the same.
     let many = (0..1_000).map(|number| (number, number));
-    let waiting = here.insert_many(many).ack(Ack::Count(9)).timeout(PATIENCE);
+    let waiting = here.insert_many(many).ack(Ack::Count(9)).timeout(TEST_TIMEOUT);
     {
         let mut waiting = pin!(waiting);
         let mut context = Context::from_waker(Waker::noop());
@@ -272,7 +269,7 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     let WriteError::Timeout(late) = error else { panic!("{error}") };
     assert_eq!(here.get(&1).unwrap(), Some(2));
     let acked =
-        here.acknowledged(late.receipt.unwrap()).ack(Ack::All).timeout(PATIENCE).await.unwrap();
+        here.acknowledged(late.receipt.unwrap()).ack(Ack::All).timeout(TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
     let mut requests = tokio::task::JoinSet::new();
     for number in 0..20 {
@@ -340,10 +337,9 @@ async fn a_hide_tables_records_are_iterated_as_a_reader_sees_them() {
     let [a, b] = two().await;
     let policy = Policy::Newest;
     let owner_down = OwnerDown::Hide;
-    let declared = TableConfig { policy, owner_down, ..TableConfig::default() };
-    let here =
-        a.open::<Table<u8, u8>>(Definition::from_config("t", declared.clone())).await.unwrap();
-    let there = b.open::<Table<u8, u8>>(Definition::from_config("t", declared)).await.unwrap();
+    let config = TableConfig { policy, owner_down, ..TableConfig::default() };
+    let here = a.open::<Table<u8, u8>>(Definition::from_config("t", config.clone())).await.unwrap();
+    let there = b.open::<Table<u8, u8>>(Definition::from_config("t", config)).await.unwrap();
     here.insert(&1, &1).await.unwrap();
     there.insert(&2, &2).await.unwrap();
     assert_eq!(dump(here.iter()).len(), 2);

@@ -1,6 +1,6 @@
 //! Transactions on typed tables, and the expiry of `insert_new`.
 
-use crate::common::{PATIENCE, cluster, until};
+use crate::common::{TEST_TIMEOUT, cluster, until};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tombolo::{Ack, Definition, OwnerDown, Policy, Table, TableConfig, WriteError};
@@ -35,7 +35,7 @@ async fn three_nodes_spend_exactly_what_is_there_and_a_failure_writes_nothing() 
     let mut payments = JoinSet::new();
     for node in nodes.iter().cycle().take(30) {
         let coins =
-            node.open::<Table<_, _>>("coins").await.unwrap().with_ack(Ack::All, 3 * PATIENCE);
+            node.open::<Table<_, _>>("coins").await.unwrap().with_ack(Ack::All, 3 * TEST_TIMEOUT);
         payments.spawn(pay(coins, node.name().to_owned()));
     }
     let failures: Vec<_> = payments.join_all().await.into_iter().filter_map(Result::err).collect();

@@ -1,8 +1,8 @@
 //! Writes to keys with siblings, where the table's function is missing or fails.
 
 use crate::backups::{file, restored};
-use crate::common::{cut_apart, declared, heal_all, start, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{config_with_policy, cut_apart, heal_all, start, until, until_healthy};
+use crate::table_extensions::TableExt;
 use parking_lot::RwLock;
 use std::time::Duration;
 use tombolo::admin::AdminError;
@@ -30,20 +30,20 @@ fn gated(key: &u32, carts: Vec<u8>) -> Option<u8> {
 }
 
 /// Starts n1, which leads and will have no functions, and two programs.
-async fn beside_a_daemon() -> Vec<Node> {
+async fn beside_a_server() -> Vec<Node> {
     let mut nodes = vec![start("n1", &[]).await];
     for name in ["n2", "n3"] {
         nodes.push(start(name, &[&nodes[0]]).await);
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes
 }
 
-async fn open(nodes: &[Node], declaration: TableConfig) -> Vec<Carts> {
+async fn open(nodes: &[Node], config: TableConfig) -> Vec<Carts> {
     let mut tables = Vec::new();
     for node in nodes {
-        let carts = Definition::<Carts>::from_config("carts", declaration.clone());
-        let with_function = match &*declaration.policy.to_string() {
+        let carts = Definition::<Carts>::from_config("carts", config.clone());
+        let with_function = match &*config.policy.to_string() {
             _ if node.name() == "n1" => carts,
             "resolve(union)" => carts.resolve("union", union),
             "resolve(gated)" => carts.resolve("gated", gated),
@@ -87,8 +87,8 @@ async fn dependent_writes(carts: &Carts) -> [Result<Option<u8>, WriteError>; 6] 
 }
 
 async fn writes_need_the_function(policy: &str, older: u8, consistency: Consistency) {
-    let nodes = beside_a_daemon().await;
-    let tables = open(&nodes, TableConfig { consistency, ..declared(policy) }).await;
+    let nodes = beside_a_server().await;
+    let tables = open(&nodes, TableConfig { consistency, ..config_with_policy(policy) }).await;
     // No outcome is written while a member is down.
     let absent = start("n4", &[&nodes[0]]).await;
     until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
@@ -115,8 +115,9 @@ async fn a_write_builds_on_the_decided_value_or_is_refused() {
 #[apply(simulated)]
 async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
-        let nodes = beside_a_daemon().await;
-        let tables = open(&nodes, TableConfig { consistency, ..declared("merge_only") }).await;
+        let nodes = beside_a_server().await;
+        let tables =
+            open(&nodes, TableConfig { consistency, ..config_with_policy("merge_only") }).await;
         conflict(&nodes, &tables, 9, 1).await;
         all_have_siblings(&nodes, 9).await;
         for table in &tables {
@@ -129,9 +130,9 @@ async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[expect(clippy::await_holding_lock, reason = "the lock holds up the resolver")]
-async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
-    let nodes = beside_a_daemon().await;
-    let tables = open(&nodes, declared("resolve(gated)")).await;
+async fn one_application_writes_the_resolutions_whatever_happens_to_other_keys() {
+    let nodes = beside_a_server().await;
+    let tables = open(&nodes, config_with_policy("resolve(gated)")).await;
     let closed = GATE.write();
     conflict(&nodes, &tables, 1_000, 1).await;
     until("the resolver hangs", || !nodes[1].status().long_tasks.is_empty()).await;
@@ -153,8 +154,8 @@ fn missing_function(node: &Node) -> Option<String> {
 #[apply(simulated)]
 async fn a_function_that_no_linked_node_has_raises_an_alarm() {
     for (policy, name) in [("resolve(union)", "union"), ("last_version(size)", "size")] {
-        let nodes = beside_a_daemon().await;
-        let _tables = open(&nodes, declared(policy)).await;
+        let nodes = beside_a_server().await;
+        let _tables = open(&nodes, config_with_policy(policy)).await;
         tokio::time::sleep(Duration::from_secs(15)).await;
         assert_eq!(nodes.iter().find_map(missing_function), None, "a linked program has it");
 
@@ -168,18 +169,18 @@ async fn a_function_that_no_linked_node_has_raises_an_alarm() {
 }
 
 #[apply(simulated)]
-async fn a_lua_function_raises_an_alarm_in_a_cluster_without_daemons_until_the_policy_changes() {
+async fn a_lua_function_raises_an_alarm_without_servers_until_the_policy_changes() {
     let node = start("n1", &[]).await;
-    node.as_ref().raw_table_with("carts", declared("lua(union@0)")).await.unwrap();
+    node.as_ref().raw_table_with("carts", config_with_policy("lua(union@0)")).await.unwrap();
     until("the alarm", || missing_function(&node).is_some()).await;
-    node.admin().alter("carts", declared("merge_only")).await.unwrap();
+    node.admin().alter("carts", config_with_policy("merge_only")).await.unwrap();
     assert_eq!(missing_function(&node), None);
 }
 
 #[apply(simulated)]
 async fn a_backup_has_the_result_of_the_resolver() {
-    let nodes = beside_a_daemon().await;
-    let tables = open(&nodes, declared("resolve(union)")).await;
+    let nodes = beside_a_server().await;
+    let tables = open(&nodes, config_with_policy("resolve(union)")).await;
     // No outcome is written while a member is down.
     let absent = start("n4", &[&nodes[0]]).await;
     until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
@@ -191,7 +192,7 @@ async fn a_backup_has_the_result_of_the_resolver() {
     let report = restored(&other, &file(&nodes[1], Some("carts")).await, false).await.remove(0);
     assert!(report.missing_function.unwrap().contains("resolve(union)") && !report.lacks_lua_text);
     until("the alarm", || missing_function(&other).is_some()).await;
-    let carts = open(std::slice::from_ref(&other), declared("resolve(union)")).await;
+    let carts = open(std::slice::from_ref(&other), config_with_policy("resolve(union)")).await;
     assert_eq!(carts[0].get(&2), Ok(Some(3)));
     until("the alarm ends", || missing_function(&other).is_none()).await;
 }

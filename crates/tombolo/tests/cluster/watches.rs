@@ -1,7 +1,7 @@
 //! Watching tables.
 
 use crate::common::{
-    builder, cluster, content, cut_apart, declare, equal, heal_all, start, until, whole,
+    builder, cluster, content, cut_apart, equal, heal_all, open_tables, start, until, until_healthy,
 };
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -138,10 +138,10 @@ async fn each_write_gives_a_key_another_version_on_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conflict_and_its_outcome_are_told() {
+async fn a_conflict_and_its_resolution_are_reported() {
     let (nodes, _) = cluster(2).await;
     let policy = "merge_only".parse().unwrap();
-    let tables = declare(&nodes, "x", &TableConfig { policy, ..TableConfig::default() }).await;
+    let tables = open_tables(&nodes, "x", &TableConfig { policy, ..TableConfig::default() }).await;
     cut_apart(&nodes[..1], &nodes[1..]);
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     tables[0].insert(b"k", b"one", None).unwrap();
@@ -167,8 +167,8 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
     let (nodes, _) = cluster(3).await;
     let policy = "newest".parse().unwrap();
     let owner_down = OwnerDown::Hide;
-    let declaration = TableConfig { policy, owner_down, ..TableConfig::default() };
-    let tables = declare(&nodes, "x", &declaration).await;
+    let config = TableConfig { policy, owner_down, ..TableConfig::default() };
+    let tables = open_tables(&nodes, "x", &config).await;
     tables[0].insert(b"mine", b"1", None).unwrap();
     tables[1].insert(b"theirs", b"2", None).unwrap();
     equal(&tables).await;
@@ -184,7 +184,7 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
     heal_all(&nodes);
     let shown = WatchEvent::Shown { key, value, expires };
     assert_eq!(here.until(|event| *event != hidden).await, shown);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes[1].leave().await;
     assert_eq!(here.until(|event| *event != shown).await, hidden);
     here.assert_equal(&tables[0]).await;
@@ -195,7 +195,8 @@ async fn a_filter_passes_only_matching_keys() {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let (nodes, _) = cluster(1).await;
         let tables =
-            declare(&nodes, "x", &TableConfig { kind, ..TableConfig::last_writer_wins() }).await;
+            open_tables(&nodes, "x", &TableConfig { kind, ..TableConfig::last_writer_wins() })
+                .await;
         let prefix = || Filter::Prefix(b"room/1/".to_vec());
         let from = Bound::Included(b"room/1/b".to_vec());
         let to = Bound::Included(b"z".to_vec());
@@ -227,11 +228,11 @@ async fn a_filter_passes_only_matching_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bag_tells_of_its_objects() {
+async fn a_watch_of_a_bag_reports_its_objects() {
     let (nodes, _) = cluster(1).await;
     let bag = TableConfig { kind: Kind::Bag, ..TableConfig::last_writer_wins() };
     let bag = TableConfig { policy: "newest".parse().unwrap(), ..bag };
-    let tables = declare(&nodes, "x", &bag).await;
+    let tables = open_tables(&nodes, "x", &bag).await;
     tables[0].insert_object(b"k", b"one", None).unwrap();
     let mut here = Follower::new(tables[0].watch(Filter::Key(b"k".to_vec())));
     assert_eq!(here.next().await, insert("k", "one"));
@@ -271,7 +272,7 @@ async fn a_slow_watcher_is_reset_and_ends_with_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_whose_box_is_full_misses_nothing_that_is_kept() {
+async fn a_watcher_with_a_full_inbox_misses_nothing_that_the_feed_keeps() {
     let (_nodes, tables) = cluster(1).await;
     let mut slow = Follower::new(tables[0].watch(Filter::All));
     slow.current().await;
@@ -314,7 +315,7 @@ async fn a_watch_goes_on_from_its_cursor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cursor_of_a_watch_that_hears_nothing_moves_on() {
+async fn the_cursor_of_a_watch_without_events_advances() {
     let (_nodes, tables) = cluster(1).await;
     let narrow = || Filter::Key(b"narrow".to_vec());
     let mut quiet = tables[0].watch(narrow());
@@ -341,7 +342,7 @@ async fn the_cursor_of_a_watch_that_hears_nothing_moves_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ten_thousand_watchers_hear_only_of_their_own() {
+async fn ten_thousand_watchers_get_only_their_own_events() {
     let (_nodes, tables) = cluster(1).await;
     let prefix = |number: u32| format!("{number:05}/").into_bytes();
     let mut all = Vec::new();
@@ -423,7 +424,7 @@ async fn a_watch_ends_with_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
+async fn a_typed_watch_reports_decoded_values_and_decoding_errors() {
     let node = start("n1", &[]).await;
     let table = node.open::<Table<u32, String>>("t").await.unwrap();
     let flags = node.open::<Table<u32, Option<bool>>>("t").await.unwrap();
@@ -433,15 +434,15 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
         assert_eq!(watch.next().await.unwrap().unwrap(), WatchEvent::Current);
     }
     table.insert(&1, &"a".to_owned()).await.unwrap();
-    let told = WatchEvent::Insert { key: 1, value: "a".to_owned(), expires: None };
-    assert_eq!(watch.next().await.unwrap().unwrap(), told);
+    let expected = WatchEvent::Insert { key: 1, value: "a".to_owned(), expires: None };
+    assert_eq!(watch.next().await.unwrap().unwrap(), expected);
     let cursor = watch.cursor();
     flags.insert(&1, &Some(true)).await.unwrap();
     table.insert(&2, &"b".to_owned()).await.unwrap();
     assert!(watch.next().await.unwrap().is_err());
-    let told = WatchEvent::Insert { key: 2, value: "b".to_owned(), expires: None };
-    assert_eq!(watch.next().await.unwrap().unwrap(), told);
-    assert_eq!(one.next().await.unwrap().unwrap(), told);
+    let expected = WatchEvent::Insert { key: 2, value: "b".to_owned(), expires: None };
+    assert_eq!(watch.next().await.unwrap().unwrap(), expected);
+    assert_eq!(one.next().await.unwrap().unwrap(), expected);
     assert!(table.watch_from(&cursor).next().await.unwrap().is_err());
 }
 
@@ -465,7 +466,7 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let mut watch = table.watch_prefix(&("hall", &7)).unwrap();
     for key in &in_hall[1..] {
         let event = watch.next().await.unwrap().unwrap();
-        assert!(matches!(event, WatchEvent::Insert { key: told, .. } if told == *key));
+        assert!(matches!(event, WatchEvent::Insert { key: expected, .. } if expected == *key));
     }
     assert_eq!(watch.next().await.unwrap().unwrap(), WatchEvent::Current);
     table.remove(&others[0]).await.unwrap();
@@ -485,7 +486,7 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
 }
 
 #[tokio::test]
-async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
+async fn an_expiry_is_reported_before_the_value_is_swept_and_only_once() {
     let node = start("a", &[]).await;
     let table =
         node.as_ref().raw_table_with("typing", TableConfig::last_writer_wins()).await.unwrap();
@@ -510,8 +511,8 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
 async fn a_watch_copies_few_large_values_ahead() {
     let node = start("n1", &[]).await;
     for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
-        let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
-        let table = node.as_ref().raw_table_with(name, declaration).await.unwrap();
+        let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
+        let table = node.as_ref().raw_table_with(name, config).await.unwrap();
         (0..50).for_each(|key| _ = table.insert(&[key], &[0; 100_000], None).unwrap());
         let mut follower = Follower::new(table.watch(Filter::All));
         follower.next().await;

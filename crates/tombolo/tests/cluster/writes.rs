@@ -1,5 +1,6 @@
 use crate::common::{
-    PATIENCE, builder, cluster, equal, start, tables, transact, until, value, while_held, whole,
+    TEST_TIMEOUT, builder, cluster, equal, start, tables, transact, until, until_healthy, value,
+    while_locked,
 };
 use std::time::{Duration, Instant};
 use tombolo::{Ack, Node, Table, TableConfig, WriteError};
@@ -11,7 +12,7 @@ async fn an_acknowledged_write_is_read_on_every_node() {
     for number in 0..100u32 {
         let key = number.to_be_bytes();
         let receipt = tables[0].insert(&key, b"value", None).unwrap();
-        let acked = tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        let acked = tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
         assert_eq!(*acked.by, ["n2", "n3"]);
         assert!(tables.iter().all(|table| value(table, &key).as_deref() == Some(b"value")));
     }
@@ -19,7 +20,7 @@ async fn an_acknowledged_write_is_read_on_every_node() {
     let (times, _) = nodes[1].as_ref().admin().apply_latencies().cumulated();
     assert_eq!(times.last(), Some(&(f64::INFINITY, 100)));
     let receipt = tables[1].remove(&7u32.to_be_bytes()).unwrap().unwrap();
-    tables[1].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[1].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert!(tables.iter().all(|table| value(table, &7u32.to_be_bytes()).is_none()));
     assert_eq!(tables[1].remove(&7u32.to_be_bytes()).unwrap(), None);
     until("the delete leaves nothing behind", || {
@@ -47,7 +48,7 @@ async fn writers_on_every_node_end_with_equal_tables() {
                         Some(table.insert(&key, &value, None).unwrap())
                     };
                     if let Some(receipt) = receipt {
-                        table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+                        table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
                     }
                 }
             })
@@ -60,10 +61,10 @@ async fn writers_on_every_node_end_with_equal_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counts_of_copies_and_what_is_missing_are_told() {
+async fn a_write_reports_its_copies_and_the_missing_acknowledgements() {
     let (_nodes, tables) = cluster(2).await;
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
-    tables[0].acknowledged(receipt, Ack::Count(2), PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::Count(2), TEST_TIMEOUT).await.unwrap();
     let short = Duration::from_millis(50);
     let error = tables[0].acknowledged(receipt, Ack::Count(3), short).await.unwrap_err();
     assert_eq!((error.by, error.missing), (vec!["n2".to_owned()], vec![]));
@@ -78,24 +79,24 @@ async fn a_node_that_joins_later_satisfies_a_writer_waiting_for_a_copy() {
     let waiting = table.clone();
     let waiter = tokio::spawn(async move {
         let start = Instant::now();
-        waiting.acknowledged(receipt, Ack::Count(2), PATIENCE).await.unwrap();
+        waiting.acknowledged(receipt, Ack::Count(2), TEST_TIMEOUT).await.unwrap();
         start.elapsed()
     });
     tokio::time::sleep(Duration::from_millis(50)).await;
     let _b = start("b", &[&a]).await;
-    assert!(waiter.await.unwrap() < PATIENCE / 2, "not only at the end of its time");
+    assert!(waiter.await.unwrap() < TEST_TIMEOUT / 2, "not only at the end of its time");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_keeps_its_node_running() {
     let a = start("a", &[]).await;
     let nodes = [a.clone(), start("b", &[&a]).await];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let [again, b] = nodes;
     let here = tables(std::slice::from_ref(&a), "t").await.pop().unwrap();
     drop((a, again));
     let receipt = here.insert(b"k", b"v", None).unwrap();
-    assert_eq!(*here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap().by, ["b"]);
+    assert_eq!(*here.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap().by, ["b"]);
     drop(here);
     until("the node ends with its last table", || b.status().links.is_empty()).await;
 }
@@ -108,9 +109,9 @@ async fn a_stopping_node_fails_the_waits_for_unacknowledged_writes() {
     let for_ever = Duration::from_secs(3_600);
     let waiter =
         tokio::spawn(async move { waiting.acknowledged(receipt, Ack::Count(3), for_ever).await });
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     nodes[0].leave().await;
-    let outcome = tokio::time::timeout(PATIENCE, waiter).await.expect("the node has ended");
+    let outcome = tokio::time::timeout(TEST_TIMEOUT, waiter).await.expect("the node has ended");
     assert!(outcome.unwrap().is_err(), "two nodes had it, not three");
     assert_eq!(tables[0].insert(b"late", b"v", None), Err(WriteError::Stopped));
 }
@@ -120,10 +121,10 @@ async fn a_node_that_goes_down_is_no_longer_waited_for() {
     let (nodes, tables) = cluster(3).await;
     nodes[0].admin().cut("n3").unwrap();
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
-    let acked = tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     nodes[0].admin().heal();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
 }
 
@@ -134,7 +135,7 @@ async fn an_expired_record_is_hidden_at_once_everywhere_and_swept_later() {
     until("the old value is there", || value(&tables[0], b"k").is_some()).await;
     let expires = cluster_time() + Duration::from_secs(2);
     let receipt = tables[0].insert(b"k", b"new", Some(expires)).unwrap();
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(value(&tables[1], b"k").as_deref(), Some(&b"new"[..]));
     while cluster_time() < expires {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -176,11 +177,11 @@ async fn a_record_that_is_too_large_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_records_cross_and_a_slow_peer_is_made_up_for_by_sync() {
+async fn large_records_replicate_and_a_slow_peer_catches_up_by_sync() {
     let (nodes, tables) = cluster(2).await;
     // The peer takes in nothing, so the queue overflows and ops are dropped.
     let value = vec![7; 1 << 20];
-    while_held(&tables[1], || {
+    while_locked(&tables[1], || {
         for number in 0..64u32 {
             tables[0].insert(&number.to_be_bytes(), &value, None).unwrap();
         }
@@ -188,13 +189,13 @@ async fn large_records_cross_and_a_slow_peer_is_made_up_for_by_sync() {
     equal(&tables).await;
     assert_eq!(tables[1].len(), 64);
     let receipt = tables[0].insert(b"last", b"one", None).unwrap();
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     let overflows: u64 = nodes[0].status().links.iter().map(|link| link.overflows).sum();
     assert!(overflows > 0, "the test is to drop something");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
+async fn typed_tables_read_what_was_written_and_report_records_of_other_types() {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
     let here = a.open::<Table<String, (u32, bool)>>("typed").await.unwrap();
@@ -215,7 +216,7 @@ async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
 async fn readers_never_miss_a_key_that_is_overwritten() {
     let (_nodes, tables) = cluster(2).await;
     let receipt = tables[0].insert(b"hot", &[0; 100], None).unwrap();
-    tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     let end = Instant::now() + Duration::from_millis(500);
     let reader = tables[1].clone();
     let reading = std::thread::spawn(move || {
@@ -228,7 +229,7 @@ async fn readers_never_miss_a_key_that_is_overwritten() {
     });
     while Instant::now() < end {
         let receipt = tables[0].insert(b"hot", &[1; 100], None).unwrap();
-        tables[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+        tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     }
     assert!(reading.join().unwrap() > 0);
 }
@@ -251,7 +252,7 @@ async fn a_writer_that_never_waits_lets_others_of_its_thread_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_declared_on_one_node_appears_on_all() {
+async fn a_table_created_on_one_node_appears_on_all() {
     let (nodes, _) = cluster(3).await;
     nodes[2].as_ref().raw_table_with("late", TableConfig::last_writer_wins()).await.unwrap();
     until("it is everywhere", || {
@@ -260,7 +261,7 @@ async fn a_table_declared_on_one_node_appears_on_all() {
     .await;
     let late = tables(&nodes, "late").await;
     let receipt = late[0].insert(b"k", b"v", None).unwrap();
-    let acked = late[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = late[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(acked.by.len(), 2);
 }
 

@@ -1,6 +1,6 @@
 //! The examples of services, each as three processes of which the leader is killed.
 
-use crate::process::{Program, three, three_with, until};
+use crate::process::{ExampleProcess, three, three_with, until};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -36,20 +36,20 @@ fn a_session_outlives_the_node_of_its_login() {
 #[test]
 fn the_users_of_a_killed_node_leave_their_rooms() {
     let [mut a, mut b, mut c] = three("presence");
-    let lists = |node: &mut Program, users: &str| {
-        until(users, || node.ask("list hall", "in hall: ") == users);
+    let lists = |node: &mut ExampleProcess, users: &str| {
+        until(users, || node.request("list hall", "in hall: ") == users);
     };
-    a.tell("enter hall ada");
-    a.tell("enter hall grace");
-    b.tell("enter hall grace");
-    c.tell("enter hall edsger");
-    c.tell("enter hallway alan");
+    a.send_line("enter hall ada");
+    a.send_line("enter hall grace");
+    b.send_line("enter hall grace");
+    c.send_line("enter hall edsger");
+    c.send_line("enter hallway alan");
     lists(&mut b, "ada edsger grace");
     lists(&mut c, "ada edsger grace");
     a.kill();
 
     lists(&mut b, "edsger grace");
-    c.tell("leave hall edsger");
+    c.send_line("leave hall edsger");
     lists(&mut b, "grace");
     lists(&mut c, "grace");
 }
@@ -58,21 +58,21 @@ fn the_users_of_a_killed_node_leave_their_rooms() {
 fn a_flag_outlives_the_node_that_set_it() {
     let mut nodes = three("feature_flags");
     for node in &mut nodes {
-        assert_eq!(node.ask("reviews", "reviews is on for "), "0 of 1000 users");
+        assert_eq!(node.request("reviews", "reviews is on for "), "0 of 1000 users");
     }
     let [mut a, mut b, mut c] = nodes;
-    a.ask("reviews 25", "reviews is set");
+    a.request("reviews 25", "reviews is set");
     a.kill();
 
-    assert_eq!(b.ask("reviews", "reviews is on for "), "250 of 1000 users");
-    c.ask("reviews 0", "reviews is set");
-    assert_eq!(b.ask("reviews", "reviews is on for "), "0 of 1000 users");
+    assert_eq!(b.request("reviews", "reviews is on for "), "250 of 1000 users");
+    c.request("reviews 0", "reviews is set");
+    assert_eq!(b.request("reviews", "reviews is on for "), "0 of 1000 users");
 }
 
 /// Makes `each` requests of a user on every node at once, and counts those that pass.
-fn passing(nodes: &mut [&mut Program], user: &str, each: usize) -> usize {
+fn passing(nodes: &mut [&mut ExampleProcess], user: &str, each: usize) -> usize {
     for _ in 0..each {
-        nodes.iter_mut().for_each(|node| node.tell(user));
+        nodes.iter_mut().for_each(|node| node.send_line(user));
     }
     let mut answers = Vec::new();
     for node in nodes {
@@ -96,11 +96,11 @@ fn ten_of_thirty_requests_pass_and_a_new_leader_counts_on() {
 
 #[test]
 fn the_job_of_a_killed_worker_is_done_by_another() {
-    check_job_of_ended_worker(Program::kill);
+    check_job_of_ended_worker(ExampleProcess::kill);
 }
 
 /// Ends a worker in the middle of a job, and checks that the other workers finish all jobs.
-pub fn check_job_of_ended_worker(end: impl FnOnce(Program)) {
+pub fn check_job_of_ended_worker(end: impl FnOnce(ExampleProcess)) {
     let [mut a, mut b, mut c] = three_with("job_queue", |name, command| {
         // The worker on `a` never finishes its first job.
         command.env("WORK", if name == "a" { "3600000" } else { "50" });
@@ -109,7 +109,7 @@ pub fn check_job_of_ended_worker(end: impl FnOnce(Program)) {
     let mut has_begun = false;
     until("the worker on a has begun one of many jobs", || {
         let job = format!("job {}", open.len());
-        open.insert(b.ask(&job, "queued "));
+        open.insert(b.request(&job, "queued "));
         has_begun |= a.take("began ").is_some();
         has_begun && open.len() >= 20
     });
@@ -126,9 +126,9 @@ pub fn check_job_of_ended_worker(end: impl FnOnce(Program)) {
 #[test]
 fn the_lock_of_a_killed_holder_goes_to_the_others() {
     let [mut a, mut b, mut c] = three("lock");
-    a.ask("3600", "holding");
-    b.ask("0", "waiting");
-    c.ask("0", "waiting");
+    a.request("3600", "holding");
+    b.request("0", "waiting");
+    c.request("0", "waiting");
     // Time to take a lock that does not exclude them.
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!([b.take("holding"), c.take("holding")], [None, None]);

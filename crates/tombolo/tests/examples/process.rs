@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the command for an example that `cargo test` has built beside this test.
 pub fn command(example: &str) -> Command {
@@ -17,16 +17,16 @@ pub fn command(example: &str) -> Command {
 }
 
 /// Starts the nodes `a`, `b` and `c`, and waits until all are linked. `a` is the leader.
-pub fn three(example: &str) -> [Program; 3] {
+pub fn three(example: &str) -> [ExampleProcess; 3] {
     three_with(example, |_, _| ())
 }
 
 /// Like [`three`]. `prepare` gets the name of each node, and changes its command.
-pub fn three_with(example: &str, prepare: impl Fn(&str, &mut Command)) -> [Program; 3] {
+pub fn three_with(example: &str, prepare: impl Fn(&str, &mut Command)) -> [ExampleProcess; 3] {
     let start = |name: &str, seed: Option<&str>| {
         let mut command = command(example);
         prepare(name, command.arg(name).args(seed));
-        Program::start(command)
+        ExampleProcess::start(command)
     };
     let mut a = start("a", None);
     let seed = a.after("start more nodes with another name and the seed ");
@@ -39,24 +39,24 @@ pub fn three_with(example: &str, prepare: impl Fn(&str, &mut Command)) -> [Progr
 }
 
 /// A running example. Dropping it kills the process.
-pub struct Program {
+pub struct ExampleProcess {
     child: Child,
     output: Receiver<String>,
     /// Lines that were printed, and that no call has taken yet.
     unread: Vec<String>,
 }
 
-impl Program {
-    pub fn start(mut command: Command) -> Program {
+impl ExampleProcess {
+    pub fn start(mut command: Command) -> ExampleProcess {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let (sender, output) = channel();
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|it| sender.send(it)));
-        Program { child, output, unread: Vec::new() }
+        ExampleProcess { child, output, unread: Vec::new() }
     }
 
     /// Types a line.
-    pub fn tell(&mut self, line: &str) {
+    pub fn send_line(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
@@ -73,7 +73,7 @@ impl Program {
             if let Some(rest) = self.take(prefix) {
                 return rest;
             }
-            match self.output.recv_timeout(PATIENCE) {
+            match self.output.recv_timeout(TEST_TIMEOUT) {
                 Ok(line) => self.unread.push(line),
                 Err(error) => panic!("no {prefix:?} ({error}), only {:?}", self.unread),
             }
@@ -81,8 +81,8 @@ impl Program {
     }
 
     /// Types a line, and returns the rest of the answer that begins with `prefix`.
-    pub fn ask(&mut self, line: &str, prefix: &str) -> String {
-        self.tell(line);
+    pub fn request(&mut self, line: &str, prefix: &str) -> String {
+        self.send_line(line);
         self.after(prefix)
     }
 
@@ -99,7 +99,7 @@ impl Program {
     pub fn kill(self) {}
 }
 
-impl Drop for Program {
+impl Drop for ExampleProcess {
     fn drop(&mut self) {
         // The process may have ended by itself.
         let _ = self.child.kill();
@@ -111,7 +111,7 @@ impl Drop for Program {
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,7 +1,7 @@
 //! The examples that run until they are stopped shut down cleanly on SIGTERM and on Ctrl-C.
 
 use crate::killed::check_job_of_ended_worker;
-use crate::process::{Program, command, three};
+use crate::process::{ExampleProcess, command, three};
 
 #[test]
 fn the_peers_of_a_stopped_service_see_a_clean_shutdown() {
@@ -32,7 +32,7 @@ fn the_cart_of_the_tutorial_survives_a_restart() {
     ] {
         let mut start = command("shop");
         start.arg(item).current_dir(directory.path());
-        let mut shop = Program::start(start);
+        let mut shop = ExampleProcess::start(start);
         assert_eq!(shop.after("cart: "), cart);
         shop.stop(signal);
         shop.after("shut down cleanly");

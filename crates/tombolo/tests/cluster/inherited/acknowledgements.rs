@@ -2,7 +2,7 @@
 
 use super::freezing::{Freezer, freezable};
 use super::{assert_read, write};
-use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
+use crate::common::{TEST_TIMEOUT, builder, cluster, equal, start, tables, until, until_healthy};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo::{Ack, AckTimeout, Acked, Node, Receipt, WriteError};
@@ -25,26 +25,26 @@ async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
     let second = start("n2", &[&first]).await;
     let (third, freezer) = freezable("n3", &[&first]).await;
     let nodes = vec![first, second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     (nodes, tables, freezer)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_writers_waiting_for_a_peer_are_answered_when_the_peer_is_killed() {
+async fn all_writers_waiting_for_a_peer_return_when_the_peer_is_killed() {
     let (mut nodes, mut shared, freezer) = three().await;
     let mut other = tables(&nodes, "other").await;
     let frozen = freezer.freeze().await;
     let mut waiters = Vec::new();
     for number in 0..50u32 {
         let receipt = shared[0].insert(&number.to_be_bytes(), b"v", None).unwrap();
-        waiters.push(wait(&shared[0], receipt, Ack::All, PATIENCE));
+        waiters.push(wait(&shared[0], receipt, Ack::All, TEST_TIMEOUT));
         let receipt = other[1].insert(&number.to_be_bytes(), b"v", None).unwrap();
-        waiters.push(wait(&other[1], receipt, Ack::All, PATIENCE));
+        waiters.push(wait(&other[1], receipt, Ack::All, TEST_TIMEOUT));
     }
     let deleted = shared[0].remove(&7u32.to_be_bytes()).unwrap().unwrap();
-    waiters.push(wait(&shared[0], deleted, Ack::All, PATIENCE));
-    let enough = shared[0].acknowledged(deleted, Ack::Count(2), PATIENCE).await.unwrap();
+    waiters.push(wait(&shared[0], deleted, Ack::All, TEST_TIMEOUT));
+    let enough = shared[0].acknowledged(deleted, Ack::Count(2), TEST_TIMEOUT).await.unwrap();
     assert_eq!(*enough.by, ["n2"]);
     assert!(waiters.iter().all(|waiter| !waiter.is_finished()), "n3 has none of it");
     // Handles of the node would keep its sockets open.
@@ -62,13 +62,13 @@ async fn all_writers_waiting_for_a_peer_are_answered_when_the_peer_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_is_told_which_peers_lack_its_write_through_the_leader() {
+async fn a_follower_learns_which_peers_lack_its_forwarded_write() {
     let (nodes, _tables, freezer) = three().await;
     let mut squares = Vec::new();
     for node in &nodes {
         squares.push(node.open::<tombolo::Table<u32, u32>>("squares").await.unwrap());
     }
-    squares[1].insert_new(&1, &1).ack(Ack::Count(3)).timeout(PATIENCE).await.unwrap();
+    squares[1].insert_new(&1, &1).ack(Ack::Count(3)).timeout(TEST_TIMEOUT).await.unwrap();
     let _frozen = freezer.freeze().await;
     let late = squares[1].insert_new(&2, &4).timeout(Duration::from_secs(1)).await.unwrap_err();
     let tombolo::WriteError::Timeout(late) = late else { panic!("{late}") };
@@ -76,15 +76,15 @@ async fn a_follower_is_told_which_peers_lack_its_write_through_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently() {
+async fn waiters_with_fewer_acks_or_shorter_timeouts_return_independently() {
     let (_nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let short = Duration::from_millis(200);
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
-    let all = wait(&tables[0], receipt, Ack::All, PATIENCE);
+    let all = wait(&tables[0], receipt, Ack::All, TEST_TIMEOUT);
     let hasty = wait(&tables[0], receipt, Ack::All, short);
-    let two = wait(&tables[0], receipt, Ack::Count(2), PATIENCE);
-    let alone = wait(&tables[0], receipt, Ack::Local, PATIENCE);
+    let two = wait(&tables[0], receipt, Ack::Count(2), TEST_TIMEOUT);
+    let alone = wait(&tables[0], receipt, Ack::Local, TEST_TIMEOUT);
     let hasty = hasty.await.unwrap().unwrap_err();
     assert_eq!((hasty.by, hasty.missing), (vec!["n2".to_owned()], vec!["n3".to_owned()]));
     assert_eq!(*two.await.unwrap().unwrap().by, ["n2"]);
@@ -97,14 +97,14 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_stops_waiting_for_a_silent_peer() {
+async fn a_writer_stops_waiting_for_an_unresponsive_peer() {
     let (nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let receipt = tables[1].insert(b"k", b"v", None).unwrap();
-    let acked = tables[1].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = tables[1].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["n1"]);
     frozen.thaw();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
     assert_read(&tables, "k", Some("v"));
 }
@@ -142,7 +142,7 @@ async fn writers_on_a_leaving_node_learn_that_acknowledgements_are_missing() {
     until("n2 has it", || tables[1].len() == 20).await;
     nodes[0].leave().await;
     for waiter in waiters {
-        let ended = tokio::time::timeout(PATIENCE, waiter).await.expect("the node has ended");
+        let ended = tokio::time::timeout(TEST_TIMEOUT, waiter).await.expect("the node has ended");
         let error = ended.unwrap().expect_err("n3 never had it");
         assert!(!error.by.contains(&"n3".to_owned()), "{error}");
     }

@@ -2,8 +2,8 @@
 
 use super::freezing::{Freezer, freezable};
 use super::{assert_read, siblings, write};
-use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{TEST_TIMEOUT, builder, cluster, equal, start, tables, until, until_healthy};
+use crate::table_extensions::TableExt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tombolo::{Ack, Node, NodeBuilder, Table, WriteError};
@@ -30,7 +30,7 @@ async fn with_leader() -> (Vec<Node>, Vec<Ages>, Freezer) {
     let second = start("n2", &[&first]).await;
     let third = start("n3", &[&first]).await;
     let nodes = vec![first, second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let ages = ages(&nodes).await;
     (nodes, ages, freezer)
 }
@@ -56,7 +56,7 @@ async fn insert_new_refuses_an_existing_key_on_every_node() {
 }
 
 #[apply(simulated)]
-async fn of_two_that_insert_at_the_same_moment_one_is_told_of_the_other() {
+async fn one_of_two_concurrent_inserts_finds_the_value_of_the_other() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
     for round in 0..50u32 {
@@ -97,7 +97,7 @@ async fn atomic_inserts_overwrite_each_other_in_one_order_on_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_insert_waits_for_a_leader_that_stands_still_and_is_made_once() {
+async fn an_insert_waits_for_a_frozen_leader_and_is_executed_once() {
     let (_nodes, ages, freezer) = with_leader().await;
     assert!(ages[1].insert_new("bob", &1).await.unwrap(), "the leader works");
     let frozen = freezer.freeze().await;
@@ -121,8 +121,8 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     let (mut nodes, mut ages, freezer) = with_leader().await;
     assert!(ages[2].insert_new("bob", &1).await.unwrap(), "the leader works");
     let frozen = freezer.freeze().await;
-    let asker = ages[2].clone().with_ack(Ack::All, PATIENCE * 2);
-    let writer = tokio::spawn(async move { asker.insert_new("alice", &32).await });
+    let requester = ages[2].clone().with_ack(Ack::All, TEST_TIMEOUT * 2);
+    let writer = tokio::spawn(async move { requester.insert_new("alice", &32).await });
     // Time for the request to reach the leader's socket.
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop((nodes.remove(0), ages.remove(0)));
@@ -136,7 +136,7 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
 }
 
 #[apply(simulated)]
-async fn writers_that_go_on_hear_of_no_failure_when_the_leader_says_goodbye() {
+async fn writers_get_no_error_when_the_leader_shuts_down_cleanly() {
     let (nodes, _) = cluster(3).await;
     let ages = ages(&nodes).await;
     let writers = ages[1..].iter().cloned().map(|ages| {
@@ -162,7 +162,7 @@ async fn writers_that_go_on_hear_of_no_failure_when_the_leader_says_goodbye() {
 }
 
 #[apply(simulated)]
-async fn the_leader_is_the_same_everywhere_and_another_when_it_goes_or_a_lower_name_comes() {
+async fn all_nodes_agree_on_the_leader_as_nodes_leave_and_lower_names_join() {
     let (mut nodes, mut shared) = cluster(3).await;
     let led_by = |nodes: &[Node], shared: &[RawTable], name: &str| {
         nodes.iter().all(|node| node.leader() == name && node.status().leader == name)
@@ -185,14 +185,14 @@ async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader(
     let second = start("n2", &[]).await;
     let third = start("n3", &[&second]).await;
     let mut nodes = vec![second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut all = ages(&nodes).await;
     let first = start("n1", &[]).await;
     let brought = ages(std::slice::from_ref(&first)).await;
     assert!(brought[0].insert_new("alice", &33).await.unwrap());
     let guard = all[0].pause();
-    let asker = all[1].clone().with_ack(Ack::All, PATIENCE * 2);
-    let writer = tokio::spawn(async move { asker.insert_new("alice", &32).await });
+    let requester = all[1].clone().with_ack(Ack::All, TEST_TIMEOUT * 2);
+    let writer = tokio::spawn(async move { requester.insert_new("alice", &32).await });
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(!writer.is_finished(), "n2 leads, and its table is paused");
     // The fourth node links the two clusters.
@@ -202,7 +202,7 @@ async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader(
     until("all are linked", || nodes.iter().all(|node| node.status().links.len() == 3)).await;
     drop(guard);
     let made = writer.await.unwrap().unwrap();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     all.extend(ages(&nodes[3..]).await);
     until("all read the same", || {
         let stays = of_alice(&all[0]);
@@ -214,7 +214,7 @@ async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader(
 }
 
 #[apply(simulated)]
-async fn an_insert_on_a_node_that_has_ended_says_so() {
+async fn an_insert_on_a_stopped_node_fails() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
     nodes[0].leave().await;
@@ -270,13 +270,13 @@ async fn hooked(seen: &Seen) -> [Node; 3] {
     let second = second.start().await.unwrap();
     let third = start("n3", &[&first]).await;
     let nodes = [first, second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     late.set(nodes[1].clone()).expect("it is set once");
     nodes
 }
 
 #[apply(simulated)]
-async fn a_hook_that_is_called_for_a_silent_leader_sees_the_next() {
+async fn a_hook_that_is_called_for_an_unresponsive_leader_sees_the_next_leader() {
     let seen = Seen::default();
     let [first, second, third] = hooked(&seen).await;
     drop(first);
@@ -286,7 +286,7 @@ async fn a_hook_that_is_called_for_a_silent_leader_sees_the_next() {
 }
 
 #[apply(simulated)]
-async fn a_hook_that_is_called_for_a_leaders_goodbye_sees_the_next() {
+async fn a_hook_that_is_called_for_a_leaders_goodbye_sees_the_next_leader() {
     let seen = Seen::default();
     let [first, _second, _third] = hooked(&seen).await;
     first.leave().await;

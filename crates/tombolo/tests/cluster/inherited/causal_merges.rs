@@ -1,8 +1,10 @@
 //! Merges by causal context, and the possible results of resolvers.
 
-use super::{assert_read, declare, declared, everywhere, greatest, later, rejoin, split, write};
+use super::{
+    assert_read, config_with_policy, everywhere, greatest, later, open_tables, rejoin, split, write,
+};
 use super::{remove, siblings};
-use crate::common::{builder, cluster, equal, heal_all, until, whole};
+use crate::common::{builder, cluster, equal, heal_all, until, until_healthy};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::Node;
@@ -29,21 +31,21 @@ async fn pair(describe: impl Fn(&str) -> tombolo::NodeBuilder) -> Vec<Node> {
     let one = describe("n1").start().await.unwrap();
     let two = describe("n2").join([one.status().address]).start().await.unwrap();
     let nodes = vec![one, two];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     nodes
 }
 
-const ANSWERED: [&str; 6] = ["older", "newer", "made up", "nothing", "keep", "panic"];
+const RESOLVER_KEYS: [&str; 6] = ["older", "newer", "made up", "nothing", "keep", "panic"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else() {
+async fn each_result_of_a_resolver_is_applied_and_a_panic_blocks_nothing_else() {
     let max = |_: &[u8], siblings: &[Sibling<'_>]| Resolution::Value(greatest(siblings));
     let nodes = pair(|name| builder(name).resolver("key", by_key).resolver("max", max)).await;
-    let tables = declare(&nodes, "x", &declared("resolve(key)")).await;
-    let others = declare(&nodes, "other", &declared("resolve(max)")).await;
+    let tables = open_tables(&nodes, "x", &config_with_policy("resolve(key)")).await;
+    let others = open_tables(&nodes, "other", &config_with_policy("resolve(max)")).await;
     split(&nodes, 1).await;
     for (node, value) in [(0, "left"), (1, "right")] {
-        for key in ANSWERED {
+        for key in RESOLVER_KEYS {
             write(&tables[node], key, value).await;
         }
         write(&tables[node], value, "exclusive").await;
@@ -51,7 +53,7 @@ async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else
         later().await;
     }
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("all is decided that can be", || {
         everywhere(&tables, "older", Some("left"))
             && everywhere(&tables, "newer", Some("right"))
@@ -71,7 +73,7 @@ async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else
     }
     assert_read(&tables, "keep", Some("right"));
     assert_read(&tables, "panic", Some("right"));
-    check_ledgers(&tables);
+    check_conflict_logs(&tables);
     // The next write or delete of a key settles its unresolved conflict.
     write(&tables[0], "keep", "decided").await;
     remove(&tables[1], "panic").await;
@@ -83,7 +85,7 @@ async fn each_answer_of_a_resolver_is_followed_and_a_panic_holds_up_nothing_else
 
 /// Checks that the ledgers list each key with its discarded value, and each unresolved key with
 /// both values.
-fn check_ledgers(tables: &[RawTable]) {
+fn check_conflict_logs(tables: &[RawTable]) {
     let noted: Vec<_> = tables.iter().flat_map(RawTable::conflicts).collect();
     for (key, lost) in [("older", "right"), ("newer", "left"), ("made up", "left")] {
         let about = noted.iter().filter(|one| one.key == key.as_bytes());
@@ -101,19 +103,19 @@ fn check_ledgers(tables: &[RawTable]) {
 
 /// A resolver that records the keys it is called for, and panics at the beginning and the end of
 /// every sync.
-struct Noting {
-    asked: Arc<Mutex<BTreeSet<String>>>,
+struct RecordingResolver {
+    resolved: Arc<Mutex<BTreeSet<String>>>,
     begun: Arc<Mutex<u32>>,
 }
 
-impl Resolver for Noting {
+impl Resolver for RecordingResolver {
     fn begin(&self, table: &str, peer: &str) {
         *self.begun.lock().unwrap() += 1;
         panic!("not ready for {table} of {peer}");
     }
 
     fn resolve(&self, key: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
-        self.asked.lock().unwrap().insert(String::from_utf8(key.to_vec()).unwrap());
+        self.resolved.lock().unwrap().insert(String::from_utf8(key.to_vec()).unwrap());
         Resolution::Value(greatest(siblings))
     }
 
@@ -124,11 +126,12 @@ impl Resolver for Noting {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_writes_that_did_not_see_each_other_are_in_conflict() {
-    let asked: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+    let resolved: Arc<Mutex<BTreeSet<String>>> = Arc::default();
     let begun: Arc<Mutex<u32>> = Arc::default();
-    let noting = || Noting { asked: Arc::clone(&asked), begun: Arc::clone(&begun) };
+    let noting =
+        || RecordingResolver { resolved: Arc::clone(&resolved), begun: Arc::clone(&begun) };
     let nodes = pair(|name| builder(name).resolver("noting", noting())).await;
-    let tables = declare(&nodes, "x", &declared("resolve(noting)")).await;
+    let tables = open_tables(&nodes, "x", &config_with_policy("resolve(noting)")).await;
     for key in ["one side", "other side", "recreated", "both recreated", "equal counts", "same"] {
         for value in ["900", "901", "902"] {
             write(&tables[0], key, value).await;
@@ -163,17 +166,17 @@ async fn only_writes_that_did_not_see_each_other_are_in_conflict() {
         assert_read(&tables, key, Some(value));
     }
     let expected: BTreeSet<String> = ["both recreated", "equal counts"].map(str::to_owned).into();
-    assert_eq!(*asked.lock().unwrap(), expected);
+    assert_eq!(*resolved.lock().unwrap(), expected);
     assert!(*begun.lock().unwrap() > 0, "it was told of a sync, and broke");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_table_yields_to_the_larger_island_while_the_others_merge() {
+async fn the_larger_side_wins_in_one_table_while_the_other_tables_merge() {
     let (nodes, plain) = cluster(3).await;
-    let yields = declare(&nodes, "yields", &declared("larger_side_wins")).await;
-    let peaceful = declare(&nodes, "peaceful", &declared("larger_side_wins")).await;
-    let newest = declare(&nodes, "newest", &declared("newest")).await;
-    let open = declare(&nodes, "open", &declared("merge_only")).await;
+    let yields = open_tables(&nodes, "yields", &config_with_policy("larger_side_wins")).await;
+    let peaceful = open_tables(&nodes, "peaceful", &config_with_policy("larger_side_wins")).await;
+    let newest = open_tables(&nodes, "newest", &config_with_policy("newest")).await;
+    let open = open_tables(&nodes, "open", &config_with_policy("merge_only")).await;
     let all = [&plain, &yields, &peaceful, &newest, &open];
     for tables in all {
         write(&tables[0], "before", "0").await;
@@ -212,7 +215,7 @@ async fn one_table_yields_to_the_larger_island_while_the_others_merge() {
             && everywhere(&peaceful, "before", None)
     })
     .await;
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     for tables in all {
         equal(tables).await;
     }

@@ -1,7 +1,11 @@
 //! Clusters that ran separately and meet for the first time.
 
-use super::{assert_read, declare, declared, everywhere, greatest, later, remove, write};
-use crate::common::{PATIENCE, builder, equal, free_address, start, tables, until, whole};
+use super::{
+    assert_read, config_with_policy, everywhere, greatest, later, open_tables, remove, write,
+};
+use crate::common::{
+    TEST_TIMEOUT, builder, equal, free_address, start, tables, until, until_healthy,
+};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::conflict::{Resolution, Sibling};
@@ -11,13 +15,13 @@ use tombolo::{Ack, Node, NodeBuilder};
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
-type Asked = Arc<Mutex<BTreeSet<String>>>;
+type ResolvedKeys = Arc<Mutex<BTreeSet<String>>>;
 
 /// Returns a node with the resolver `max`, which records the keys it is called for.
-fn asking(name: &str, asked: &Asked) -> NodeBuilder {
-    let asked = Arc::clone(asked);
+fn recording(name: &str, resolved: &ResolvedKeys) -> NodeBuilder {
+    let resolved = Arc::clone(resolved);
     builder(name).resolver("max", move |key: &[u8], siblings: &[Sibling<'_>]| {
-        asked.lock().unwrap().insert(String::from_utf8(key.to_vec()).unwrap());
+        resolved.lock().unwrap().insert(String::from_utf8(key.to_vec()).unwrap());
         Resolution::Value(greatest(siblings))
     })
 }
@@ -29,18 +33,18 @@ async fn fill(table: &RawTable, records: &[(&str, &str)]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_pairs_that_never_met_become_four_with_the_records_of_both() {
+async fn two_separate_pairs_merge_into_one_cluster_with_the_records_of_both() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("nodes");
-    let asked = Asked::default();
-    let n1 = asking("n1", &asked).discovery(File::new(&path)).start().await.unwrap();
-    let n2 = asking("n2", &asked).join([n1.status().address]).start().await.unwrap();
-    let n3 = asking("n3", &asked).start().await.unwrap();
-    let n4 = asking("n4", &asked).join([n3.status().address]).start().await.unwrap();
+    let resolved = ResolvedKeys::default();
+    let n1 = recording("n1", &resolved).discovery(File::new(&path)).start().await.unwrap();
+    let n2 = recording("n2", &resolved).join([n1.status().address]).start().await.unwrap();
+    let n3 = recording("n3", &resolved).start().await.unwrap();
+    let n4 = recording("n4", &resolved).join([n3.status().address]).start().await.unwrap();
     let nodes = [n1, n2, n3, n4];
-    whole(&nodes[..2]).await;
-    whole(&nodes[2..]).await;
-    let people = declare(&nodes, "people", &declared("resolve(max)")).await;
+    until_healthy(&nodes[..2]).await;
+    until_healthy(&nodes[2..]).await;
+    let people = open_tables(&nodes, "people", &config_with_policy("resolve(max)")).await;
     let plain = tables(&nodes, "plain").await;
     fill(&people[0], &[("alice", "32"), ("bob", "10"), ("same", "7")]).await;
     fill(&people[1], &[("michal", "40")]).await;
@@ -48,9 +52,9 @@ async fn two_pairs_that_never_met_become_four_with_the_records_of_both() {
     fill(&plain[2], &[("one", "of the second pair"), ("twice", "x"), ("twice", "x")]).await;
     later().await;
     fill(&plain[1], &[("one", "of the first pair"), ("exclusive", "y")]).await;
-    assert!(asked.lock().unwrap().is_empty(), "nothing met yet");
+    assert!(resolved.lock().unwrap().is_empty(), "nothing met yet");
     std::fs::write(&path, nodes[2].status().address).unwrap();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("the greater numbers stay", || {
         people.iter().all(|table| table.len() == 5)
             && everywhere(&people, "alice", Some("33"))
@@ -62,7 +66,7 @@ async fn two_pairs_that_never_met_become_four_with_the_records_of_both() {
         assert_read(&people, key, Some(number));
     }
     let expected: BTreeSet<String> = ["alice", "michal"].map(str::to_owned).into();
-    assert_eq!(*asked.lock().unwrap(), expected, "only these were written differently");
+    assert_eq!(*resolved.lock().unwrap(), expected, "only these were written differently");
     assert!(people.iter().all(|table| table.conflicts().iter().all(|one| one.key != b"same")));
     for (key, value) in [("one", "of the first pair"), ("twice", "x"), ("exclusive", "y")] {
         assert_read(&plain, key, Some(value));
@@ -88,34 +92,34 @@ async fn go_on(tables: &[RawTable]) {
     for number in 0..100u32 {
         last = Some(tables[3].insert(&number.to_be_bytes(), b"bulk", None).unwrap());
     }
-    tables[3].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    tables[3].acknowledged(last.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
     let before = tables[0].len();
     for number in 0..100u32 {
         last = tables[0].remove(&number.to_be_bytes()).unwrap();
     }
-    tables[0].acknowledged(last.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    tables[0].acknowledged(last.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
     assert!(tables.iter().all(|table| table.len() == before - 100));
     equal(tables).await;
 }
 
 #[apply(simulated)]
-async fn an_empty_node_that_knows_two_strangers_brings_them_together() {
-    let strangers = [start("n1", &[]).await, start("n2", &[]).await];
+async fn an_empty_node_that_knows_two_separate_nodes_merges_their_clusters() {
+    let outsiders = [start("n1", &[]).await, start("n2", &[]).await];
     let policies = ["last_writer_wins", "newest", "merge_only", "last_version(/v)"];
     let mut pairs = Vec::new();
     for policy in policies {
-        pairs.push(declare(&strangers, policy, &declared(policy)).await);
+        pairs.push(open_tables(&outsiders, policy, &config_with_policy(policy)).await);
     }
     for pair in &pairs {
         fill(&pair[0], &[("mine", "1"), ("same", "s"), ("both", r#"{"v":2}"#)]).await;
         later().await;
         fill(&pair[1], &[("yours", "2"), ("same", "s"), ("both", r#"{"v":1}"#)]).await;
     }
-    let bridge = start("n3", &[&strangers[0], &strangers[1]]).await;
-    let nodes = [strangers[0].clone(), strangers[1].clone(), bridge];
-    whole(&nodes).await;
+    let bridge = start("n3", &[&outsiders[0], &outsiders[1]]).await;
+    let nodes = [outsiders[0].clone(), outsiders[1].clone(), bridge];
+    until_healthy(&nodes).await;
     for policy in policies {
-        let tables = declare(&nodes, policy, &declared(policy)).await;
+        let tables = open_tables(&nodes, policy, &config_with_policy(policy)).await;
         equal(&tables).await;
         for (key, value) in [("mine", "1"), ("yours", "2"), ("same", "s")] {
             assert_read(&tables, key, Some(value));
@@ -135,7 +139,7 @@ async fn an_empty_node_that_knows_two_strangers_brings_them_together() {
 }
 
 #[apply(simulated)]
-async fn a_node_that_is_told_to_join_itself_stays_what_it_was() {
+async fn a_node_that_is_configured_to_join_itself_is_unaffected() {
     let free = free_address();
     let myself = builder("n1").listen(free).join([free.to_string()]).start().await.unwrap();
     let table = tables(std::slice::from_ref(&myself), "t").await.pop().unwrap();
@@ -148,7 +152,7 @@ async fn a_node_that_is_told_to_join_itself_stays_what_it_was() {
     // Another node with the same two addresses still links with this one.
     let other = builder("n2").join([free.to_string(), free.to_string()]).start().await.unwrap();
     let nodes: [Node; 2] = [myself, other];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let there = nodes[1].as_ref().raw_table("t").unwrap();
     equal(&[table.clone(), there.clone()]).await;
     assert_read(&[table, there], "k", Some("v"));

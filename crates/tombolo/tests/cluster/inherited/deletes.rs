@@ -1,7 +1,9 @@
 //! Deletes and inserts while the cluster is split, and while a node is filled.
 
-use super::{assert_read, declare, declared, later, rejoin, remove, split, write};
-use crate::common::{builder, cluster, equal, heal_all, start, tables, until, value, whole};
+use super::{assert_read, config_with_policy, later, open_tables, rejoin, remove, split, write};
+use crate::common::{
+    builder, cluster, equal, heal_all, start, tables, until, until_healthy, value,
+};
 use tombolo::{Node, TableConfig};
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
@@ -12,7 +14,7 @@ const POLICIES: [&str; 5] =
 async fn one_of_each(nodes: &[Node]) -> Vec<Vec<RawTable>> {
     let mut all = Vec::new();
     for policy in POLICIES {
-        all.push(declare(nodes, policy, &declared(policy)).await);
+        all.push(open_tables(nodes, policy, &config_with_policy(policy)).await);
     }
     all
 }
@@ -76,7 +78,7 @@ async fn inserts_and_deletes_of_one_side_reach_both_under_every_policy() {
 }
 
 #[apply(simulated)]
-async fn of_an_insert_and_a_delete_the_later_stays_or_what_the_delete_never_saw() {
+async fn the_policy_decides_between_a_concurrent_insert_and_delete() {
     let (nodes, _) = cluster(2).await;
     let all = one_of_each(&nodes).await;
     for tables in &all {
@@ -135,7 +137,7 @@ async fn writes_made_while_a_link_breaks_eventually_reach_both_sides() {
             }
         }
         heal_all(&nodes);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         equal(&tables).await;
     }
     assert_eq!(tables[1].len(), 300);
@@ -146,7 +148,7 @@ async fn writes_made_while_a_link_breaks_eventually_reach_both_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
+async fn an_initial_sync_does_not_undo_a_concurrent_delete() {
     let first = builder("n1").sync_rate(1_500_000).start().await.unwrap();
     let second = start("n2", &[&first]).await;
     let mut nodes = vec![first, second];
@@ -168,7 +170,7 @@ async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
     let filled =
         nodes[2].as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     shared.push(filled);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&shared).await;
     assert_eq!(shared[2].len(), 9_800);
     assert!((0..10_000u32).step_by(50).all(|n| value(&shared[2], &n.to_be_bytes()).is_none()));

@@ -1,7 +1,9 @@
 //! Discovery back-ends whose answers change, and the status of the addresses that they find.
 
 use super::{assert_read, split, write};
-use crate::common::{PATIENCE, builder, equal, heal_all, silent_port, start, tables, until, whole};
+use crate::common::{
+    TEST_TIMEOUT, builder, equal, heal_all, start, tables, unresponsive_port, until, until_healthy,
+};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -71,26 +73,27 @@ fn phase(node: &Node) -> DiscoveryPhase {
 
 /// Returns an address at which nothing listens.
 fn nowhere() -> String {
-    let closed = silent_port();
+    let closed = unresponsive_port();
     closed.local_addr().unwrap().to_string()
 }
 
 #[apply(simulated)]
-async fn a_registry_that_fails_at_first_is_prepared_and_asked_again_until_it_answers() {
+async fn a_registry_that_fails_at_first_is_initialised_and_queried_until_it_works() {
     let first = start("n1", &[]).await;
     let registry = Registry::says(Err("the database is starting".to_owned()));
     let second = finding("n2", &registry).start().await.unwrap();
     until("it is told", || {
         let discovery = second.status().discovery;
-        let told = discovery.error.is_some_and(|error| error.contains("the database is starting"));
-        told && !discovery.works && discovery.backends[0].phase == DiscoveryPhase::Retrying
+        let reported =
+            discovery.error.is_some_and(|error| error.contains("the database is starting"));
+        reported && !discovery.works && discovery.backends[0].phase == DiscoveryPhase::Retrying
     })
     .await;
     assert_eq!(registry.asked.load(SeqCst), 0, "it is not asked before it is prepared");
     // After a failure the node must keep waiting, because the registry may know a cluster.
     assert!(second.wait_for_ready(Duration::from_millis(200)).await.is_err());
     registry.say(Ok(addresses(&[&first])));
-    whole(&[first.clone(), second.clone()]).await;
+    until_healthy(&[first.clone(), second.clone()]).await;
     until("it works", || phase(&second) == DiscoveryPhase::Regular).await;
     let discovery = second.status().discovery;
     assert!(discovery.works && discovery.error.is_none());
@@ -102,7 +105,7 @@ async fn a_registry_that_fails_at_first_is_prepared_and_asked_again_until_it_ans
     split(&[first.clone(), second.clone()], 1).await;
     first.admin().heal();
     second.admin().heal();
-    whole(&[first, second]).await;
+    until_healthy(&[first, second]).await;
     assert_eq!(registry.readied.load(SeqCst), 1, "an error is no reason to prepare it again");
 }
 
@@ -124,7 +127,7 @@ impl Discovery for Hanging {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_that_fails_and_then_hangs_is_told_with_its_error() {
+async fn a_registry_that_fails_and_then_hangs_is_reported_with_its_error() {
     let (sender, receiver) = mpsc::channel();
     let registry = Hanging { until: receiver, asked: false };
     let node = builder("n1").discovery(registry).start().await.unwrap();
@@ -148,15 +151,15 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
         let node = finding(name, registry).bootstrap_timeout(Duration::from_secs(1));
         nodes.push(node.start().await.unwrap());
     }
-    nodes[0].wait_for_ready(PATIENCE).await.unwrap();
+    nodes[0].wait_for_ready(TEST_TIMEOUT).await.unwrap();
     assert_eq!(phase(&nodes[0]), DiscoveryPhase::StartUp, "it has found nobody yet");
     assert!(nodes.iter().all(|node| node.other_nodes().is_empty()));
     registry.say(Ok(addresses(&[&nodes[0], &nodes[1]])));
-    whole(&nodes[..2]).await;
+    until_healthy(&nodes[..2]).await;
     let table = tables(&nodes[..2], "t").await;
     write(&table[0], "k", "v").await;
     another.say(Ok(addresses(&[&nodes[2], &nodes[0]])));
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let shared = tables(&nodes, "t").await;
     assert_read(&shared, "k", Some("v"));
     // Removing a node from the answers does not end its links.
@@ -169,21 +172,21 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
     .await;
     write(&shared[2], "k", "w").await;
     assert_read(&shared, "k", Some("w"));
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     // After a split, the nodes link again although the answers name only one of them.
     split(&nodes, 1).await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
 }
 
 #[apply(simulated)]
-async fn an_address_where_nobody_is_holds_up_nobody_and_goes_with_the_registrys_word() {
+async fn an_unused_address_blocks_nothing_and_is_dropped_when_the_registry_drops_it() {
     let first = start("n1", &[]).await;
     let bad = nowhere();
     let registry = Registry::says(Ok([addresses(&[&first]), vec![bad.clone()]].concat()));
     let second = finding("n2", &registry).start().await.unwrap();
-    second.wait_for_ready(PATIENCE).await.unwrap();
-    whole(&[first.clone(), second.clone()]).await;
+    second.wait_for_ready(TEST_TIMEOUT).await.unwrap();
+    until_healthy(&[first.clone(), second.clone()]).await;
     let shared = tables(&[first.clone(), second.clone()], "t").await;
     write(&shared[1], "k", "v").await;
     let at = |address: &str| {
@@ -202,16 +205,16 @@ async fn an_address_where_nobody_is_holds_up_nobody_and_goes_with_the_registrys_
     registry.say(Ok([addresses(&[&first]), vec![bad.clone()]].concat()));
     let third = Node::builder().name("n3").listen(bad.parse().unwrap()).start().await.unwrap();
     let nodes = [first, second.clone(), third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("it is named", || at(&bad) == Some(Reach::Linked("n3".to_owned()))).await;
 }
 
 #[apply(simulated)]
-async fn tables_that_are_declared_later_or_twice_are_joined() {
+async fn tables_that_are_opened_later_or_twice_are_synced() {
     let first = start("n1", &[]).await;
     let second = start("n2", &[&first]).await;
     let nodes = [first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     for name in ["one", "two"] {
         // The first node fills the table before the second one declares it.
         let here =
@@ -228,7 +231,7 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
         assert_read(&[there], "k", Some("w"));
     }
     for node in &nodes {
-        node.wait_for_ready(PATIENCE).await.unwrap();
+        node.wait_for_ready(TEST_TIMEOUT).await.unwrap();
         let status = node.status();
         let names: Vec<_> = status.tables.iter().map(|table| table.name.as_str()).collect();
         assert_eq!(names, ["one", "two"], "each is there once");
@@ -246,7 +249,7 @@ async fn a_node_that_is_cut_off_is_unavailable_remembered_and_available_again() 
     let first = start("n1", &[]).await;
     let second = start("n2", &[&first]).await;
     let nodes = vec![first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let _tables = tables(&nodes, "t").await;
     let names = |names: &[String], expected: &[&str]| names == expected;
     until("both joined", || names(&nodes[0].status().joined, &["n2"])).await;
@@ -270,20 +273,20 @@ async fn a_node_that_is_cut_off_is_unavailable_remembered_and_available_again() 
     let down = nodes[0].down_history().remove(0);
     assert!(matches!(down.reason, DownReason::Unreachable { .. }), "{down:?}");
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("both joined again", || {
         let status = nodes[0].status();
         names(&status.joined, &["n2"]) && status.unavailable.is_empty()
     })
     .await;
     assert_eq!(nodes[0].down_history(), [down], "being up again is no down");
-    let mut told = Vec::new();
-    while told.len() < 2 {
+    let mut reported = Vec::new();
+    while reported.len() < 2 {
         match events.next().await.expect("the node runs") {
-            NodeEvent::NodeDown { node, left } => told.push((node, Some(left))),
-            NodeEvent::NodeUp { node } => told.push((node, None)),
+            NodeEvent::NodeDown { node, left } => reported.push((node, Some(left))),
+            NodeEvent::NodeUp { node } => reported.push((node, None)),
             _ => {}
         }
     }
-    assert_eq!(told, [("n2".to_owned(), Some(false)), ("n2".to_owned(), None)]);
+    assert_eq!(reported, [("n2".to_owned(), Some(false)), ("n2".to_owned(), None)]);
 }

@@ -1,18 +1,18 @@
 //! Records that expire, tables that are large when they meet, and objects of bags.
 
 use super::split;
-use crate::common::{PATIENCE, cluster, equal, heal_all, start, until, whole};
+use crate::common::{TEST_TIMEOUT, cluster, equal, heal_all, start, until, until_healthy};
 use crate::table_extensions::dump;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo::{Bag, Definition, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
-async fn codes(nodes: &[Node], declaration: &TableConfig) -> Vec<Table<String, u32>> {
+async fn codes(nodes: &[Node], config: &TableConfig) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
     for node in nodes {
         tables.push(
-            node.open::<Table<_, _>>(Definition::from_config("codes", declaration.clone()))
+            node.open::<Table<_, _>>(Definition::from_config("codes", config.clone()))
                 .await
                 .unwrap(),
         );
@@ -23,9 +23,9 @@ async fn codes(nodes: &[Node], declaration: &TableConfig) -> Vec<Table<String, u
 #[apply(simulated)]
 async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     let (mut nodes, _) = cluster(2).await;
-    let declaration =
+    let config =
         TableConfig { ttl: Some(Duration::from_millis(50_000)), ..TableConfig::last_writer_wins() };
-    let made = codes(&nodes, &declaration).await;
+    let made = codes(&nodes, &config).await;
     made[0].insert("as declared", &1).await.unwrap();
     made[1].insert("longer", &2).ttl(Duration::from_secs(500)).await.unwrap();
     made[1].insert("gone", &3).ttl(Duration::from_millis(50)).await.unwrap();
@@ -33,14 +33,14 @@ async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     assert!(made[1].touch("touched", Duration::from_secs(500)).await.unwrap().receipt.is_some());
     until("one is gone", || made.iter().all(|table| table.len() == 3)).await;
     nodes.push(start("n3", &[&nodes[0]]).await);
-    whole(&nodes).await;
-    let late = codes(&nodes[2..], &declaration).await.remove(0);
+    until_healthy(&nodes).await;
+    let late = codes(&nodes[2..], &config).await.remove(0);
     let keys: BTreeSet<String> = late.keys().map(|key| key.unwrap()).collect();
     assert_eq!(keys, ["as declared", "longer", "touched"].map(str::to_owned).into());
-    for (key, most) in [("as declared", 50), ("longer", 500), ("touched", 500)] {
+    for (key, ttl) in [("as declared", 50), ("longer", 500), ("touched", 500)] {
         let left = late.remaining(key).unwrap();
-        assert!(left <= Duration::from_secs(most), "{key}: {left:?}");
-        assert!(left > Duration::from_secs(most) / 2, "{key}: {left:?}");
+        assert!(left <= Duration::from_secs(ttl), "{key}: {left:?}");
+        assert!(left > Duration::from_secs(ttl) / 2, "{key}: {left:?}");
     }
     assert!(late.touch("gone", Duration::from_secs(9)).await.unwrap().receipt.is_none());
 }
@@ -61,7 +61,7 @@ async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched()
     // Each node sweeps at its own pace.
     until("one is gone there", || codes[1].len() == 1).await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("b lives on", || codes[0].get("b").unwrap() == Some(2)).await;
     assert!(codes.iter().all(|table| table.get("a").unwrap().is_none()));
     assert!(codes.iter().all(|table| table.remaining("b") > Some(Duration::from_secs(400))));
@@ -85,7 +85,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     // Writers do not wait for the node that is being filled.
     tables[0].insert(&7, &"new".to_owned()).await.unwrap();
     tables[1].remove(&49_999).await.unwrap();
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     tables.push(nodes[2].open::<Table<u32, String>>("large").await.unwrap());
     equal(&tables.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;
     let sorted = |mut dump: Vec<(u32, String)>| {
@@ -101,7 +101,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
         }
     }
     for node in &nodes {
-        node.wait_for_ready(PATIENCE).await.unwrap();
+        node.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     }
 }
 

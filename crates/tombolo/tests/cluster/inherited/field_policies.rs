@@ -1,13 +1,13 @@
 //! Policies that compare a field, and bags whose objects have a second key.
 
-use super::{assert_read, declare, declared, later, rejoin, split, write};
+use super::{assert_read, config_with_policy, later, open_tables, rejoin, split, write};
 use crate::common::{cluster, until};
 use tombolo::{Kind, TableConfig};
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
-async fn the_greater_field_stays_the_newer_of_equal_ones_and_one_without_it_loses() {
+async fn the_greater_field_wins_then_the_newer_write_and_a_missing_field_loses() {
     let (nodes, _) = cluster(2).await;
     let cases = [
         ("left", r#"{"F":9}"#, r#"{"F":8,"x":[1,2]}"#, 0),
@@ -23,7 +23,7 @@ async fn the_greater_field_stays_the_newer_of_equal_ones_and_one_without_it_lose
     ];
     let mut all = Vec::new();
     for (policy, field) in [("last_version(/version)", "version"), ("last_modified", "modified")] {
-        all.push((declare(&nodes, policy, &declared(policy)).await, field));
+        all.push((open_tables(&nodes, policy, &config_with_policy(policy)).await, field));
     }
     split(&nodes, 1).await;
     for (tables, field) in &all {
@@ -74,10 +74,10 @@ async fn all_hold(tables: &[RawTable], key: &[u8], expected: &[String]) {
 }
 
 #[apply(simulated)]
-async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alone() {
+async fn the_greater_version_of_an_object_wins_and_other_objects_are_unaffected() {
     let (nodes, _) = cluster(2).await;
-    let policy = declared("last_version(/v,per=/id)");
-    let bags = declare(&nodes, "bags", &TableConfig { kind: Kind::Bag, ..policy }).await;
+    let policy = config_with_policy("last_version(/v,per=/id)");
+    let bags = open_tables(&nodes, "bags", &TableConfig { kind: Kind::Bag, ..policy }).await;
     add(&bags[0], &object("deleted", 1, ""));
     add(&bags[0], &object("old", 1, ""));
     add(&bags[0], "no second key");
@@ -127,12 +127,12 @@ async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alon
 }
 
 #[apply(simulated)]
-async fn plain_bags_are_united_without_a_word_of_conflicts() {
+async fn plain_bags_are_united_without_conflicts() {
     let (nodes, _) = cluster(3).await;
     let mut all = Vec::new();
     for policy in ["last_writer_wins", "merge_only", "newest"] {
-        let bag = TableConfig { kind: Kind::Bag, ..declared(policy) };
-        all.push(declare(&nodes, policy, &bag).await);
+        let bag = TableConfig { kind: Kind::Bag, ..config_with_policy(policy) };
+        all.push(open_tables(&nodes, policy, &bag).await);
     }
     for bags in &all {
         add(&bags[0], "seen");

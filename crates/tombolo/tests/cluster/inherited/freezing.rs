@@ -41,10 +41,10 @@ impl Frozen {
 
 impl Freezer {
     pub async fn freeze(&self) -> Frozen {
-        let (stands, standing) = oneshot::channel();
+        let (report_frozen, frozen) = oneshot::channel();
         let (end, ended) = mpsc::channel();
-        self.orders.send((stands, ended)).expect("the thread lives");
-        standing.await.unwrap();
+        self.orders.send((report_frozen, ended)).expect("the thread lives");
+        frozen.await.unwrap();
         Frozen { end }
     }
 }
@@ -65,8 +65,8 @@ pub async fn on_own_runtime(described: NodeBuilder) -> (Node, Freezer) {
         runtime.block_on(async {
             let node = described.on_current_runtime().start().await.unwrap();
             started.send(node).expect("somebody waits for it");
-            while let Some((stands, ended)) = taken.recv().await {
-                stands.send(()).unwrap();
+            while let Some((report_frozen, ended)) = taken.recv().await {
+                report_frozen.send(()).unwrap();
                 if let Ok(End::Crash) = ended.recv() {
                     return;
                 }

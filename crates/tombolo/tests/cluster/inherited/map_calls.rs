@@ -1,8 +1,8 @@
 //! A table as a map: every call that changes a key returns its previous value.
 
 use super::{later, split};
-use crate::common::{cluster, equal, heal_all, start, until, whole};
-use crate::table_extensions::Verbs;
+use crate::common::{cluster, equal, heal_all, start, until, until_healthy};
+use crate::table_extensions::TableExt;
 use crate::table_extensions::dump;
 use std::collections::BTreeMap;
 use tombolo::{Definition, Kind, Node, Table, TableConfig};
@@ -24,11 +24,11 @@ fn keys() -> Vec<Key> {
 }
 
 async fn maps(nodes: &[Node], kind: Kind) -> Vec<Table<Key, u64>> {
-    let declaration = TableConfig { kind, ..TableConfig::last_writer_wins() };
+    let config = TableConfig { kind, ..TableConfig::last_writer_wins() };
     let mut maps = Vec::new();
     for node in nodes {
         maps.push(
-            node.open::<Table<Key, u64>>(Definition::from_config("map", declaration.clone()))
+            node.open::<Table<Key, u64>>(Definition::from_config("map", config.clone()))
                 .await
                 .unwrap(),
         );
@@ -73,17 +73,17 @@ async fn put_get_update_and_take(kind: Kind) {
 }
 
 #[apply(simulated)]
-async fn each_call_tells_what_the_key_held_and_all_nodes_read_the_outcome() {
+async fn each_call_returns_the_previous_value_and_all_nodes_read_the_new_one() {
     put_get_update_and_take(Kind::Set).await;
 }
 
 #[apply(simulated)]
-async fn an_ordered_map_tells_the_same() {
+async fn an_ordered_map_returns_the_same_previous_values() {
     put_get_update_and_take(Kind::OrderedSet).await;
 }
 
 #[apply(simulated)]
-async fn a_whole_map_is_left_changed_or_emptied_by_one_function() {
+async fn one_function_keeps_changes_or_removes_all_records_of_a_map() {
     let (nodes, _) = cluster(2).await;
     let [here, there] = maps(&nodes, Kind::Set).await.try_into().ok().unwrap();
     assert_eq!(here.update_all(|_, _| None).await.unwrap(), 0, "there is nothing");
@@ -127,7 +127,7 @@ async fn functions_that_run_on_all_nodes_at_once_count_every_call() {
 }
 
 #[apply(simulated)]
-async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart() {
+async fn a_map_reaches_nodes_that_start_later_and_outlives_a_restart() {
     let first = start("n1", &[]).await;
     let made = maps(std::slice::from_ref(&first), Kind::Set).await.remove(0);
     let key = keys().remove(3);
@@ -136,7 +136,7 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     for name in ["n2", "n3", "n4"] {
         nodes.push(start(name, &[&nodes[0]]).await);
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut all_maps = maps(&nodes, Kind::Set).await;
     assert!(all_maps.iter().all(|map| map.get(&key).unwrap() == Some(1) && map.len() == 1));
     assert_eq!(all_maps[1].take(&key).await.unwrap(), Some(1));
@@ -145,13 +145,13 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     nodes.remove(2).leave().await;
     assert_eq!(all_maps[2].replace(&key, &2).await, Ok(None));
     nodes.push(start("n3", &[&nodes[1]]).await);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let all_maps = maps(&nodes, Kind::Set).await;
     assert!(all_maps.iter().all(|map| map.get(&key).unwrap() == Some(2)));
 }
 
 #[apply(simulated)]
-async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
+async fn each_side_overwrites_a_value_from_before_the_partition() {
     let (nodes, _) = cluster(3).await;
     let mut tables = Vec::new();
     for node in &nodes {
@@ -168,7 +168,7 @@ async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
     let of_others = tables[0].iter().flatten().filter(|it| it.1 == 0).count();
     assert_eq!(of_others, 2, "the islands do not hear of each other");
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;
     until("everybody reads the new ones", || {
         tables.iter().all(|table| table.iter().all(|it| it.unwrap().1 == 1))

@@ -19,7 +19,10 @@ mod registers;
 mod requests;
 mod typed_resolvers;
 
-use crate::common::{PATIENCE, cut_apart, declare, declared, equal, heal_all, until, value, whole};
+use crate::common::{
+    TEST_TIMEOUT, config_with_policy, cut_apart, equal, heal_all, open_tables, until,
+    until_healthy, value,
+};
 use std::time::Duration;
 use tombolo::conflict::Sibling;
 use tombolo::{Ack, Node};
@@ -27,12 +30,12 @@ use tombolo_node::RawTable;
 
 async fn write(table: &RawTable, key: &str, new: &str) {
     let receipt = table.insert(key.as_bytes(), new.as_bytes(), None).unwrap();
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
 }
 
 async fn remove(table: &RawTable, key: &str) {
     let receipt = table.remove(key.as_bytes()).unwrap().expect("there is something to delete");
-    table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
 }
 
 /// Waits until the next write gets a later time on every node's clock.
@@ -45,8 +48,8 @@ async fn split(nodes: &[Node], at: usize) {
     cut_apart(&nodes[..at], &nodes[at..]);
     until("they are apart", || {
         nodes.iter().enumerate().all(|(number, node)| {
-            let island = if number < at { at } else { nodes.len() - at };
-            node.status().links.len() == island - 1
+            let side_size = if number < at { at } else { nodes.len() - at };
+            node.status().links.len() == side_size - 1
         })
     })
     .await;
@@ -55,7 +58,7 @@ async fn split(nodes: &[Node], at: usize) {
 /// Ends all cuts, and waits until the nodes are one cluster with equal tables without siblings.
 async fn rejoin(nodes: &[Node], tables: &[&[RawTable]]) {
     heal_all(nodes);
-    whole(nodes).await;
+    until_healthy(nodes).await;
     until("no key holds several values", || nodes.iter().all(|node| siblings(node) == 0)).await;
     for tables in tables {
         equal(tables).await;

@@ -2,7 +2,7 @@
 
 use super::freezing::freezable;
 use super::{assert_read, rejoin, split};
-use crate::common::{cluster, equal, heal_all, start, tables, until, value, whole};
+use crate::common::{cluster, equal, heal_all, start, tables, until, until_healthy, value};
 use std::sync::{Arc, Barrier};
 use tombolo::Table;
 use tombolo_node::RawTable;
@@ -34,11 +34,11 @@ fn check_played(tables: &[RawTable]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_stood_still_applies_what_waited_in_the_order_it_was_written() {
+async fn a_peer_that_was_frozen_applies_the_queued_writes_in_order() {
     let first = start("n1", &[]).await;
     let (second, freezer) = freezable("n2", &[&first]).await;
     let nodes = [first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     let frozen = freezer.freeze().await;
     play(&tables[0], STEPS);
@@ -58,7 +58,7 @@ async fn a_peer_that_stood_still_applies_what_waited_in_the_order_it_was_written
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_was_cut_off_gets_the_outcome_of_all_that_it_missed() {
+async fn a_peer_that_was_cut_off_gets_the_result_of_all_missed_writes() {
     let (nodes, shared) = cluster(3).await;
     let mut bulk: Vec<Table<u32, String>> = Vec::new();
     for node in &nodes {
@@ -116,7 +116,7 @@ async fn nodes_that_write_one_key_at_the_same_moment_end_with_one_value() {
         write_at_once(&shared, round);
     }
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&shared).await;
     until("each key has the same one value everywhere", || {
         (0..400u32).all(|key| {

@@ -1,7 +1,7 @@
 //! Records whose owners are down.
 
-use super::{assert_read, declare, declared, rejoin, remove, split, text, write};
-use crate::common::{builder, equal, heal_all, start, until, whole};
+use super::{assert_read, config_with_policy, open_tables, rejoin, remove, split, text, write};
+use crate::common::{builder, equal, heal_all, start, until, until_healthy};
 use std::sync::{Arc, Mutex, OnceLock};
 use tombolo::{Ack, Node, NodeBuilder, OwnerDown, TableConfig};
 use tombolo_node::RawTable;
@@ -13,7 +13,7 @@ type Seen = Arc<Mutex<Vec<(String, bool)>>>;
 type Late = Arc<OnceLock<RawTable>>;
 
 fn hiding() -> TableConfig {
-    TableConfig { owner_down: OwnerDown::Hide, ..declared("newest") }
+    TableConfig { owner_down: OwnerDown::Hide, ..config_with_policy("newest") }
 }
 
 fn hidden(node: &Node) -> u64 {
@@ -43,8 +43,8 @@ async fn four() -> (Vec<Node>, Vec<RawTable>, Vec<Seen>) {
         nodes.push(node.join(seed).start().await.unwrap());
     }
     nodes.push(start("n4", &[&nodes[0]]).await);
-    whole(&nodes).await;
-    let tables = declare(&nodes, "owned", &hiding()).await;
+    until_healthy(&nodes).await;
+    let tables = open_tables(&nodes, "owned", &hiding()).await;
     for (table, late) in tables.iter().zip(&late) {
         late.set(table.clone()).expect("it is set once");
     }
@@ -74,7 +74,7 @@ async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once()
     super::later().await;
     write(&tables[2], "rewritten by both", "of n3").await;
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     equal(&tables).await;
     assert_read(&tables, "stays", Some("of n4"));
     assert_read(&tables, "rewritten", Some("of n2"));
@@ -87,8 +87,8 @@ async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once()
     assert_read(&tables, "stays", None);
     assert_read(&tables, "rewritten", Some("of n2"));
     nodes.push(start("n4", &[&nodes[2]]).await);
-    tables.extend(declare(&nodes[3..], "owned", &hiding()).await);
-    whole(&nodes).await;
+    tables.extend(open_tables(&nodes[3..], "owned", &hiding()).await);
+    until_healthy(&nodes).await;
     equal(&tables).await;
     assert_read(&tables, "stays", None);
     write(&tables[3], "stays", "of the new n4").await;
@@ -118,8 +118,8 @@ fn cleaning(name: &str) -> NodeBuilder {
             last = table.remove(&key).unwrap().or(last);
         }
         let Some(last) = last else { return };
-        let patience = crate::common::PATIENCE;
-        table.acknowledged(last, Ack::All, patience).await.unwrap();
+        let timeout = crate::common::TEST_TIMEOUT;
+        table.acknowledged(last, Ack::All, timeout).await.unwrap();
     })
 }
 
@@ -129,8 +129,8 @@ async fn a_hook_that_deletes_what_the_dead_node_left_loses_nothing_it_writes_aft
     let n2 = cleaning("n2").join([n1.status().address]).start().await.unwrap();
     let n3 = start("n3", &[&n1]).await;
     let nodes = [n1, n2, n3];
-    whole(&nodes).await;
-    let tables = declare(&nodes, "sessions", &declared("newest")).await;
+    until_healthy(&nodes).await;
+    let tables = open_tables(&nodes, "sessions", &config_with_policy("newest")).await;
     for key in ["n3/one", "n3/two", "n3/busy"] {
         write(&tables[2], key, "v").await;
     }

@@ -1,7 +1,11 @@
 //! Clusters in which some nodes have no link with each other.
 
-use super::{assert_read, declare, declared, everywhere, later, rejoin, remove, split, write};
-use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, start, tables, until, whole};
+use super::{
+    assert_read, config_with_policy, everywhere, later, open_tables, rejoin, remove, split, write,
+};
+use crate::common::{
+    TEST_TIMEOUT, builder, cluster, cut_apart, equal, start, tables, until, until_healthy,
+};
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Node, TableConfig};
@@ -83,10 +87,10 @@ async fn line(count: usize) -> (Vec<Node>, [Vec<RawTable>; 3]) {
         let node = builder(&format!("n{number}")).join(seeds).resolver("join", join).start();
         nodes.push(node.await.unwrap());
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut all = Vec::new();
     for policy in ["newest", "resolve(join)", "merge_only"] {
-        let tables = declare(&nodes, policy, &declared(policy)).await;
+        let tables = open_tables(&nodes, policy, &config_with_policy(policy)).await;
         write(&tables[1], "gone", "x").await;
         all.push(tables);
     }
@@ -175,12 +179,12 @@ async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     assert_read(&shared, "of the old n3", None);
     shared[2].insert(b"new", b"3", None).unwrap();
     let receipt = shared[2].insert(b"while it is away", b"4", None).unwrap();
-    let acked = shared[2].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = shared[2].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     until("n1 has it from the middle", || everywhere(&shared, "while it is away", Some("4"))).await;
     // The nodes that are still linked continue to acknowledge each other's writes.
     let receipt = shared[0].insert(b"k", b"v", None).unwrap();
-    let acked = shared[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    let acked = shared[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*acked.by, ["n2"]);
     until("n3 has it too", || everywhere(&shared, "k", Some("v"))).await;
     assert_eq!(

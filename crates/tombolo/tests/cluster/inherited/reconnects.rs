@@ -1,15 +1,17 @@
 //! Links and processes that come back.
 
 use super::freezing::freezable;
-use super::{assert_read, declare, declared, everywhere, rejoin, remove, split, text, write};
-use crate::common::{PATIENCE, cluster, equal, heal_all, start, tables, until, whole};
+use super::{
+    assert_read, config_with_policy, everywhere, open_tables, rejoin, remove, split, text, write,
+};
+use crate::common::{TEST_TIMEOUT, cluster, equal, heal_all, start, tables, until, until_healthy};
 use tombolo::{Ack, Node, TableConfig};
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
 
 fn started(node: &Node, name: &str) -> std::time::SystemTime {
     let status = node.status();
-    status.nodes.iter().find(|member| member.name == name).unwrap().started
+    status.nodes.iter().find(|listed| listed.name == name).unwrap().started
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -17,21 +19,22 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
     let first = start("n1", &[]).await;
     let (second, freezer) = freezable("n2", &[&first]).await;
     let nodes = [first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let tables = tables(&nodes, "t").await;
     write(&tables[0], "k", "before").await;
     let process = started(&nodes[0], "n2");
     let frozen = freezer.freeze().await;
     let receipt = tables[0].insert(b"k", b"pending", None).unwrap();
     let table = tables[0].clone();
-    let waiter = tokio::spawn(async move { table.acknowledged(receipt, Ack::All, PATIENCE).await });
+    let waiter =
+        tokio::spawn(async move { table.acknowledged(receipt, Ack::All, TEST_TIMEOUT).await });
     assert!(tables[0].acknowledged_by(receipt).is_empty());
     nodes[0].admin().cut("n2").unwrap();
     assert!(waiter.await.unwrap().unwrap().by.is_empty(), "nobody is linked any more");
     write(&tables[0], "while it was away", "v").await;
     frozen.thaw();
     heal_all(&nodes);
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     until("n2 has it", || text(&tables[1], "k").as_deref() == Some("pending")).await;
     // No further step is needed before writes reach both nodes again.
     write(&tables[1], "k", "from n2").await;
@@ -52,7 +55,7 @@ async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_
     for name in ["one", "two", "three"] {
         nodes.push(start(name, &[&nodes[0]]).await);
     }
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let mut shared = tables(&nodes, "unique").await;
     assert_read(&shared, "early", Some("1"));
     write(&shared[2], "of two", "2").await;
@@ -74,7 +77,7 @@ async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_
         assert_eq!(text(&shared[2], "shared").as_ref(), Some(&value), "it is filled at once");
         assert_eq!(text(&shared[2], "early"), None);
         nodes.insert(2, again);
-        whole(&nodes).await;
+        until_healthy(&nodes).await;
         equal(&shared).await;
         assert!(started(&nodes[0], "two") > process, "another process of the name");
         // The records of the previous process are still there, and the new process can overwrite
@@ -113,7 +116,7 @@ async fn own_keys(tables: &[RawTable], names: &[&str], value: &str) {
 async fn nodes_that_write_only_their_own_keys_never_conflict() {
     let (nodes, _) = cluster(3).await;
     let names = ["n1", "n2", "n3"];
-    let tables = declare(&nodes, "own", &declared("merge_only")).await;
+    let tables = open_tables(&nodes, "own", &config_with_policy("merge_only")).await;
     own_keys(&tables, &names, "value0").await;
     // First n2 and n3 lose their link, and all three write. Then each node in turn is cut off.
     nodes[1].admin().cut("n3").unwrap();

@@ -1,6 +1,6 @@
 //! Registers: the newest write wins, by hybrid logical clocks and by what its writer had seen.
 
-use super::{assert_read, declare, declared, later, rejoin, split, text, write};
+use super::{assert_read, config_with_policy, later, open_tables, rejoin, split, text, write};
 use crate::common::{cluster, cut_apart, equal, until};
 use tombolo::Node;
 use tombolo_node::RawTable;
@@ -8,13 +8,13 @@ use tombolo_world::{apply, simulated};
 
 async fn both(nodes: &[Node]) -> [Vec<RawTable>; 2] {
     [
-        declare(nodes, "latest", &declared("last_writer_wins")).await,
-        declare(nodes, "newest", &declared("newest")).await,
+        open_tables(nodes, "latest", &config_with_policy("last_writer_wins")).await,
+        open_tables(nodes, "newest", &config_with_policy("newest")).await,
     ]
 }
 
 #[apply(simulated)]
-async fn a_write_from_the_past_is_not_taken_in() {
+async fn an_older_write_is_not_applied() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
     cut_apart(&nodes[1..2], &nodes[2..]);
@@ -60,7 +60,7 @@ async fn a_write_always_wins_over_a_value_that_its_writer_saw() {
 }
 
 #[apply(simulated)]
-async fn islands_that_meet_in_any_order_have_the_latest_of_each_key() {
+async fn sides_that_merge_in_any_order_have_the_latest_value_of_each_key() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
     for (round, order) in [[0, 1, 2], [2, 0, 1], [1, 2, 0]].into_iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Writes as concurrent requests, and pauses between them.
 
 use super::freezing::freezable;
-use crate::common::{PATIENCE, cluster, start, until, whole};
+use crate::common::{TEST_TIMEOUT, cluster, start, until, until_healthy};
 use crate::table_extensions::dump;
 use std::time::Duration;
 use tombolo::{Ack, Acked, Bag, Node, Table, WriteError};
@@ -41,7 +41,7 @@ async fn request<T: Send + 'static>(
 }
 
 #[apply(simulated)]
-async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
+async fn concurrent_requests_of_every_kind_all_get_a_reply() {
     let (nodes, _) = cluster(3).await;
     let squares = squares(&nodes).await;
     let mut bags = Vec::new();
@@ -100,7 +100,7 @@ async fn inserts_and_deletes_queued_during_a_pause_are_applied_in_order() {
 }
 
 #[tokio::test(flavor = "current_thread")]
-async fn a_request_to_a_paused_table_is_over_in_its_time_and_another_is_answered() {
+async fn a_request_to_a_paused_table_times_out_and_another_gets_its_reply() {
     let (nodes, _) = cluster(2).await;
     let one = squares(&nodes).await.remove(0);
     let other = nodes[0].open::<Table<u32, u32>>("other").await.unwrap();
@@ -123,11 +123,11 @@ async fn a_request_to_a_paused_table_is_over_in_its_time_and_another_is_answered
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_response_that_is_late_leaves_its_write_and_another_dropped_one_too() {
+async fn a_write_stays_if_its_reply_is_late_or_its_future_is_dropped() {
     let first = start("n1", &[]).await;
     let (second, freezer) = freezable("n2", &[&first]).await;
     let nodes = vec![first, second];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let squares = squares(&nodes).await;
     let frozen = freezer.freeze().await;
     let late = squares[0].insert(&1, &1).timeout(Duration::from_millis(50)).await.unwrap_err();
@@ -137,24 +137,29 @@ async fn a_response_that_is_late_leaves_its_write_and_another_dropped_one_too() 
     assert!(dropped.is_err());
     assert_eq!(sorted(&squares[0]), [1, 2], "both were made");
     frozen.thaw();
-    squares[0].acknowledged(late.receipt.unwrap()).ack(Ack::All).timeout(PATIENCE).await.unwrap();
+    squares[0]
+        .acknowledged(late.receipt.unwrap())
+        .ack(Ack::All)
+        .timeout(TEST_TIMEOUT)
+        .await
+        .unwrap();
     until("n2 has both", || sorted(&squares[1]) == [1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ping_of_all_is_answered_alone_and_when_one_of_them_dies_meanwhile() {
+async fn ping_all_returns_on_a_lone_node_and_when_a_peer_dies_meanwhile() {
     let first = start("n1", &[]).await;
     first.ping_all(Duration::MAX).await.unwrap();
     let second = start("n2", &[&first]).await;
     let (third, freezer) = freezable("n3", &[&first]).await;
     let nodes = vec![first.clone(), second, third];
-    whole(&nodes).await;
+    until_healthy(&nodes).await;
     let squares = squares(&nodes).await;
     let frozen = freezer.freeze().await;
     squares[0].insert(&1, &1).ack(Ack::Local).await.unwrap();
     let missing = first.ping_all(Duration::from_millis(100)).await.unwrap_err().missing;
     assert_eq!(missing, ["n3"]);
-    let ping = tokio::spawn(async move { first.ping_all(PATIENCE).await });
+    let ping = tokio::spawn(async move { first.ping_all(TEST_TIMEOUT).await });
     let kept = squares[1].clone();
     drop((nodes, squares));
     frozen.crash();
