@@ -595,7 +595,7 @@ impl NodeBuilder {
         blocking(runtime, move || data_dir::prepare(&dir, &speaks)).await?
     }
 
-    /// Creates the node's state machine, and everything else that the engine starts with.
+    /// Creates the node machine, and everything else that the engine starts with.
     fn setup(
         &self,
         local: HandshakeConfig,

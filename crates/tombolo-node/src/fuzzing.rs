@@ -122,7 +122,7 @@ pub fn handshake(input: &[u8]) {
     runtime.block_on(async {
         let (_far, mut near) = preloaded_connection(input).await;
         let accepted = handshake::accept(HANDSHAKE_TIMEOUT, &mut near, &local, |_| {
-            panic!("a stranger is admitted")
+            panic!("an unauthenticated peer is admitted")
         });
         assert!(accepted.await.is_err());
         let (_far, mut near) = preloaded_connection(input).await;

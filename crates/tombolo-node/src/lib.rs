@@ -15,6 +15,7 @@
 //! | Modules | Subject |
 //! |---|---|
 //! | `timeouts`, `clock`, `scheduling` | time, and sharing the threads of a runtime |
+//! | `error`, `acknowledgement` | errors; how many nodes a write waits for |
 //! | `encoding`, `memory`, `callback` | stored formats, memory limits, the application's hooks |
 //! | `transport` | encrypted connections to a peer, send queues, flow control |
 //! | `table` | [`RawTable`]: reads, the write path, watches |

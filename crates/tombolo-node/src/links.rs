@@ -1,10 +1,10 @@
 //! The engine's interface to the links of a node.
 //!
 //! The [`Mesh`] only moves bytes, and the tables use it directly. [`Links`] adds what the engine
-//! needs on top: it adds and removes links, sends the messages of the node's state machine, paces
+//! needs on top: it adds and removes links, sends the messages of the node machine, paces
 //! syncs, and passes incoming frames to Pub/Sub and to the strict tables.
 //!
-//! One step of the state machine may produce several messages for one peer, for example gossip and
+//! One step of the node machine may produce several messages for one peer, for example gossip and
 //! a version vector report. The engine passes each to [`Links::send`], which only queues it and
 //! updates an [`Unflushed`]. [`Links::flush`] then writes them together at the end of the step.
 //!
@@ -155,7 +155,7 @@ impl Links {
     }
 
     /// Measures the memory usage of the node, including the bytes that wait in send queues. Also
-    /// makes quiet links free their spare buffers, which count as used memory.
+    /// makes quiet links free their unused buffers, which count as used memory.
     pub(crate) fn measure_memory(&self, tables: &TableRegistry) {
         let links = self.mesh.links();
         links.iter().for_each(|link| link.data().shrink_if_quiet());
@@ -178,7 +178,7 @@ impl Links {
 
     // Sending
 
-    /// Queues a message of the node's state machine, and notes the necessary flush in `unflushed`.
+    /// Queues a message of the node machine, and notes the necessary flush in `unflushed`.
     /// The message is dropped if the peer is not linked.
     pub(crate) fn send(
         &self,
@@ -198,7 +198,7 @@ impl Links {
         }
     }
 
-    /// Flushes at the end of a step of the state machine, so that all control messages to a peer
+    /// Flushes at the end of a step of the node machine, so that all control messages to a peer
     /// share a system call.
     pub(crate) fn flush(&self, unflushed: Unflushed) {
         if unflushed.control {
@@ -253,7 +253,7 @@ impl Links {
     }
 }
 
-/// The flushes that are due after one step of the node's state machine.
+/// The flushes that are due after one step of the node machine.
 #[derive(Default)]
 pub(crate) struct Unflushed {
     data: bool,

@@ -1,12 +1,12 @@
-//! The lock around the node's state machine, and the signals for the tasks that drive it.
+//! The lock around the node machine, and the signals for the tasks that drive it.
 //!
-//! The *state machine* is [`tombolo_core::Node`]. All tables share it, and a step of it may lock
-//! any table. Suppose that a large transaction has locked the table `logs` for a second. A step
-//! that waited for `logs` with the state machine locked would stall the requests of all other
-//! tables. So [`NodeMachine::lock`] waits for large transactions first, and [`NodeMachine::lock_for`] skips
-//! that wait for a step that concerns only an unaffected table.
+//! The *node machine* is the state machine [`tombolo_core::Node`]. All tables share it, and a step
+//! of it may lock any table. Suppose that a large transaction has locked the table `logs` for a
+//! second. A step that waited for `logs` with the node machine locked would stall the requests of
+//! all other tables. So [`NodeMachine::lock`] waits for large transactions first, and
+//! [`NodeMachine::lock_for`] skips that wait for a step that concerns only an unaffected table.
 //!
-//! Lock order: the state machine first, and then a table.
+//! Lock order: the node machine first, and then a table.
 
 use crate::registry::{RegistryHost, TableRegistry};
 use crate::scheduling::{LongHeldMutex, LongSteps};
@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tombolo_core::{Event, Incarnation, JoinState, Node, NodeId, NodeInfo};
 use tombolo_wire::hello::ConnectionKind;
 
-/// Owns the node's state machine.
+/// Owns the node machine.
 pub(crate) struct NodeMachine {
     node: LongHeldMutex<Node<RegistryHost>>,
     /// The running large transactions, for which a step waits before it locks `node`.
@@ -26,7 +26,7 @@ pub(crate) struct NodeMachine {
     /// Lets only one request at a time wait for `node`. The others wait here, without blocking a
     /// thread.
     request_queue: tokio::sync::Mutex<()>,
-    /// Wakes the ticker when the state machine has work to do.
+    /// Wakes the ticker when the node machine has work to do.
     tick_needed: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
     sync_needed: Notify,
@@ -43,7 +43,7 @@ impl NodeMachine {
         }
     }
 
-    /// Locks the state machine for a step that may use any table. Waits for large transactions
+    /// Locks the node machine for a step that may use any table. Waits for large transactions
     /// first.
     pub(crate) fn lock(&self) -> NodeMachineGuard<'_> {
         loop {
@@ -56,7 +56,7 @@ impl NodeMachine {
         }
     }
 
-    /// Locks the state machine for a step that uses only `table`, or no table. Waits for large
+    /// Locks the node machine for a step that uses only `table`, or no table. Waits for large
     /// transactions only if `table` is affected by one.
     pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeMachineGuard<'_> {
         let node = self.node.lock();
@@ -67,7 +67,7 @@ impl NodeMachine {
         NodeMachineGuard { node, _exclusion: None }
     }
 
-    /// Waits until the caller may lock the state machine to submit a request to `table`. Keep the
+    /// Waits until the caller may lock the node machine to submit a request to `table`. Keep the
     /// guard until the request is submitted.
     pub(crate) async fn request_turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
         // Never wait for the table with the guard: that would stall the requests to all other
@@ -81,7 +81,7 @@ impl NodeMachine {
         }
     }
 
-    /// Locks the state machine for the step that handles `event`.
+    /// Locks the node machine for the step that handles `event`.
     pub(crate) fn lock_to_handle(
         &self,
         tables: &TableRegistry,
@@ -98,7 +98,7 @@ impl NodeMachine {
         }
     }
 
-    /// Wakes the tasks for which a step has left work. Call this after each step, because the state
+    /// Wakes the tasks for which a step has left work. Call this after each step, because the node
     /// machine has no effect that asks for a tick or a sync step.
     pub(crate) fn wake_tasks(&self, node: &Node<RegistryHost>) {
         if node.has_syncs() {
@@ -109,7 +109,7 @@ impl NodeMachine {
         }
     }
 
-    /// Waits until the state machine needs a tick.
+    /// Waits until the node machine needs a tick.
     pub(crate) async fn needs_tick(&self) {
         self.tick_needed.notified().await;
     }
@@ -157,7 +157,7 @@ impl NodeMachine {
     }
 }
 
-/// The locked state machine. If the guard has waited for large transactions, no new one begins
+/// The locked node machine. If the guard has waited for large transactions, no new one begins
 /// until it is dropped.
 pub(crate) struct NodeMachineGuard<'a> {
     node: MutexGuard<'a, Node<RegistryHost>>,

@@ -36,7 +36,7 @@ pub(crate) async fn pair() -> [Node; 2] {
     let start = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let a = start("a").start().await.unwrap();
     let b = start("b").join([a.status().address]).start().await.unwrap();
-    until("the nodes are whole", || b.status().cluster_state == ClusterState::Healthy).await;
+    until("the cluster is healthy", || b.status().cluster_state == ClusterState::Healthy).await;
     [a, b]
 }
 

@@ -260,8 +260,8 @@ impl Group {
     }
 
     /// Returns true if the group would keep a majority without the members whose ids are in
-    /// `member_ids`: enough other nodes are linked and able to vote to form a majority of the remaining
-    /// voters.
+    /// `member_ids`: enough other nodes are linked and able to vote to form a majority of the
+    /// remaining voters.
     pub fn has_majority_without(&self, member_ids: &BTreeSet<u64>) -> bool {
         let Some(replica) = self.replica() else { return false };
         let members = replica.metrics().membership_config;

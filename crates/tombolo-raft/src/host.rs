@@ -76,7 +76,7 @@ pub trait Host: Send + Sync + 'static {
     /// Begins a copy-on-write snapshot of the state after the last applied command.
     fn begin_snapshot(&self) -> SnapshotWriter;
 
-    /// Replaces the state by the one that a [`SnapshotWriter`] has written, or with `None` by the empty
-    /// state. It is called on a thread that may block.
+    /// Replaces the state by the one that a [`SnapshotWriter`] has written, or with `None` by the
+    /// empty state. It is called on a thread that may block.
     fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()>;
 }

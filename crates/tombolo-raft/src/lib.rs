@@ -6,8 +6,7 @@
 //! runs the group implements [`Host`], and uses the group through [`Group`].
 //!
 //! A *member* is a voter or a learner of the group. Its *member id* is a random number that belongs
-//! to the node's log, so a node that loses its disk returns as a new member. The public API calls a
-//! member id a *seat*.
+//! to the node's log, so a node that loses its disk returns as a new member.
 //!
 //! | module | contents |
 //! |---|---|

@@ -227,7 +227,7 @@ pub(crate) async fn create_member_files(
     host: Option<&dyn Host>,
 ) -> io::Result<()> {
     let is_alone = cluster_id.initial_voters.keys().eq([&member_id]);
-    assert!(host.is_none() || is_alone, "a seat that brings its own state is the only founder");
+    assert!(host.is_none() || is_alone, "a member that brings its own state is the only voter");
     let within = Arc::clone(&directory);
     let mut log = blocking(move || Log::create(&within.create(member_id)?)).await?;
     let vote = Vote::new(1, member_id);

@@ -12,7 +12,7 @@ use tombolo_platform::{random, task};
 
 use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 
-/// The id of a member of the Raft group: a random number, which the public API calls a *seat*.
+/// The id of a member of the Raft group: a random number.
 ///
 /// The id belongs to the node's log, not to its name. A node that has lost its log has forgotten
 /// its votes and entries, so it must not act as the same member again. It gets a new id instead.

@@ -5,8 +5,8 @@
 //! the current voters.
 //!
 //! For example, n1, n2 and n3 vote, and n4 is a learner. If n3 stops replying, it is first
-//! `BrieflyAbsent`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If there
-//! were no learner, n3 would stay a voter.
+//! `BrieflyAbsent`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If
+//! there were no learner, n3 would stay a voter.
 //!
 //! The choice follows these rules:
 //!

@@ -1,5 +1,27 @@
-//! Administrative operations, such as altering a table or removing a node. See
-//! [`Node::admin`](crate::Node::admin).
+//! Administrative operations, such as altering a table or removing a node.
+//!
+//! An application does not need these operations for its ordinary work. They are for the decisions
+//! that a cluster leaves to its operator. Get an [`Admin`] from
+//! [`Node::admin`](crate::Node::admin), on any node.
+//!
+//! For example, suppose that the machine of node `n3` is broken and will not come back. The other
+//! nodes cannot distinguish that from a network partition, so they keep tombstones for `n3`. After
+//! `node.admin().forget("n3")` on one of them, they all stop waiting for `n3`.
+//!
+//! | To | Use |
+//! |---|---|
+//! | change or drop a table | [`Admin::alter`], [`Admin::drop_table`] |
+//! | decide a blocked merge after a partition | [`Admin::approve`], [`Admin::choose_side`] |
+//! | preview merges before they happen | [`Admin::rehearse`] |
+//! | take a node out of the cluster | [`Admin::remove`], [`Admin::forget`] |
+//! | finish a rolling upgrade | [`Admin::finish_upgrade`] |
+//! | revive strict tables that have lost their majority | [`Admin::recover`] |
+//! | write a snapshot now | [`Admin::save`] |
+//! | choose the leader | [`Admin::prefer_as_leader`] |
+//! | simulate a partition | [`Admin::cut`], [`Admin::heal`] |
+//!
+//! `drop_table`, `choose_side` and `recover` can discard acknowledged writes, and `finish_upgrade`
+//! cannot be undone. Read their documentation first.
 
 pub use tombolo_core::AdminError;
 

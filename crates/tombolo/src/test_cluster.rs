@@ -1,4 +1,9 @@
 //! A cluster inside one process, for the tests of applications.
+//!
+//! An application must cope with partitions and crashes, which are hard to cause in a test. A
+//! [`Cluster`] starts real nodes on the loopback interface, and injects these faults. For example,
+//! `cluster.split(&[0])` cuts the links between `n0` and the other nodes, and `cluster.heal()`
+//! restores them.
 
 use crate::{Node, NodeBuilder};
 use std::fmt;

@@ -102,8 +102,8 @@ where
     /// assert_eq!(watch.next().await.transpose()?, Some(WatchEvent::Current));
     /// online.insert(&"ada".to_owned(), &3).await?;
     /// let (key, value, expires) = ("ada".to_owned(), 3, None);
-    /// let told = Some(WatchEvent::Insert { key, value, expires });
-    /// assert_eq!(watch.next().await.transpose()?, told);
+    /// let expected = Some(WatchEvent::Insert { key, value, expires });
+    /// assert_eq!(watch.next().await.transpose()?, expected);
     /// # Ok(())
     /// # }
     /// ```

@@ -1,9 +1,9 @@
 //! The content of a backup file, inside the blocks of its container.
 //!
-//! A [`BackupHeader`] comes first, then the name and configuration of each table, and then the keys. A
-//! key is saved as one or more *pieces*: a string is one piece, and a large collection is many. The
-//! pieces of different tables alternate, so each begins with the number of its table. Within a
-//! table, the pieces of one key follow each other. No piece spans two blocks.
+//! A [`BackupHeader`] comes first, then the name and configuration of each table, and then the
+//! keys. A key is saved as one or more *pieces*: a string is one piece, and a large collection is
+//! many. The pieces of different tables alternate, so each begins with the number of its table.
+//! Within a table, the pieces of one key follow each other. No piece spans two blocks.
 
 use crate::debug_as;
 use crate::persistence::snapshot::{ContainerKind, ContainerReader, Damage, invalid_content};

@@ -132,8 +132,8 @@ impl<'de> SeqAccess<'de> for FormProbe {
     }
 }
 
-/// Like [`FormProbe`], for the element type of a list. It does not descend further, so that probing a
-/// recursive type terminates.
+/// Like [`FormProbe`], for the element type of a list. It does not descend further, so that probing
+/// a recursive type terminates.
 struct ElementProbe;
 
 impl<'de> Deserializer<'de> for ElementProbe {

@@ -3,11 +3,11 @@
 //! A link consists of three TCP connections: data, control and topics. Suppose that node A dials B.
 //! A opens the connections one after the other, and sends the same random link number in each
 //! handshake. B collects them by that number in [`PendingLinks`]. When all three are there, each
-//! node calls [`Engine::link_up`], which tells the state machine and starts a reader for each
+//! node calls [`Engine::link_up`], which tells the node machine and starts a reader for each
 //! connection. When any task of the link ends, the entire link ends.
 //!
 //! Invariant: there is at most one link to each process. Links come up and go down under one lock,
-//! so the state machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
+//! so the node machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
 //!
 //! # Unauthenticated connections
 //!
@@ -97,7 +97,7 @@ impl Engine {
 
     fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: ReadingEnds) {
         // Each connection has its own task, because one reader may wait for a table or for the
-        // state machine, and the others must go on.
+        // node machine, and the others must go on.
         self.spawn_for(link, move |engine, link| async move {
             engine.handle_read_error(&link, &reader::run_data(&engine, &link, incoming.data).await)
         });
@@ -180,7 +180,7 @@ impl Engine {
         }
     }
 
-    /// Tells the state machine that this node's name is free, if peers have refused the name as
+    /// Tells the node machine that this node's name is free, if peers have refused the name as
     /// taken, but not within the last `ago`.
     pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
         if self.admission.forget_name_refusals(ago) {
@@ -210,7 +210,7 @@ impl Engine {
 /// The result of dialling: the node that replied, which may be this node itself, or the error.
 type DialOutcome = Result<NodeId, HandshakeError>;
 
-/// Dials each address that the state machine requests once, and reports the result as
+/// Dials each address that the node machine requests once, and reports the result as
 /// `Event::Dialled`.
 pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
     while let Some(address) = addresses.recv().await {
@@ -255,7 +255,7 @@ fn unreachable(cause: String) -> HandshakeError {
     HandshakeError::Unreachable(cause)
 }
 
-/// Translates the result of dialling for the state machine.
+/// Translates the result of dialling for the node machine.
 fn dial_result_of(dialled: DialOutcome) -> DialResult {
     match dialled {
         Ok(peer) => DialResult::Node(peer),

@@ -189,7 +189,7 @@ impl Engine {
         awaited.map(|(_, bytes)| bytes as u64).sum()
     }
 
-    /// Adds the state of the probes and queues to `samples`, and passes them to the state machine.
+    /// Adds the state of the probes and queues to `samples`, and passes them to the node machine.
     /// This node must have read its links after `read_until`. Otherwise an unread reply would count
     /// as missing.
     fn submit_samples(

@@ -1,7 +1,7 @@
 //! The requester's side of a request to the leader of a table that is not strict.
 //!
 //! Suppose that a client of follower B sends `INCR n`. [`Engine::request`] passes the call to the
-//! state machine, and waits for the reply. The state machine finds the leader, repeats the request
+//! node machine, and waits for the reply. The node machine finds the leader, repeats the request
 //! when that is safe, and applies the timeouts (rule "Requests to the leader"). If the caller's
 //! future is dropped, the request is cancelled on this node and on the leader.
 //!
@@ -10,7 +10,7 @@
 //! A connection forwards the commands of a pipeline as one request. A Rust application has no
 //! pipeline: it has many tasks, each with one call. With a request for each call, a follower would
 //! spend most of its time on numbering and sending requests, and its threads would contend for the
-//! state machine's lock.
+//! node machine's lock.
 //!
 //! For example, 64 tasks on B call `insert_new`. The first call finds no request in flight, and is
 //! sent at once by itself. The second call opens a [`SharedRequest`]. The next calls add their
@@ -108,7 +108,7 @@ impl Engine {
         self.wait_for_reply(table, caller).await
     }
 
-    /// Passes a request to the state machine, which queues it for the leader. Returns `None` if the
+    /// Passes a request to the node machine, which queues it for the leader. Returns `None` if the
     /// node has stopped. The caller must go on to [`Engine::wait_for_reply`], or cancel the
     /// request.
     fn send_request(
@@ -202,7 +202,7 @@ impl Engine {
         Some(part.reply().await)
     }
 
-    /// Passes the table's unsent requests to the state machine, the oldest first.
+    /// Passes the table's unsent requests to the node machine, the oldest first.
     fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<RegistryHost>, table: &RawTable) {
         while let Some(request) = table.unsent_requests().pop() {
             match request {
@@ -237,7 +237,7 @@ impl Engine {
     }
 }
 
-/// A request whose caller waits for its turn to lock the state machine. Another task may send the
+/// A request whose caller waits for its turn to lock the node machine. Another task may send the
 /// request meanwhile. Dropping this value cancels the request, whether or not it was sent.
 struct QueuedRequest<'a> {
     engine: &'a Arc<Engine>,
@@ -262,7 +262,7 @@ impl<'a> QueuedRequest<'a> {
 
 impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        // A separate statement releases the request's lock, under which the state machine must not
+        // A separate statement releases the request's lock, under which the node machine must not
         // be locked.
         let request = take(&mut *self.request.lock());
         match request {
@@ -334,7 +334,7 @@ impl Drop for SharedPart<'_> {
             return;
         }
         let table = self.table.id();
-        // The `SendTask` keeps the state machine locked from freezing the request until it has set
+        // The `SendTask` keeps the node machine locked from freezing the request until it has set
         // the id. So a request without an id here was not sent with this part.
         let mut node = self.engine.machine.lock_for(None);
         let Some(id) = self.request.id() else { return };

@@ -38,7 +38,7 @@ pub(crate) struct ReplyAddress {
 
 impl Engine {
     /// Executes a request after the earlier requests of its table, and replies to `requester`. The
-    /// caller may have locked the state machine.
+    /// caller may have locked the node machine.
     pub(crate) fn serve(self: &Arc<Self>, id: TableId, requester: Incarnation, request: Request) {
         let Some(table) = self.table(id) else { return };
         let call = Arc::clone(&request.call);
@@ -169,8 +169,8 @@ impl Engine {
         reply: Reply,
     ) {
         let Some(link) = self.mesh().link(requester) else {
-            // The requester is this node, or has no direct link, so the state machine delivers the
-            // reply. Use another task, because this thread may have locked the state machine.
+            // The requester is this node, or has no direct link, so the node machine delivers the
+            // reply. Use another task, because this thread may have locked the node machine.
             let engine = Arc::clone(self);
             let event = Event::Replied { table, id, attempt, reply };
             self.lifecycle.runtime().spawn(async move { engine.handle(event) });
@@ -221,7 +221,7 @@ impl Backend for Engine {
             served.push((job.ticket.clone(), table.serve(&job.ticket.request, execution)));
             ControlFlow::Continue(())
         });
-        assert!(!batch.is_long() || served.len() <= 1, "a long job has a round of its own");
+        assert!(!batch.is_long() || served.len() <= 1, "a long job has a batch of its own");
         // The requester repeats a relayed request while it runs, and accepts a reply without a
         // write only for its latest attempt. The leader remembers only requests that wrote, so it
         // would execute each repeat again, and never be in time. Give the latest waiting repeat the

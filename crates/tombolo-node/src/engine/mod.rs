@@ -1,18 +1,19 @@
-//! The engine: feeds events to the node's state machine, and carries out its effects.
+//! The engine: feeds events to the node machine, and carries out its effects.
 //!
-//! The replication rules live in [`tombolo_core::Node`], the *state machine*, which does no I/O.
-//! Suppose that a report from peer B shows writes that this node lacks. The reader of B's link
-//! calls [`Engine::handle`] with `Event::Received`. The state machine returns `Effect::Send` with a
-//! sync request, and [`Engine::carry_out`] queues that request on the link. Plain reads and writes,
-//! and the ops of peers, go directly to their table and do not lock the state machine.
+//! The replication rules live in [`tombolo_core::Node`], the *node machine*: a state machine that
+//! does no I/O. Suppose that a report from peer B shows writes that this node lacks. The reader of
+//! B's link calls [`Engine::handle`] with `Event::Received`. The node machine returns
+//! `Effect::Send` with a sync request, and [`Engine::carry_out`] queues that request on the link.
+//! Plain reads and writes, and the ops of peers, go directly to their table and do not lock the
+//! node machine.
 //!
-//! Invariant: the state machine stays locked until the effects of a step are carried out. So the
-//! effects of two steps never interleave, and code that runs for an effect must not lock the state
+//! Invariant: the node machine stays locked until the effects of a step are carried out. So the
+//! effects of two steps never interleave, and code that runs for an effect must not lock the node
 //! machine again.
 //!
-//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `node_machine`, `links`
-//! and `membership`. Each of those may use only the ones before it, and none knows the engine. The
-//! files here do the work that needs several of them:
+//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `node_machine`,
+//! `links` and `membership`. Each of those may use only the ones before it, and none knows the
+//! engine. The files here do the work that needs several of them:
 //!
 //! | File | Subject |
 //! |---|---|
@@ -93,7 +94,7 @@ pub(crate) struct EngineSetup {
 
 /// The receiving end of the engine's `Effect::Dial`s, which [`tasks::start`] passes to a task.
 pub(crate) struct DialRequests {
-    /// The addresses to dial. The state machine requests one attempt at a time for each address.
+    /// The addresses to dial. The node machine requests one attempt at a time for each address.
     addresses: UnboundedReceiver<String>,
 }
 
@@ -224,13 +225,13 @@ impl Engine {
         self.links.topics().end();
     }
 
-    /// Passes an event to the state machine, and carries out the effects in their order.
+    /// Passes an event to the node machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
         let mut node = self.machine.lock_to_handle(&self.tables, &event);
         self.handle_in(&mut node, event);
     }
 
-    /// Does the same as [`Engine::handle`], for a caller that has already locked the state machine.
+    /// Does the same as [`Engine::handle`], for a caller that has already locked the node machine.
     pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<RegistryHost>, event: Event) {
         trace_event(&event);
         let effects = node.handle(monotonic(), event);
@@ -247,7 +248,7 @@ impl Engine {
         name: &str,
         config: TableConfig,
     ) -> Result<Option<RawTable>, CreateTableError> {
-        // Most tables are open already. Do not lock the state machine for them, because that may
+        // Most tables are open already. Do not lock the node machine for them, because that may
         // have to wait for a large transaction.
         let is_same = |table: &RawTable| table.config() == config;
         if let Some(table) = self.tables.named(name).filter(is_same) {
@@ -300,7 +301,7 @@ impl Engine {
         }
     }
 
-    /// Calls `command` with the locked state machine and the monotonic time, and carries out the
+    /// Calls `command` with the locked node machine and the monotonic time, and carries out the
     /// effects that it returns.
     pub(crate) fn command<E>(
         self: &Arc<Self>,

@@ -1,7 +1,7 @@
-//! Turns the state machine's notices into log lines and [`NodeEvent`]s for the application.
+//! Turns the node machine's notices into log lines and [`NodeEvent`]s for the application.
 //!
 //! For example, `Notice::Down` for node B is logged, recorded for the status, and emitted as
-//! `NodeEvent::NodeDown`. The handlers run while the state machine is locked, so they must not lock
+//! `NodeEvent::NodeDown`. The handlers run while the node machine is locked, so they must not lock
 //! it again.
 //!
 //! # The alarm for a missing conflict function
@@ -52,7 +52,7 @@ impl Engine {
         );
     }
 
-    /// Handles one notice. `machine` is the locked state machine.
+    /// Handles one notice. `machine` is the locked node machine.
     pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
         match notice {
             Notice::Joined { begun: true } => log_bootstrap(machine),
@@ -205,7 +205,7 @@ impl Engine {
     /// Bans a peer that has announced more nodes than a cluster can have, and closes its link.
     fn end_flood(&self, peer: &NodeId) {
         self.admission.ban(&peer.name, "it reports more nodes than a cluster can have");
-        // The state machine is locked here, so only cancel the link. Its own tasks then take it
+        // The node machine is locked here, so only cancel the link. Its own tasks then take it
         // down.
         self.mesh().link(peer.incarnation()).iter().for_each(|link| link.close());
     }
@@ -234,7 +234,7 @@ impl Engine {
         self.record_sync(id, incarnation, report);
         let name = table.clone();
         self.callbacks.emit(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // Use another task, because the caller has locked the state machine, which `view_of` needs
+        // Use another task, because the caller has locked the node machine, which `view_of` needs
         // too.
         let engine = Arc::clone(self);
         self.lifecycle.runtime().spawn(async move {

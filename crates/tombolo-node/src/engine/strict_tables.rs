@@ -1,7 +1,7 @@
 //! Lets the catalog of the strict tables change the node's set of tables.
 //!
-//! The Raft log creates, alters and drops strict tables. The state machine knows only their names,
-//! so that it gives no other table such a name. Each method takes the locked state machine, so that
+//! The Raft log creates, alters and drops strict tables. The node machine knows only their names,
+//! so that it gives no other table such a name. Each method takes the locked node machine, so that
 //! no table is created or dropped at the same time.
 
 use super::Engine;

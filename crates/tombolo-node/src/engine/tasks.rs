@@ -2,7 +2,7 @@
 //!
 //! [`start`] spawns all of them. This file implements four:
 //!
-//! - The ticker gives the state machine the time, and measures the links.
+//! - The ticker gives the node machine the time, and measures the links.
 //! - The sync task produces and finishes sync responses in short steps.
 //! - The garbage collector drops stable tombstones and expired values.
 //! - The memory watcher measures the memory usage.
@@ -77,8 +77,8 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
 /// Waits for the next run of a periodic task. Once `work` resolves, that is the next multiple of
 /// `period`. Without work, it is the next multiple of `idle_period`.
 ///
-/// On an idle node, waking a thread costs more than the work itself. Tasks with the same period wake
-/// at the same multiples, and so share one wake-up.
+/// On an idle node, waking a thread costs more than the work itself. Tasks with the same period
+/// wake at the same multiples, and so share one wake-up.
 async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Output = ()>) {
     tokio::select! {
         // Check for work first, so that an overdue idle run does not start at once. It would delay
@@ -95,7 +95,7 @@ async fn multiple_of(period: Duration) {
     tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
 }
 
-/// Sends `Event::Tick` to the state machine, and measures the links for its failure detector.
+/// Sends `Event::Tick` to the node machine, and measures the links for its failure detector.
 async fn run_ticker(engine: Arc<Engine>, heartbeat: HeartbeatThread) {
     let idle_period = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();

@@ -6,8 +6,8 @@
 //!
 //! # The mechanism
 //!
-//! The [`Sequencer`] keeps a queue of [`Job`]s for each table that has work, and one task for each
-//! queue. The task repeats these steps ([`run_batches`]):
+//! The [`Sequencer`] keeps a [`JobQueue`] of [`Job`]s for each table that has work, and one task
+//! for each queue. The task repeats these steps ([`run_batches`]):
 //!
 //! 1. Plan a [`JobBatch`]: either one long job, or the short jobs at the head of the queue.
 //! 2. *Compute* the batch: execute its jobs in order. A long job gets its own thread.
@@ -286,7 +286,7 @@ impl<B: Backend> JobBatch<B> {
         &mut self,
         mut execute: impl FnMut(&Job<B::Ticket>, &Execution<'_>) -> ControlFlow<()>,
     ) {
-        assert_eq!(self.executed, 0, "a round is computed once");
+        assert_eq!(self.executed, 0, "a batch is computed once");
         let sequencer = self.backend.sequencer();
         let mut execute = |job: &Job<B::Ticket>, progress| {
             let table = &self.plan.table;
@@ -557,7 +557,7 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
 
     /// Returns a receiver that resolves once `more` further jobs have arrived.
     fn await_jobs(&mut self, more: usize) -> oneshot::Receiver<()> {
-        assert!(!self.runs_long_job, "jobs are gathered between two rounds");
+        assert!(!self.runs_long_job, "jobs are gathered between two batches");
         let (sender, arrived) = oneshot::channel();
         self.awaited = Some((self.jobs.len() + more, sender));
         arrived

@@ -2,7 +2,7 @@
 //!
 //! A back-end is a source of addresses, such as a fixed list, DNS or Kubernetes. Each back-end has
 //! its own task, because it may block, fail or panic. Whenever the combined list changes, the
-//! node's state machine gets an `Event::Discovered`, and decides which addresses to dial.
+//! node machine gets an `Event::Discovered`, and decides which addresses to dial.
 //!
 //! The event also says whether discovery is *complete*. A node that finds no other node may
 //! bootstrap a new cluster (rule "Joining a cluster"), so it must not conclude that too early.
@@ -55,7 +55,7 @@ pub(crate) struct DiscoveryState {
     backends: Mutex<Vec<BackendState>>,
     /// The addresses behind host names.
     names: HostLookups,
-    /// Discovery result that was last reported to the node's state machine and the log.
+    /// Discovery result that was last reported to the node machine and the log.
     reported: Mutex<LastReported>,
     /// Changes whenever a node comes up or goes down, which makes the back-ends be queried early.
     recheck: watch::Sender<u64>,
@@ -73,7 +73,7 @@ struct DiscoveryContext {
     tasks: Arc<CallbackRunner>,
     runtime: Runtime,
     running: CancellationToken,
-    /// Hands an event to the node's state machine.
+    /// Hands an event to the node machine.
     report: Box<dyn Fn(Event) + Send + Sync>,
 }
 
@@ -107,7 +107,7 @@ impl DiscoveryState {
         DiscoveryState { bootstrap_timeout, ..DiscoveryState::default() }
     }
 
-    /// Starts the queries. `report` hands their results to the node's state machine.
+    /// Starts the queries. `report` hands their results to the node machine.
     pub(crate) fn start(
         self: &Arc<Self>,
         lifecycle: &Lifecycle,
@@ -395,7 +395,7 @@ fn record_reply(
     report_changes(context);
 }
 
-/// Logs a new error, and tells the node's state machine if the addresses or their completeness have
+/// Logs a new error, and tells the node machine if the addresses or their completeness have
 /// changed.
 fn report_changes(context: &Arc<DiscoveryContext>) {
     // Keep the lock until the end. Otherwise an older result from one task could overwrite a newer

@@ -57,7 +57,7 @@ impl Upgrade {
         let protocol = Arc::clone(&local.protocol);
         assert!(
             local.speaks.contains(&protocol.load(Acquire)),
-            "a node starts at a level that it speaks"
+            "a node starts at a protocol version that it speaks"
         );
         Upgrade {
             me: local.id.incarnation(),
@@ -154,7 +154,7 @@ impl Upgrade {
         }
     }
 
-    /// See [`Admin::finish_upgrade`](crate::Admin::finish_upgrade).
+    /// See [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade).
     pub(crate) fn finish(&self, machine: &NodeMachine, links: &Links) -> Result<u16, String> {
         let node = machine.lock();
         if node.join_state() != JoinState::Joined {
@@ -186,7 +186,7 @@ impl Upgrade {
         }
         assert!(
             self.speaks.contains(&protocol),
-            "the level is raised only to one that this release speaks"
+            "the protocol version is raised only to one that this release speaks"
         );
         if let Some(dir) = &*dir {
             block_in_place(|| save_protocol(dir, protocol)).map_err(|error| {

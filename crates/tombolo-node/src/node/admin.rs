@@ -1,6 +1,6 @@
 //! The operations of an operator, such as altering a table, approving a merge or removing a node.
 //!
-//! Most operations are commands to the node's state machine in `tombolo-core`, which tells the
+//! Most operations are commands to the node machine in `tombolo-core`, which tells the
 //! peers. A change to a strict table is an entry in the Raft log instead, so it needs a majority,
 //! and its method is asynchronous.
 
@@ -131,7 +131,7 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name under which the node's state machine knows a table.
+    /// Returns the name under which the node machine knows a table.
     fn original_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
         table.as_ref().map_or(name, |table| table.original_name()).to_owned()

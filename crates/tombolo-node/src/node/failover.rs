@@ -8,7 +8,7 @@
 //! The *electorate* is the set of nodes among which the majority is counted. Only the settings of
 //! the node choose it: the cluster, the node's site, or the voters of the strict tables. If the
 //! tables chose it, one `TOMBOLO CREATE` would change the failover of all databases, and the side
-//! of a partition that has not heard of the table would count differently from the other side.
+//! of a partition that does not know the table would count differently from the other side.
 //!
 //! Invariant: a peer counts only while writers wait for it. Both facts are one state of
 //! [`Liveness`](tombolo_core::Liveness), which is read on every call. So once A has acknowledged a

@@ -20,7 +20,7 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    // The keeper did not run, as if it were busy with other tables.
+    // The task that writes snapshots did not run, as if it were busy with other tables.
     let manager =
         Arc::new(SnapshotManager::open(dir.path().to_owned(), Duration::from_secs(1)).unwrap());
     manager.finish(node.engine()).await;

@@ -255,7 +255,8 @@ impl SnapshotManager {
         failed.map(io::Error::other).map_or(Ok(()), Err)
     }
 
-    /// Writes the snapshot of one table if it is due, and notes the outcome in status and log.
+    /// Writes the snapshot of one table if it is due, and records the result in the status and the
+    /// log.
     fn save_one(
         &self,
         engine: &Engine,
@@ -523,7 +524,7 @@ fn config_and_nodes(
     table: &RawTable,
 ) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
     let node = engine.machine().lock();
-    // The state machine does not know the configuration of a strict table, so take it from the
+    // The node machine does not know the configuration of a strict table, so take it from the
     // table.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_dropped()).then(|| table.declare());

@@ -1,7 +1,7 @@
 //! Writes and reads one snapshot file.
 //!
-//! The file is a container (see `container.rs`). Its first block has the [`SnapshotHeader`]. The other
-//! blocks have messages of the wire protocol, in this order:
+//! The file is a container (see `container.rs`). Its first block has the [`SnapshotHeader`]. The
+//! other blocks have messages of the wire protocol, in this order:
 //!
 //! 1. `Declare`, with the table's name and configuration.
 //! 2. `Membership`, with the nodes that the writer knew.

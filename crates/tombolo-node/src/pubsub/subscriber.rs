@@ -1,4 +1,11 @@
 //! The handles through which an application subscribes to topics.
+//!
+//! A [`Subscriber`] is the receiving end of one inbox (`inbox.rs`). For example, after a subscriber
+//! on node B has subscribed to `news`, a message that node A publishes to `news` is put into that
+//! inbox, and the subscriber's stream returns it. [`LocalTopics`] offers the same for topics that
+//! never leave the process.
+//!
+//! Invariant: a subscriber never skips a message. If it would miss one, its stream ends instead.
 
 use super::peer::PeerScope;
 use super::{Inbox, Published, SubscribeError, Topics};

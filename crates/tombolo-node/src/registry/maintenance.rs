@@ -31,7 +31,7 @@ use tombolo_platform::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
 
-/// Number of garbage collection rounds within which each idle table is visited once.
+/// Number of garbage collection passes within which each idle table is visited once.
 const IDLE_CHECK_PASSES: usize = 100;
 
 /// Maximum number of keys that one conflict resolution pass handles.
@@ -60,7 +60,7 @@ const ESTIMATE_SAMPLE_DIVISOR: u64 = 20;
 #[derive(Default)]
 pub(crate) struct IdleTables {
     tables: Vec<RawTable>,
-    /// Number of tables that each round visits.
+    /// Number of tables that each pass visits.
     per_pass: usize,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct MemoryMonitor {
 }
 
 impl TableRegistry {
-    /// Does one round of garbage collection, on the tables that have requested it and on some idle
+    /// Does one pass of garbage collection, on the tables that have requested it and on some idle
     /// ones. The tables take turns in short steps, so that a large table does not delay the others.
     pub(crate) async fn collect_garbage(
         &self,

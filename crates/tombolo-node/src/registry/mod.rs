@@ -1,22 +1,22 @@
 //! The set of a node's tables.
 //!
-//! Two parties need the tables. The core node, the state machine in `tombolo-core`, creates and
-//! drops them, and runs its steps on them. The node's tasks and the application look them up all
-//! the time, and must not wait for the core node's lock to do so. Both therefore share one
-//! lock-free index:
+//! Two parties need the tables. The node machine (`tombolo_core::Node`) creates and drops them, and
+//! runs its steps on them. The node's tasks and the application look them up all the time, and must
+//! not wait for the node machine's lock to do so. Both therefore share one lock-free index:
 //!
 //! | type | used by | purpose |
 //! |---|---|---|
 //! | [`TableIndex`] | both of the others | finds a table by id or by name |
-//! | [`RegistryHost`] | the core node, under its lock | adds, renames and removes tables |
+//! | [`RegistryHost`] | the node machine, under its lock | adds, renames and removes tables |
 //! | [`TableRegistry`] | the engine's tasks | looks tables up, and waits for work on them |
 //!
-//! For example, when a peer announces the table `users`, the core node calls `TableHost::create` on
-//! the `RegistryHost`. From then on, the task that reads the link finds the table with
+//! For example, when a peer announces the table `users`, the node machine calls `TableHost::create`
+//! on the `RegistryHost`. From then on, the task that reads the link finds the table with
 //! [`TableRegistry::get`]. The periodic work on all tables is in [`maintenance`].
 //!
-//! Invariant: only the `RegistryHost` adds tables to the index or removes them, so the core node's
-//! lock orders all such changes. Every table that can be found by name can also be found by id.
+//! Invariant: only the `RegistryHost` adds tables to the index or removes them, so the node
+//! machine's lock orders all such changes. Every table that can be found by name can also be found
+//! by id.
 
 pub(crate) mod maintenance;
 
@@ -191,12 +191,12 @@ impl TableRegistry {
         self.index.has_strict.clone().cancelled_owned()
     }
 
-    /// Waits until a table has changed since the core node's last tick.
+    /// Waits until a table has changed since the node machine's last tick.
     pub(crate) async fn dirty(&self) {
         self.lists.dirty.non_empty().await;
     }
 
-    /// Waits until a table needs a round of garbage collection.
+    /// Waits until a table needs a pass of garbage collection.
     pub(crate) async fn gc_due(&self) {
         self.lists.gc_due.non_empty().await;
     }
@@ -310,7 +310,7 @@ impl TableIndex {
     }
 }
 
-/// The core node's access to the tables, through the trait `TableHost`.
+/// The node machine's access to the tables, through the trait `TableHost`.
 pub(crate) struct RegistryHost {
     pub(crate) me: Incarnation,
     /// Seed of the order in which tables are scanned. It is the same on all nodes of the cluster,

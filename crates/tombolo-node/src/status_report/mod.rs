@@ -2,7 +2,7 @@
 //!
 //! The status is this node's own view. Building it sends no message, so it also works during a
 //! network partition, when it is needed most. [`build`] reads the nodes, links and tables from the
-//! node's state machine under one lock, so that they agree with each other. It then adds the
+//! node machine under one lock, so that they agree with each other. It then adds the
 //! counters of the links and of each table. The core identifies a process by its incarnation, which
 //! [`NodeNames`] translates to a name.
 //!
@@ -166,7 +166,7 @@ fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
     engine.upgrade().listed(node.nodes()).into_iter().map(with_state).collect()
 }
 
-/// Returns the views of all tables: those of the node's state machine, and the strict tables that
+/// Returns the views of all tables: those of the node machine, and the strict tables that
 /// only the Raft log knows.
 fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();

@@ -1,6 +1,6 @@
 //! Explains why a node is not ready to serve clients.
 //!
-//! The node's state machine lists its obstacles as [`UnreadyReason`]s. This module turns each into
+//! The node machine lists its obstacles as [`UnreadyReason`]s. This module turns each into
 //! a message for the operator, such as "table users is syncing: 41,200 of 100,000 records, about 3
 //! s to go". [`join_failed`] also decides when the obstacles are permanent, so that opening a table
 //! fails instead of waiting for ever.
@@ -48,8 +48,8 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     }
 }
 
-/// Lists the reasons why the node does not serve clients. Empty if the node is ready. `serves_strict_tables` is
-/// true if the node has strict tables and can serve them.
+/// Lists the reasons why the node does not serve clients. Empty if the node is ready.
+/// `serves_strict_tables` is true if the node has strict tables and can serve them.
 pub(crate) fn missing(engine: &Engine, serves_strict_tables: bool) -> Vec<String> {
     let mut unready = engine.machine().lock().unready(crate::clock::monotonic());
     // A node that has only strict tables needs a Raft leader, but need not sync with its peers.
@@ -67,7 +67,7 @@ pub(crate) fn missing(engine: &Engine, serves_strict_tables: bool) -> Vec<String
     if texts.is_empty() { required_tables(engine) } else { texts }
 }
 
-/// Lists the required tables that are not open yet. The node's state machine ignores tables that
+/// Lists the required tables that are not open yet. The node machine ignores tables that
 /// are created after the join, and the first nodes of a cluster join without any table.
 fn required_tables(engine: &Engine) -> Vec<String> {
     engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()

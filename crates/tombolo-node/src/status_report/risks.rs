@@ -3,7 +3,7 @@
 //! For example, a cluster with two voters serves its strict tables, but stops when either voter
 //! fails. Each function here tests for one such risk, and returns its danger and a remedy.
 //!
-//! The tests use the status, and the [`Profile`] that each node sends in its handshake. Linked
+//! The tests use the status, and the [`NodeProfile`] that each node sends in its handshake. Linked
 //! nodes have the same profiles, so they report the same risks.
 
 use crate::memory::warnings::mebibytes;

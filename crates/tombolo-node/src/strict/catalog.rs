@@ -1,9 +1,9 @@
 //! The catalog: all replicated state of the strict tables apart from their records.
 //!
-//! Every node computes the same [`Catalog`] by applying the same [`CatalogChange`]s in log order. A change
-//! is validated only when it is applied, and only against the catalog. For example, nodes A and B
-//! both request to create `locks`, with different configurations. Both changes are logged. The
-//! first creates the table, and the second fails with [`ChangeError::Mismatch`] on every node.
+//! Every node computes the same [`Catalog`] by applying the same [`CatalogChange`]s in log order. A
+//! change is validated only when it is applied, and only against the catalog. For example, nodes A
+//! and B both request to create `locks`, with different configurations. Both changes are logged.
+//! The first creates the table, and the second fails with [`ChangeError::Mismatch`] on every node.
 //!
 //! A *number* is a database number, by which a Redis client selects a table. A *member id*
 //! identifies a node in the Raft group.

@@ -375,8 +375,8 @@ impl Backend for Strict {
             _ = epochs.wait_for(|begun| begun.id == epoch) => {}
             () = tokio::time::sleep(STRICT_EXPIRY_INTERVAL) => return false,
         }
-        // Wait while the time is in doubt: a lock that began at a wrong time would end at a wrong
-        // time.
+        // Wait while the time of the log may be wrong: a lock that began at a wrong time would end
+        // at a wrong time.
         let time = self.time().time;
         if !self.is_current() || !self.timeline().allows(time) || self.is_offset_suspect() {
             tokio::time::sleep(STRICT_EXPIRY_INTERVAL / 50).await;
@@ -395,7 +395,7 @@ impl Backend for Strict {
     fn compute(self: &Arc<Self>, batch: &mut JobBatch<Strict>) -> ComputedBatch {
         let table = &batch.table().clone();
         let epoch = batch.term();
-        assert_ne!(epoch, NO_EPOCH, "only a node that has claimed a reign computes a round");
+        assert_ne!(epoch, NO_EPOCH, "only a leader that has opened an epoch computes a batch");
         let time = self.next_time().max(table.now());
         let has_jobs = batch.has_jobs();
         let is_recent = time.since(table.now()) < MAX_BARRIER_LAG_MS

@@ -4,9 +4,9 @@
 //! The fields of [`Strict`] are private to this file. The other files of the module add the
 //! protocol, and change the state only through the methods here and those of its parts.
 //!
-//! A [`LogCommand`] or [`StrictMessage`] is only a header, encoded with `postcard`. Its payload follows it
-//! as raw bytes, so that a large value need not be encoded again. `postcard` identifies a variant
-//! by its position, so the order of the variants is part of the disk and wire formats.
+//! A [`LogCommand`] or [`StrictMessage`] is only a header, encoded with `postcard`. Its payload
+//! follows it as raw bytes, so that a large value need not be encoded again. `postcard` identifies
+//! a variant by its position, so the order of the variants is part of the disk and wire formats.
 
 use super::catalog::Catalog;
 use super::epochs::{Epochs, LeaderEpoch};
@@ -310,7 +310,7 @@ impl RequestRefusal {
             Reply::Executed(done) => (None, done.payload.as_deref().unwrap_or_default()),
             Reply::Refused(refused) => (Some(RequestRefusal::Refused(refused.number())), &[]),
             Reply::Retry => (Some(RequestRefusal::Retry), &[]),
-            Reply::Uncertain => unreachable!("only its asker finds a request uncertain"),
+            Reply::Uncertain => unreachable!("only the requester finds a request uncertain"),
         }
     }
 

@@ -17,7 +17,7 @@ use tombolo_raft::Stage;
 
 /// The published catalog and the hints. Tasks can wait for changes of either.
 ///
-/// Once the Raft group runs, every change is made under the lock of the node's state machine.
+/// Once the Raft group runs, every change is made under the lock of the node machine.
 #[derive(Default)]
 pub(super) struct VisibleCatalog(watch::Sender<CatalogView>);
 

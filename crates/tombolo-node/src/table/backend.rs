@@ -13,9 +13,9 @@
 //! | the table is created by | the node machine | an entry of the Raft log |
 //! | the code is in | `engine/` | `strict/` |
 //!
-//! Code outside those two folders does not ask whether a table is strict. If it needs a guarantee,
-//! it asks for that guarantee here, for example [`TableBackend::needs_read_barrier`]. If it has work
-//! for the back end, it dispatches once, usually through `RawTable::raft_backend`.
+//! Code outside those two folders hardly ever asks whether a table is strict. If it needs a
+//! guarantee, it asks for that guarantee here, for example [`TableBackend::needs_read_barrier`]. If
+//! it has work for the back end, it dispatches once, usually through `RawTable::raft_backend`.
 //!
 //! Invariant: a table keeps its back end for life. No alteration changes it.
 

@@ -106,8 +106,8 @@ impl RawTable {
     /// Returns this node's conflict log, oldest entry first: the values that merges have discarded,
     /// and the keys that they left unresolved.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        // Get the node names before locking the table, because the core node's lock comes first in
-        // the lock order.
+        // Get the node names before locking the table, because the node machine's lock comes first
+        // in the lock order.
         let formatter = self.formatter();
         let mut all: Vec<Conflict> = self.with_core(|core| {
             let lost = core.conflict_log().iter().filter(|conflict| has_lost_data(conflict));

@@ -9,10 +9,10 @@
 //! UnsentRequests::add* ─► pop ─► freeze ─► set_id ─► set_reply        cancel_part at any time
 //! ```
 //!
-//! A call that cannot share a request may have to wait for the core node's lock. It then joins the
-//! same queue as a [`SingleRequest`], so that later calls do not overtake it.
+//! A call that cannot share a request may have to wait for the node machine's lock. It then joins
+//! the same queue as a [`SingleRequest`], so that later calls do not overtake it.
 //!
-//! Lock order: the core node, the queue, the content of a request.
+//! Lock order: the node machine, the queue, the content of a request.
 
 use crate::acknowledgement::Ack;
 use crate::transport::delegation::Delegation;
@@ -35,7 +35,7 @@ pub(crate) enum UnsentRequest {
     Single(Arc<Mutex<SingleRequest>>),
 }
 
-/// The request of a single call. Whichever task first gets the core node's lock sends it.
+/// The request of a single call. Whichever task first gets the node machine's lock sends it.
 #[derive(Default)]
 pub(crate) enum SingleRequest {
     Unsent {
@@ -55,7 +55,7 @@ pub(crate) struct SharedRequest {
     pub(crate) ack: Ack,
     pub(crate) timeout: Duration,
     content: Mutex<SharedContent>,
-    /// Set once the request was handed to the core node.
+    /// Set once the request was handed to the node machine.
     id: OnceLock<RequestId>,
     /// The reply, with the name of the leader if the reply is [`Reply::Uncertain`].
     reply: OnceLock<(Reply, Option<String>)>,

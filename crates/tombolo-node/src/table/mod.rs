@@ -7,8 +7,8 @@
 //! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
 //!
 //! These files use three terms. The *core table* is the state machine [`Table`] inside the lock.
-//! The *core node* is the state machine `tombolo_core::Node`, which the engine drives under another
-//! lock. The *feed* is the core table's buffer of recent changes, from which watches read.
+//! The *node machine* is the state machine `tombolo_core::Node`, which the engine drives under
+//! another lock. The *feed* is the core table's buffer of recent changes, from which watches read.
 //!
 //! # Who keeps whom alive
 //!
@@ -20,10 +20,10 @@
 //! | handle | made by | keeps the node running | used by |
 //! |---|---|---|---|
 //! | with the node's [`Handle`] | [`RawTable::with_node`] | yes | the application |
-//! | with a lent `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
+//! | with a non-owning `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
 //! | without a node | [`RawTable::without_node`] | no | the engine, watches |
 //!
-//! The lent `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
+//! The non-owning `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
 //! writes.
 //!
 //! Invariant: the engine stores only handles without a node, and the application gets only handles
@@ -153,8 +153,8 @@ debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.le
 
 /// The state that all handles of a table share. Only `locked` needs the table's lock.
 ///
-/// Locks are taken in this order: the core node, a table, a link's send queue, and last a queue of
-/// waiting writers. No lock is held across an `await`. Wakers are called only while neither the
+/// Locks are taken in this order: the node machine, a table, a link's send queue, and last a queue
+/// of waiting writers. No lock is held across an `await`. Wakers are called only while neither the
 /// table's lock nor that of the waiting writers is held, because a waker may run any code.
 struct TableState {
     identity: TableIdentity,
@@ -397,14 +397,15 @@ impl RawTable {
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
-    /// Returns the protocol that commits the table's writes. Ask it for the guarantee that you need.
+    /// Returns the protocol that commits the table's writes. Ask it for the guarantee that you
+    /// need.
     #[inline]
     pub fn backend(&self) -> TableBackend {
         self.state.identity.backend()
     }
 
-    /// Returns true if the table has `consistency=strict`. This is for the back ends themselves, and
-    /// for settings that name strict tables. Other code uses [`RawTable::backend`].
+    /// Returns true if the table has `consistency=strict`. This is for the back ends themselves,
+    /// and for settings that name strict tables. Other code uses [`RawTable::backend`].
     #[inline]
     pub fn is_strict(&self) -> bool {
         self.backend() == TableBackend::Raft
@@ -522,8 +523,8 @@ impl RawTable {
         self.state.identity.id()
     }
 
-    /// Returns the name under which the table was created, and by which the core node knows it. It
-    /// differs from [`RawTable::name`] while a strict table has taken that name.
+    /// Returns the name under which the table was created, and by which the node machine knows it.
+    /// It differs from [`RawTable::name`] while a strict table has taken that name.
     pub(crate) fn original_name(&self) -> &str {
         self.state.identity.original_name()
     }
@@ -807,7 +808,7 @@ impl RawTable {
     }
 
     /// Does one short step of garbage collection, which frees stable tombstones and expired values.
-    /// Returns true if the current round has more to do.
+    /// Returns true if the current pass has more to do.
     pub(crate) fn gc_step(&self, may_sweep: SweepScope) -> bool {
         let mut locked = self.state.locked.lock();
         let (now, monotonic_now) = self.read_clock(locked.table_mut());

@@ -72,8 +72,8 @@ impl RawTable {
         }
         self.track_long_lock(writes, bytes, || {
             // Ops cannot be refused, so first free memory for them: the elements of deleted
-            // collections, in short steps. Do that inside `track_long_lock`, or the core node would
-            // wait for these steps while it holds its own lock.
+            // collections, in short steps. Do that inside `track_long_lock`, or the node machine
+            // would wait for these steps while it holds its own lock.
             if writes > 0 && !self.records().collections().is_empty() {
                 let free_memory = |done: usize| {
                     self.peek_core(|table| {
@@ -491,9 +491,9 @@ impl RawTable {
     /// Computes a [`Digest`] of the table. It scans the entire table, and releases the lock after
     /// each short step.
     ///
-    /// Records that expire before `min_expiry` are left out of the parts. Nodes free expired records
-    /// at different times, so pass the same time in the future on all nodes that you compare.
-    /// `UNIX_EPOCH` leaves nothing out.
+    /// Records that expire before `min_expiry` are left out of the parts. Nodes free expired
+    /// records at different times, so pass the same time in the future on all nodes that you
+    /// compare. `UNIX_EPOCH` leaves nothing out.
     pub fn digest(&self, min_expiry: SystemTime) -> Digest {
         let before = self.seen_and_fingerprint();
         let mut parts = vec![0u64; Digest::PARTS as usize];

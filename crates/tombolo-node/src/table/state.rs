@@ -73,7 +73,7 @@ impl LockedState {
         leads: Arc<AtomicBool>,
     ) -> LockedState {
         let gc_due = lists.gc_due.handle_for(id);
-        // Request a first round of garbage collection. It gives the core table the monotonic time,
+        // Request a first pass of garbage collection. It gives the core table the monotonic time,
         // by which the table later forgets executed requests.
         gc_due.add();
         LockedState {
@@ -267,7 +267,7 @@ impl LockedState {
         }
     }
 
-    /// Does one step of the core table's garbage collection. Returns true if the current round has
+    /// Does one step of the core table's garbage collection. Returns true if the current pass has
     /// more to do.
     pub(crate) fn gc_step(
         &mut self,
@@ -279,7 +279,7 @@ impl LockedState {
         if has_more {
             return true;
         }
-        // The round is over, so free the spare buffers. Every change triggers a round, so this also
+        // The pass is over, so free the unused buffers. Every change triggers a pass, so this also
         // happens after the last write of a burst.
         self.table.store_mut().free_removed();
         self.peers.free_encoder();

@@ -322,7 +322,7 @@ impl AbandonedTakes {
 
     fn remove(&self, abandoned: &Arc<AbandonedTake>) {
         let mut all = self.by_key.lock();
-        let of_key = all.get_mut(&abandoned.op.key).expect("a stray is removed once");
+        let of_key = all.get_mut(&abandoned.op.key).expect("an abandoned take is removed once");
         of_key.retain(|other| !Arc::ptr_eq(other, abandoned));
         if of_key.is_empty() {
             all.remove(&abandoned.op.key);

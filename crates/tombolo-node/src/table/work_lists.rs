@@ -18,10 +18,10 @@ use tombolo_core::TableId;
 /// The work lists of a node.
 #[derive(Clone, Default)]
 pub(crate) struct WorkLists {
-    /// Tables that have changed, which the core node must visit at its next tick.
+    /// Tables that have changed, which the node machine must visit at its next tick.
     pub(crate) dirty: WorkList,
-    /// Tables that have changed, or still have tombstones or expiring records, for the next round
-    /// of garbage collection.
+    /// Tables that have changed, or still have tombstones or expiring records, for the next pass of
+    /// garbage collection.
     pub(crate) gc_due: WorkList,
     /// Tables with collections or client leases, which have their own garbage collection.
     pub(crate) collection_gc_due: WorkList,

@@ -47,7 +47,7 @@
 //!
 //! # Invariants
 //!
-//! - Only `WriteAccess::route` (`access.rs`) decides whether a write may run locally. It reads
+//! - Only `WriteAccess::route` (`access/mod.rs`) decides whether a write may run locally. It reads
 //!   atomics that may be stale, so the commit checks the leader lease again under the table's lock.
 //! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
 //!   reply is lost, the caller gets [`WriteError::Uncertain`], and no further step is tried.

@@ -376,7 +376,10 @@ mod tests {
         // An ordinary probe follows the last byte by up to two ticks, and is overdue 630 ms later.
         for receive_interval in (10..=780).step_by(10) {
             let stall = stall_with_rare_input(receive_interval, 1_600);
-            assert!(stall >= 5 * INTERVAL, "{stall} ms, if heard every {receive_interval} ms");
+            assert!(
+                stall >= 5 * INTERVAL,
+                "{stall} ms, if bytes arrive every {receive_interval} ms"
+            );
         }
     }
 

@@ -350,7 +350,7 @@ mod tests {
         assert!(pieces.note_processed(INITIAL_WINDOW / 2));
         pieces.note_sent(INITIAL_WINDOW / 2);
         assert!(pieces.is_open(), "the window has grown");
-        assert!(!pieces.note_processed(u64::MAX), "there was room before");
+        assert!(!pieces.note_processed(u64::MAX), "the window was open before");
         assert!(pieces.is_open());
     }
 
@@ -409,7 +409,7 @@ mod tests {
         tokio::time::advance(2 * THIN_PATH_DELAY).await;
         pieces.note_processed(2);
         pieces.note_sent(weight_of_piece(usize::MAX));
-        assert!(pieces.is_open(), "one large value leaves room for other tables");
+        assert!(pieces.is_open(), "one large value does not block other tables");
         pieces.note_sent(1);
         assert!(!pieces.is_open());
     }

@@ -236,7 +236,7 @@ impl Link {
 
     // Sending
 
-    /// Queues a message of the node's state machine on the connection that suits it. Returns the
+    /// Queues a message of the node machine on the connection that suits it. Returns the
     /// length of its frame in bytes.
     pub(crate) fn send(&self, message: &Message) -> usize {
         let table = message.table().map(|id| id.0);
@@ -885,7 +885,7 @@ mod tests {
         };
         assert!(is_blamed(10_000, 14_000));
         assert!(!is_blamed(10_000, 9_500), "a cut");
-        assert!(!is_blamed(10_000, 10_600), "a cut while the data lane was busy");
+        assert!(!is_blamed(10_000, 10_600), "a cut while the data connection was busy");
         assert!(!is_blamed(0, 14_000), "no ping is stuck");
     }
 }

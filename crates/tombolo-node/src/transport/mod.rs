@@ -381,9 +381,9 @@ impl Drop for FlushClaim<'_> {
 
 /// Sets the socket options of a connection: `TCP_NODELAY`, keepalive probes and the TCP timeout.
 ///
-/// The operating system then closes the connection after `dead_after` without a TCP acknowledgement,
-/// even if the connection is idle. Errors are ignored, because the link also works without these
-/// options.
+/// The operating system then closes the connection after `dead_after` without a TCP
+/// acknowledgement, even if the connection is idle. Errors are ignored, because the link also works
+/// without these options.
 pub(crate) fn tune(stream: &Stream, dead_after: Duration) {
     // Start the keepalive probes two intervals before the timeout. Otherwise a single lost probe
     // would end the connection.

@@ -796,7 +796,11 @@ mod tests {
         wire.push_ops(CACHE, b'a', 18, small);
         assert_eq!(wire.queue.ops_stats().overflows, 1);
         wire.push_ops(CACHE, b'a', 1, small);
-        assert_eq!(wire.queue.ops_stats().overflows, 2, "the room is gone with the large packet");
+        assert_eq!(
+            wire.queue.ops_stats().overflows,
+            2,
+            "the raised limit ends with the large packet"
+        );
     }
 
     #[test]

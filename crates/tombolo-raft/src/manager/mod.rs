@@ -248,10 +248,13 @@ impl Manager {
         if let (Some(replica), Some(metrics)) = (&replica, &metrics) {
             assert_eq!(
                 replica.member_id, self.node_state.member_id,
-                "peers are told the seat that runs"
+                "peers get the member id of the running replica"
             );
             let has_disk = replica.state_machine.dir().is_some();
-            assert_eq!(self.node_state.can_vote, has_disk, "only a seat on disk offers to vote");
+            assert_eq!(
+                self.node_state.can_vote, has_disk,
+                "only a member with a disk offers to vote"
+            );
             last_entry = replica.log.clone().get_log_state().await?.last_log_id;
             self.node_state.has_entries |= metrics.last_log_index.is_some();
             self.change_members(replica, metrics);
@@ -390,9 +393,9 @@ impl Manager {
     async fn start_replica(&mut self) -> io::Result<()> {
         assert!(
             self.node_state.cluster_id.is_some(),
-            "a node is bound before its seat takes a step"
+            "a node has a cluster id before its replica starts"
         );
-        assert!(self.group.replica().is_none(), "a node has one seat at a time");
+        assert!(self.group.replica().is_none(), "a node has one replica at a time");
         // From now on this member id has files, and may vote. So it must never be reused with new,
         // empty files.
         self.unused_member_id.take_if(|_| self.directory.is_some());

@@ -2,7 +2,7 @@
 //!
 //! Serde can serialize values that it cannot deserialize, or that deserialize to something else.
 //! For example, take an untagged enum with the variants `Short(u8)` and `Long(u64)`. `Long(1000)`
-//! reads back correctly, but `Long(1)` reads back as `Short(1)`. The outcome depends on the value,
+//! reads back correctly, but `Long(1)` reads back as `Short(1)`. The result depends on the value,
 //! so it is not enough to test a type once.
 //!
 //! Every write therefore decodes its own bytes and compares the result with the original. The

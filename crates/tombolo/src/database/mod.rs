@@ -1,5 +1,12 @@
 //! Databases: tables that hold values, counters, collections and locks, each under a key of its
 //! own.
+//!
+//! A [`Table`](crate::Table) has one type for all its values. In a [`Database`], each key has one
+//! of the data types of Redis, so Rust applications and Redis clients can share the data. For
+//! example, the list that `database.list("jobs")` returns is the list that `LPOP jobs` pops.
+//!
+//! This file has the database, and the methods that return a typed handle for one key. `key.rs` has
+//! what all handles share, and the other files have the handles of the data types.
 
 mod collections;
 mod key;

@@ -1,4 +1,8 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
+//!
+//! Suppose that an application moves a value from the key `a` to the key `b`. With two separate
+//! writes, a reader could find the value under both keys, or under neither. A [`Batch`] collects
+//! both writes, and commits them together. Unlike a transaction, a batch reads nothing.
 
 use super::{Table, Write, WriteCall, WriteOptions};
 use crate::codec::{Codec, EncodesAs};

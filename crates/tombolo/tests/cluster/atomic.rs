@@ -55,7 +55,7 @@ async fn only_one_of_many_concurrent_inserts_of_a_key_succeeds() {
         assert_eq!(
             value(table, b"k"),
             Some(won[0].0.clone().into_bytes()),
-            "the asker is waited for"
+            "the write waits for the requester"
         );
     }
 }
@@ -98,7 +98,7 @@ async fn a_request_sees_the_earlier_writes_of_its_requester() {
 #[derive(Default)]
 struct Counted {
     sure: u64,
-    /// Those without an answer: each counts once or not at all.
+    /// Number of increments without a reply. Each of them counts once or not at all.
     uncertain: u64,
 }
 
@@ -153,7 +153,7 @@ async fn increments_count_once_when_their_leader_is_cut_off() {
     let (nodes, _) = cluster(3).await;
     let mut tables = Vec::new();
     for node in &nodes {
-        // The increments of islands add up in these tables only.
+        // Only in these tables do the increments of both sides add up.
         tables.push(node.open::<Database>("shop").await.unwrap().as_ref().clone());
     }
     let asking = Arc::new(AtomicBool::new(true));

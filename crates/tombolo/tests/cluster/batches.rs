@@ -24,7 +24,7 @@ fn write(table: &RawTable, number: u64, padding: usize) -> tombolo::Receipt {
 }
 
 /// Starts a thread that reads the keys forwards and backwards until `over` is set. It counts its
-/// rounds in `read`, and returns how often the values changed.
+/// passes in `read`, and returns how often the values changed.
 fn reader(
     table: &RawTable,
     over: &Arc<AtomicBool>,
@@ -91,7 +91,7 @@ async fn batches_stay_atomic_through_cuts_unless_the_node_is_catching_up() {
         let mut number = 0;
         for round in 0..4 {
             // In every second round, only the last node is cut off from the writer, and gets the
-            // batches by the second.
+            // batches through the second node.
             let cut_off = if round % 2 == 0 { &nodes[1..] } else { &nodes[2..] };
             cut_apart(&nodes[..1], cut_off);
             for _ in 0..50 {
@@ -99,7 +99,7 @@ async fn batches_stay_atomic_through_cuts_unless_the_node_is_catching_up() {
                 write(&tables[0], number, 0);
             }
             heal_all(&nodes);
-            // Writes go on while the syncs answer.
+            // Writes continue while the syncs run.
             for _ in 0..200 {
                 number += 1;
                 write(&tables[0], number, 0);
@@ -138,7 +138,7 @@ async fn a_batch_of_any_size_is_atomic_and_later_writes_need_no_sync() {
                 batch = batch.insert(&[key, &number.to_be_bytes()].concat(), b"", None);
             }
         }
-        // The peer takes in nothing, so all of this waits in the queue together.
+        // The peer applies nothing, so all of this waits in the queue together.
         while_locked(&tables[1], || {
             batch.write().unwrap();
             (2..6).for_each(|number| _ = write(&tables[0], number, 1 << 20));

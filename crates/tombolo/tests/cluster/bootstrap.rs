@@ -1,4 +1,4 @@
-//! Nodes that join a cluster or begin one, and serve no client before.
+//! Nodes that join a cluster or bootstrap one, and serve no client before that.
 
 use crate::common::{
     TEST_TIMEOUT, builder, free_address, start, tables, unresponsive_port, until, until_healthy,
@@ -13,7 +13,7 @@ use tombolo::status::ClusterState;
 use tombolo::{Database, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
 
-/// Long enough for a node that wrongly begins a cluster to do so.
+/// Long enough for a node that wrongly bootstraps a cluster to do so.
 const MOMENT: Duration = Duration::from_millis(500);
 
 /// Fails unless the node has not joined, serves no table, and names `cause`.
@@ -160,7 +160,7 @@ async fn a_node_whose_discovery_fails_waits_and_is_ready_with_every_record() {
     assert_eq!(second.as_ref().missing(), [""; 0]);
 }
 
-/// A back-end that returns only the asking node at first, and all nodes from the second answer on.
+/// A back-end that returns only the local node at first, and all nodes from the second answer on.
 struct Registry {
     own: String,
     others: Vec<String>,
@@ -200,7 +200,8 @@ async fn nodes_that_start_together_bootstrap_one_cluster() {
     let mut starting = tokio::task::JoinSet::new();
     for (number, address) in addresses.iter().enumerate() {
         let node = Node::builder().name(&format!("n{number}")).listen(address.parse().unwrap());
-        // Without a time limit, the first node cannot begin a cluster before the others are linked.
+        // Without a time limit, the first node cannot bootstrap a cluster before the others are
+        // linked.
         let node = node.join(addresses.clone()).bootstrap_timeout(None);
         starting.spawn(async move { node.start().await.unwrap() });
     }
@@ -208,7 +209,8 @@ async fn nodes_that_start_together_bootstrap_one_cluster() {
     for node in &nodes {
         node.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     }
-    // Only the node that began had to be linked with all others. They may join it earlier.
+    // Only the node that bootstrapped the cluster had to be linked with all nodes. The others may
+    // join before they have all their links.
     until_healthy(&nodes).await;
 }
 
@@ -222,7 +224,7 @@ async fn a_cluster_of_an_expected_size_bootstraps_when_all_nodes_are_up() {
     for node in [&first, &second] {
         node.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     }
-    // A node joins a living cluster even if it expects more nodes.
+    // A node joins a running cluster even if it expects more nodes.
     let third = builder("n3").expect(9).join([first.status().address]).start().await.unwrap();
     third.wait_for_ready(TEST_TIMEOUT).await.unwrap();
 }

@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 use tombolo::{Ack, Node, NodeBuilder, NodeEvent};
 use tombolo_node::{Call, RawTable};
 
-/// Longer than all limits of a link: 3 s of silence, 5 s of full sockets, 13 s without data.
+/// Longer than all limits of a link: 3 s without any byte, 5 s of full sockets, and 13 s without
+/// data.
 const LONG: Duration = Duration::from_secs(15);
 
 /// The default timeout of a write.
@@ -67,7 +68,7 @@ async fn nodes_whose_only_thread_is_blocked_stay_linked_and_are_waited_for() {
     let [of_a, of_b] = writers;
     assert_eq!(of_a.await.unwrap(), ["b", "c"]);
     assert_eq!(of_b.await.unwrap(), ["a", "c"]);
-    // A node that drew wrong conclusions from its stall would do so in its next rounds.
+    // A node that drew wrong conclusions from its stall would do so at its next ticks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     for (node, from) in [(1, "a"), (2, "a"), (0, "b"), (2, "b")] {
         assert_ops_came(&nodes[node], from);
@@ -117,7 +118,7 @@ async fn a_peer_is_waited_for_while_a_large_write_crosses_a_slow_path() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_and_its_reply_may_be_larger_than_any_record() {
     let (nodes, tables) = cluster(2).await;
-    // Only the leader has the procedure, so both the argument and the answer cross the link.
+    // Only the leader has the procedure, so both the argument and the reply cross the link.
     nodes[0].as_ref().set_procedure("twice", |_, argument| argument.repeat(2));
     let argument = vec![7; 70 << 20];
     let call = Call { procedure: "twice", argument: &argument, ..Call::default() };
@@ -127,7 +128,8 @@ async fn a_request_and_its_reply_may_be_larger_than_any_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
-    // No measurement of the clocks may meet the table, which the test holds without a notice.
+    // A measurement of the clocks must not wait for the table, which the test locks without marking
+    // it as contended.
     let rarely = Duration::from_secs(100);
     let calm = |name| builder(name).ping_interval(rarely).node_timeout(4 * rarely);
     let runtime = tombolo_node::runtime(std::num::NonZeroUsize::MIN).unwrap();

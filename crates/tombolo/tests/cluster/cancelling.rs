@@ -1,4 +1,4 @@
-//! Futures that are dropped while they hold something.
+//! Futures that are dropped in the middle of a pop, a take, a shutdown or a restore.
 
 use crate::backups::{file, options};
 use crate::common::{TEST_TIMEOUT, builder, cluster, start, until, write};
@@ -11,7 +11,7 @@ use tombolo::{Ack, Database, Table, WriteError};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Options with which a call ends late, and so never at its first poll.
+/// Options that make a call wait, so that it never finishes at its first poll.
 const LATE: (Ack, Duration) = (Ack::Count(9), Duration::from_millis(300));
 
 /// Repeats a call until it ends, and drops each future after one poll or a millisecond.

@@ -1,4 +1,4 @@
-//! Links by certificates in place of the secret.
+//! Links that are authenticated by certificates instead of the secret.
 
 use crate::common::{builder, equal, tables, until, until_healthy};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 use tombolo::{Node, NodeBuilder};
 
-/// An authority with the files of what it issued.
+/// A CA, with the files of the certificates that it has issued.
 struct TestCa {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -27,7 +27,7 @@ impl TestCa {
         self.dir.path().join(name)
     }
 
-    /// Issues a certificate, in place of an older one of the name.
+    /// Issues a certificate, which replaces any older certificate for that name.
     fn issue(&self, name: &str) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
@@ -36,12 +36,12 @@ impl TestCa {
         fs::write(self.file(name), issued.pem()).unwrap();
     }
 
-    /// Settings of a node with a certificate of this authority.
+    /// Settings of a node with a certificate of this CA.
     fn node(&self, name: &str) -> NodeBuilder {
         self.node_that_trusts(name, self)
     }
 
-    /// The same for a node that checks others by another authority.
+    /// Settings of a node that has a certificate of this CA, but trusts another CA.
     fn node_that_trusts(&self, name: &str, trusted: &TestCa) -> NodeBuilder {
         self.issue(name);
         let key = self.file(&format!("{name}-key"));
@@ -63,7 +63,7 @@ async fn nodes_with_certificates_link_over_tls() {
     assert!(nodes.iter().all(|node| node.status().links[0].encrypted));
     assert!(nodes[0].status().certificates[0].expires > nodes[0].status().now);
     let tables = tables(&nodes, "t").await;
-    // More than a record of TLS holds, and than rustls buffers.
+    // The value is larger than a TLS record, and larger than the buffer of rustls.
     tables[0].insert(b"large", &[b'v'; 3_000_000], None).unwrap();
     tables[1].insert(b"small", b"value", None).unwrap();
     equal(&tables).await;
@@ -81,14 +81,14 @@ async fn a_node_without_a_certificate_of_the_ca_is_refused_and_named() {
         (builder("careless"), "--link-cert"),
     ];
     for (outsider, named) in outsiders {
-        // It must not find itself alone and begin a cluster before it is refused.
+        // It must not find itself alone and bootstrap a cluster before it is refused.
         let outsider = join(outsider.bootstrap_timeout(None), &[&a]).await;
         for node in [&a, &outsider] {
             let refused = || node.status().refusals.iter().any(|it| it.reason.contains("certifi"));
             until("the refusal is in the status", refused).await;
         }
         let named = |it: &tombolo::status::Refusal| it.reason.contains(named);
-        until("the stranger is named", || a.status().refusals.iter().any(named)).await;
+        until("the refusal is reported", || a.status().refusals.iter().any(named)).await;
         assert!(a.status().links.is_empty() && outsider.status().links.is_empty());
     }
 }

@@ -34,7 +34,7 @@ pub async fn tables(nodes: &[Node], name: &str) -> Vec<RawTable> {
 }
 
 pub async fn until_healthy(nodes: &[Node]) {
-    until("the cluster is whole", || {
+    until("the cluster is healthy", || {
         nodes.iter().all(|node| {
             let status = node.status();
             let here = status.nodes.iter().filter(|listed| !listed.linked_to.is_empty());
@@ -98,7 +98,7 @@ pub fn transact<R>(
     table.try_transaction(Order::Table, |at| Ok(run(at)?))
 }
 
-/// Runs `during` while the table's lock is held, so that the table takes in nothing from its peers.
+/// Runs `during` while the table is locked, so that the table applies no writes of its peers.
 pub fn while_locked(table: &RawTable, during: impl FnOnce()) {
     let table = table.clone();
     let (holds, held) = mpsc::channel();

@@ -110,7 +110,7 @@ fn ordered() -> TableConfig {
 }
 
 async fn open(node: &Node, name: &str) -> Texts {
-    let config = node.as_ref().raw_table(name).expect("the test has declared the table").config();
+    let config = node.as_ref().raw_table(name).expect("the test has opened the table").config();
     node.open(tombolo::Definition::from_config(name, config)).await.unwrap()
 }
 

@@ -1,3 +1,5 @@
+//! Databases: their data types across a partition, and transactions from several nodes.
+
 use crate::common::on_bytes;
 use crate::common::{
     TEST_TIMEOUT, cluster, cut_apart, equal, heal_all, open_tables, start, transact, until,
@@ -69,7 +71,7 @@ async fn write_on_both_sides(consistency: Consistency) {
     }
 }
 
-/// Returns the expiry in the first record of a lifetime that the watch begins with.
+/// Returns the expiry in the first TTL record that the watch reports.
 async fn first_ttl_record(mut watch: Watch) -> Option<SystemTime> {
     while let Some(WatchEvent::Insert { key, value, .. }) = watch.next().await {
         if Subject::of(&key).aspect == Aspect::Ttl {
@@ -79,7 +81,7 @@ async fn first_ttl_record(mut watch: Watch) -> Option<SystemTime> {
     None
 }
 
-/// The string hides the members of another type, which is no reason to lose its expiry.
+/// The string hides the elements of another type. It must keep its expiry nevertheless.
 #[tokio::test(flavor = "multi_thread")]
 async fn increments_expire_with_their_string_even_if_another_side_wrote_another_type() {
     let (nodes, [a, b]) = pair(Consistency::Eventual).await;
@@ -93,7 +95,7 @@ async fn increments_expire_with_their_string_even_if_another_side_wrote_another_
     until("the string is shown", || b.counter("k").get() == Ok(5)).await;
     equal(&[a.as_ref().clone(), b.as_ref().clone()]).await;
     assert_eq!(a.counter("k").add(1).await, Ok(6));
-    // Readers show the string's expiry. That of the increments is a record of its own.
+    // Readers show the string's expiry. The increments have a separate TTL record.
     let ttl_records = a.as_ref().watch(Filter::All);
     assert_eq!(first_ttl_record(ttl_records).await, Some(end));
 }

@@ -85,7 +85,7 @@ async fn a_conflict_that_came_before_its_function_is_resolved_with_it() {
     let union = carts().resolve("union", |_, all| Some(all.into_iter().flatten().collect()));
     cluster[0].open(union).await.unwrap();
     until("it is resolved", || tables.iter().all(|it| it.unresolved(9).is_empty())).await;
-    until("the outcome is there", || tables[1].get(&7) == Ok(Some([0, 1].into()))).await;
+    until("the resolution is there", || tables[1].get(&7) == Ok(Some([0, 1].into()))).await;
 }
 
 #[apply(simulated)]
@@ -106,7 +106,7 @@ async fn an_application_resolves_a_conflict_and_undoes_a_merge() {
     cluster.heal().await;
     tables[1].resolve(&0, |all| Some(all.iter().sum())).await.unwrap();
     assert_eq!(tables[0].get(&0), Ok(Some(3)));
-    until("the ledger has the loser", || !tables[2].conflicts().is_empty()).await;
+    until("the conflict log has the loser", || !tables[2].conflicts().is_empty()).await;
     tables[2].undo(&tables[2].conflicts()[0]).await.unwrap();
     assert_eq!(tables[3].get(&0), Ok(Some(1)));
 }
@@ -237,7 +237,8 @@ async fn a_lease_restricts_the_removals_of_a_table_and_is_never_ignored() {
         assert!(refused.iter().all(|it| matches!(it, Some(WriteError::Invalid(_)))), "{refused:?}");
         assert_eq!((table.get("other"), table.remaining("other")), (Ok(Some(1)), None));
 
-        // The lease of a whole transaction owns its values, and does not restrict its removals.
+        // If a transaction has a lease, that lease owns the written values, and does not restrict
+        // the removals.
         table.transaction(|t| t.write(table.remove("other"))).lease(&own).await.unwrap();
         assert_eq!(table.get("other"), Ok(None));
     }

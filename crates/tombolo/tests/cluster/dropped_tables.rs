@@ -44,7 +44,7 @@ async fn a_watch_reports_all_changes_of_a_table_that_was_dropped_meanwhile() {
     let mut other = tables[0].watch_changes(Filter::All);
     tables[0].insert(b"k", b"last", None).unwrap();
     nodes[0].admin().drop_table("t").await.unwrap();
-    // This one ends with the table, and the slow one has not read anything until then.
+    // This watch ends when the table is dropped. The slow watch has read nothing by then.
     while other.next().await.is_some() {}
     let key: Arc<[u8]> = b"k".as_slice().into();
     let value: Arc<[u8]> = b"last".as_slice().into();

@@ -120,7 +120,7 @@ async fn a_dump_from_a_node_without_the_table_reports_that() {
     let b = start("b", &[&a]).await;
     until("they are linked", || a.status().nodes.len() == 2 && b.as_ref().raw_table("t").is_none())
         .await;
-    // The request may reach the other node before or after the declaration of the table. Twenty
+    // The request may reach the other node before or after the configuration of the table. Twenty
     // attempts make both likely.
     for number in 0..20 {
         let name = format!("t{number}");

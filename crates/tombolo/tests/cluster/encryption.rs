@@ -60,8 +60,8 @@ async fn changed_repeated_or_missing_bytes_close_an_encrypted_link() {
         let since = || nodes[0].status().links.first().map(|link| link.since);
         let before = since();
         until(name, || {
-            // The last bytes of a connection that is ending may take an attack upon themselves. A
-            // new link is not attacked, or it would never come up.
+            // The last bytes of a connection that is ending may use up an attack. A new link is not
+            // attacked, or it would never come up.
             let is_old = since() == before;
             relay.lock().unwrap().attack = is_old.then_some(attack);
             tables[0].insert(name.as_bytes(), b"value", None).unwrap();

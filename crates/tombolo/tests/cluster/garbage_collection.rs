@@ -1,4 +1,4 @@
-//! Upkeep of collections in clusters of Rust programs alone.
+//! Garbage collection of collections and counters, in clusters of embedded nodes only.
 
 use crate::common::on_bytes;
 use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, transact, until, until_healthy};
@@ -52,7 +52,7 @@ async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
     until("no record is left", || databases.iter().all(|it| it.as_ref().is_empty())).await;
 }
 
-/// Repeats `write` until upkeep has freed some records meanwhile.
+/// Repeats `write` until garbage collection has freed some records meanwhile.
 async fn write_until_freed(write: fn(&mut Transaction<'_>) -> Result<(), TransactionError>) {
     let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
     let mut peak = 0;
@@ -83,7 +83,7 @@ async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
             at.set_expiry(b"k", Some(at.now() + Duration::from_secs(3_600)))
         };
         transact(leader.as_ref(), again).unwrap();
-        assert_eq!(leader.as_ref().len(), 2, "one sum and its lifetime");
+        assert_eq!(leader.as_ref().len(), 2, "one counter shard and its TTL record");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Members, pings, the freshness of copies, and the reasons why nodes went down.
+//! The list of nodes, pings, the freshness of copies, and the reasons why nodes went down.
 
 use crate::common::{
     TEST_TIMEOUT, builder, cluster, cut_apart, heal_all, start, tables, until, until_healthy,
@@ -114,7 +114,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     );
     nodes[0].admin().cut("n3").unwrap();
     nodes[2].admin().cut("n1").unwrap();
-    until("n3 is silent", || {
+    until("n3 is unresponsive", || {
         let fresh = nodes[0].freshness();
         fresh.to_string().contains("; the data from n3 is 1 s old") && fresh.reachable().is_some()
     })
@@ -126,7 +126,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     nodes[0].admin().heal();
     nodes[2].admin().heal();
     until("all is fresh again", || tables[0].fresh_within(less).is_ok()).await;
-    // A paused table does not take in writes, so its age is unknown although all peers answer.
+    // A paused table does not apply writes, so its age is unknown although all peers reply.
     let guard = tables[0].pause();
     assert_eq!(tables[0].freshness().reachable(), None);
     assert!(tables[0].fresh_within(Duration::from_secs(60)).is_err());
@@ -138,7 +138,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
 async fn nodes_are_available_joined_or_in_conflict_as_in_cets() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
-    // Tables of different kinds can never merge, so neither declaration gives way.
+    // Tables of different kinds can never merge, so neither configuration wins.
     let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     a.as_ref().raw_table_with("same", TableConfig::last_writer_wins()).await.unwrap();
     a.as_ref().raw_table_with("other", TableConfig::last_writer_wins()).await.unwrap();
@@ -151,7 +151,7 @@ async fn nodes_are_available_joined_or_in_conflict_as_in_cets() {
             && !status.available.contains(&"b".to_owned())
     })
     .await;
-    // There is also a conflict with c if c learned the declaration of b first.
+    // There is also a conflict with c if c learned the configuration of b first.
     assert!(a.status().tables[0].conflicts_with.contains(&"b".to_owned()));
     drop(c);
 }

@@ -1,4 +1,5 @@
-//! Hooks, resolvers and back-ends that block or panic: the node goes on, and its status names them.
+//! Hooks, resolvers and discovery back ends that block or panic. The node keeps working, and its
+//! status reports them.
 
 use crate::common::{TEST_TIMEOUT, builder, start, transact, until, until_healthy, value};
 use std::sync::Arc;
@@ -195,7 +196,7 @@ async fn a_rename_that_waits_for_a_resolver_blocks_no_writer() {
 #[apply(simulated)]
 async fn a_resolver_that_panics_is_reported_once_with_its_table() {
     let (one, other) = siblings(|_, _| panic!("no idea")).await;
-    until("it is told", || one.status().faults.iter().any(|fault| fault.count > 1)).await;
+    until("it is reported", || one.status().faults.iter().any(|fault| fault.count > 1)).await;
     let faults = one.status().faults;
     assert_eq!(faults.len(), 1, "{faults:?}");
     assert_eq!(
@@ -208,7 +209,7 @@ async fn a_resolver_that_panics_is_reported_once_with_its_table() {
     assert!(value(&table, b"k").is_some(), "readers see the newest");
 }
 
-/// A back-end that calls a function of the test for each answer.
+/// A back-end that calls a function of the test for each query.
 struct FunctionBackend<F>(F);
 
 impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery
@@ -236,7 +237,7 @@ async fn a_back_end_that_panics_is_queried_again() {
         Ok(found)
     });
     let one = builder("n1").discovery(acts).start().await.unwrap();
-    until("the panic is told", || {
+    until("the panic is reported", || {
         let status = one.status();
         let backend = status.discovery.backends.iter().find(|one| one.name == "acts");
         backend.is_some_and(|one| one.phase == DiscoveryPhase::Retrying)
@@ -312,7 +313,7 @@ async fn the_back_end_of_the_example_is_queried() {
     let unset = example::Environment("TOMBOLO_NO_SUCH_VARIABLE".to_owned());
     let home = example::Environment("PATH".to_owned());
     let one = builder("n1").discovery(unset).discovery(home).start().await.unwrap();
-    until("both are heard", || {
+    until("both have replied", || {
         let backends = one.status().discovery.backends;
         let phase = |name: &str| backends.iter().find(|one| one.name == name).map(|it| it.phase);
         phase("the variable TOMBOLO_NO_SUCH_VARIABLE") == Some(DiscoveryPhase::Retrying)

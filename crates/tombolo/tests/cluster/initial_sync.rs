@@ -1,3 +1,5 @@
+//! Syncs between nodes that start, restart, or meet again after a partition.
+
 use crate::common::{
     TEST_TIMEOUT, cluster, cut_apart, equal, heal_all, start, tables, until, until_healthy, value,
     write,
@@ -52,7 +54,7 @@ async fn a_node_that_restarts_empty_is_healthy_again_ten_times_in_a_row() {
         shared[1].remove(&round.to_be_bytes()).unwrap();
         let again = start("n3", &[&nodes[1]]).await;
         let table = tables(std::slice::from_ref(&again), "t").await.pop().unwrap();
-        assert!(table.len() > 1_000, "a table may be written once it was filled");
+        assert!(table.len() > 1_000, "a table may be written after its initial sync");
         nodes.push(again);
         shared.push(table);
         until_healthy(&nodes).await;
@@ -92,7 +94,7 @@ async fn a_partial_split_is_bridged() {
     until("n3 passes it on", || value(&tables[1], b"k").is_some()).await;
     tables[1].remove(b"k").unwrap();
     until("the delete comes back", || value(&tables[0], b"k").is_none()).await;
-    until("the delete is stable although two members are apart", || {
+    until("the delete is stable although two nodes have no link", || {
         nodes.iter().all(|node| node.status().tables.iter().all(|table| table.tombstones == 0))
     })
     .await;

@@ -86,7 +86,7 @@ async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
     let were_alive = follower.set::<String>("set").len() == Ok(1);
     until("both have expired", || follower.set::<String>("set").len() == Ok(0)).await;
     let late = ["string", "set"].map(|key| watch(&follower, key));
-    until("upkeep has removed them", || follower.as_ref().is_empty()).await;
+    until("garbage collection has removed them", || follower.as_ref().is_empty()).await;
     for (early, late) in early.iter().zip(&late) {
         assert!(!were_alive || !passes(&follower, early).await);
         assert!(passes(&follower, late).await);

@@ -1,3 +1,5 @@
+//! Finding, admitting and refusing nodes, and nodes that leave.
+
 use crate::common::{
     TEST_TIMEOUT, builder, cluster, free_address, start, tables, until, until_healthy,
 };
@@ -78,7 +80,7 @@ async fn a_second_node_of_a_name_is_refused_and_stops() {
         panic!("a twin must not start");
     };
     assert!(reason.contains("\"b\" is taken") && reason.contains("--name"), "{reason}");
-    assert!(!a.status().refusals.is_empty(), "the other side tells it too");
+    assert!(!a.status().refusals.is_empty(), "the other side reports it too");
     let after = b.status();
     assert_eq!(after.cluster_state, ClusterState::Healthy, "{}", after.summary);
 }
@@ -90,7 +92,7 @@ async fn another_secret_and_another_cluster_are_refused() {
     let b = builder("b").secret("other").join(join.clone()).start().await.unwrap();
     let c = builder("c").secret("one").cluster_name("x").join(join).start().await.unwrap();
     for (node, words) in [(&b, "no secret in common"), (&c, "no cluster name in common")] {
-        until("it is told", || {
+        until("it is reported", || {
             node.status().refusals.iter().any(|refusal| refusal.reason.contains(words))
         })
         .await;
@@ -141,7 +143,7 @@ async fn a_discovery_back_end_that_blocks_hides_no_other() {
     let join = [a.status().address];
     let b = builder("b").discovery(Stuck).join(join).start().await.unwrap();
     assert_eq!(b.status().links.len(), 1, "it was linked before it started");
-    until("it is told", || !b.status().discovery.works).await;
+    until("it is reported", || !b.status().discovery.works).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,7 +172,7 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
     until_healthy(&[first.clone(), ahead.clone()]).await;
     ahead.leave().await;
     let next = match start(UNIX_EPOCH).await {
-        // The daemon starts again in the same way.
+        // The server restarts its node in the same way.
         Err(StartError::Stopped(StopReason::Outranked { started })) => start(started).await,
         other => other,
     };

@@ -44,7 +44,7 @@ async fn a_node_that_joins_evicts_nothing() {
     let limit = first.as_ref().memory().used * 17 / 10;
     let second = builder("n2").join([first.status().address]).max_memory(limit);
     let second = second.start().await.unwrap();
-    until("it is filled", || {
+    until("it is synced", || {
         let evicted = second.as_ref().memory().evicted;
         let is_open = second.as_ref().raw_table("t").is_some_and(|table| table.is_writable());
         assert!(is_open || evicted == 0, "{evicted} were evicted before the table was open");
@@ -171,7 +171,7 @@ async fn a_large_collection_is_evicted_in_one_step() {
     node.admin().alter("large", evicts).await.unwrap();
     table.insert(b"string", b"1", None).unwrap();
     assert!(!table.read_transaction(|at| at.exists(b"set")));
-    until("the members are freed", || table.len() == 1).await;
+    until("the elements are freed", || table.len() == 1).await;
     assert_eq!(node.as_ref().memory().evicted, 1);
 }
 

@@ -18,8 +18,8 @@ async fn split(config: &TableConfig) -> (Vec<Node>, Vec<RawTable>) {
     let (nodes, _) = cluster(3).await;
     let tables = open_tables(&nodes, "x", config).await;
     write(&tables[0], b"before", b"0").await;
-    // A write does not wait for a peer that is just declaring the table. The peer gets the record
-    // by its first sync.
+    // A write does not wait for a peer that is just creating the table. The peer gets the record by
+    // its first sync.
     until("all have it", || read_everywhere(&tables, b"before", Some(b"0"))).await;
     cut(&nodes).await;
     (nodes, tables)
@@ -53,7 +53,7 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
             && read_everywhere(&tables, b"before", Some(b"written meanwhile"))
     })
     .await;
-    until("the leader wrote the outcome", || no_siblings(&nodes)).await;
+    until("the leader wrote the resolution", || no_siblings(&nodes)).await;
     equal(&tables).await;
     let conflicts = tables[2].conflicts();
     let noted = conflicts.iter().find(|conflict| conflict.key == b"both").unwrap();
@@ -284,9 +284,10 @@ async fn the_smaller_side_loses_a_conflict_and_its_conflict_log_lists_the_losses
     tables[0].remove(b"before").unwrap();
     write(&tables[1], b"both", b"of the larger").await;
     write(&tables[2], b"other", b"of the larger").await;
-    // n3 comes later: a result that a sync with it brings first leaves no entry on n1.
+    // n3 reconnects later. If a sync with n3 brought the merged result first, n1 would have no
+    // entry in its conflict log.
     heal_all(&nodes[..2]);
-    until("the larger island's word counts", || {
+    until("the larger side has won", || {
         read_everywhere(&tables, b"both", Some(b"of the larger"))
             && read_everywhere(&tables, b"exclusive", None)
             && read_everywhere(&tables, b"before", Some(b"0"))
@@ -322,7 +323,7 @@ async fn the_merge_of_a_table_with_policy_ignore_is_blocked_until_a_side_is_chos
     };
     until("both sides know", || held(&nodes[0]) == 2 && held(&nodes[1]) == 1).await;
     write(&tables[1], b"later", b"3").await;
-    until("the island replicates", || value(&tables[2], b"later").is_some()).await;
+    until("the side replicates", || value(&tables[2], b"later").is_some()).await;
     assert_eq!(value(&tables[0], b"later"), None);
     assert_eq!(value(&tables[0], b"two"), None);
     assert!(nodes[0].status().summary.contains("is blocked"));
@@ -406,8 +407,8 @@ async fn a_policy_is_altered_while_writers_go_on() {
     heal_all(&nodes);
     until("both are kept", || tables.iter().all(|table| table.unresolved(9).len() == 1)).await;
     equal(&tables).await;
-    // The first declaration is still accepted from programs that do not know the alteration. Any
-    // other one is refused.
+    // The first configuration is still accepted, from applications that do not know of the
+    // alteration. Any other configuration is refused.
     nodes[0].as_ref().raw_table_with("x", TableConfig::last_writer_wins()).await.unwrap();
     assert!(nodes[0].as_ref().raw_table_with("x", config_with_policy("ignore")).await.is_err());
 }

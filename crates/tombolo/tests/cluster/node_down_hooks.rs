@@ -54,7 +54,7 @@ fn counts_as_down(node: &Node, name: &str) -> bool {
 struct Hooked {
     nodes: Vec<Node>,
     tables: Vec<Sessions>,
-    /// Lets the hook remove, when it is dropped.
+    /// Dropping this gate lets the hook start its removals.
     gate: UnboundedSender<()>,
 }
 
@@ -247,7 +247,7 @@ async fn a_hook_pops_no_protected_element() {
     assert_eq!(all("taken"), ["new"]);
 }
 
-/// The hook's node leads in one round, and follows in the other.
+/// The hook's node leads in one iteration, and follows in the other.
 #[apply(simulated)]
 async fn a_procedure_that_a_hook_calls_cannot_remove_what_the_returned_node_wrote() {
     for (hooked, other, long) in [("n1", "n2", true), ("n2", "n1", false)] {
@@ -318,7 +318,7 @@ async fn attack(table: Sessions, db: Database) {
     db.counter("counter").clear().await.unwrap();
 }
 
-/// Starts a node whose hook passes its values on.
+/// Starts a node whose hook sends each event to the returned channel.
 async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<NodeDownEvent>) {
     let (sender, events) = unbounded_channel();
     (node.on_node_down(async move |down| drop(sender.send(down))).start().await.unwrap(), events)
@@ -417,7 +417,7 @@ async fn a_hook_cannot_remove_a_value_that_was_merged_with_a_new_write_of_the_no
     tables[1].insert("k", &2).await.unwrap();
     heal_all(&nodes);
     let is_merged = || nodes[0].status().tables.iter().all(|table| table.siblings == 0);
-    until("the outcome is written", || tables[0].get("k") == Ok(Some(3)) && is_merged()).await;
+    until("the resolution is written", || tables[0].get("k") == Ok(Some(3)) && is_merged()).await;
     let guarded = open(&[down.guarded().clone()], &config_with_policy("resolve(union)")).await;
     guarded[0].remove("k").await.unwrap();
     assert_eq!(tables[0].get("k"), Ok(Some(3)));

@@ -171,7 +171,8 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_resolves_and_undoes_conflicts() {
     let (nodes, _) = cluster(2).await;
-    // With `last_writer_wins`, the leader might merge first, and alone have the ledger's entry.
+    // With `last_writer_wins`, the leader might merge first, and then be the only node with an
+    // entry in its conflict log.
     let decides = TableConfig { policy: Policy::Newest, ..ordered() };
     let decides = open_tables(&nodes, "decides", &decides).await;
     let keeps = TableConfig { policy: Policy::MergeOnly, ..ordered() };
@@ -219,7 +220,7 @@ async fn a_transaction_of_100_000_elements_passes_through_a_follower() {
         [Ok(100_000), Ok(100_000)]
     );
     assert_eq!(follower.remove("renamed").await, Ok(true));
-    until("the members are freed", || leader.as_ref().is_empty() && follower.as_ref().is_empty())
+    until("the elements are freed", || leader.as_ref().is_empty() && follower.as_ref().is_empty())
         .await;
 }
 

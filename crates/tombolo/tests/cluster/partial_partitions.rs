@@ -11,7 +11,7 @@ async fn count(table: &RawTable, ack: Ack) -> u64 {
     let (_, AtomicResult::Done(Some(sum))) =
         table.write_atomic(add, ack, TEST_TIMEOUT).await.unwrap()
     else {
-        panic!("an addition tells its sum");
+        panic!("an increment returns the new value");
     };
     let number = |digits: &[u8]| str::from_utf8(digits).unwrap().parse::<u64>().unwrap();
     assert!(number(&value(table, b"n").unwrap()) >= number(&sum), "the node lacks its own write");

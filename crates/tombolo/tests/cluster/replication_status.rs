@@ -1,4 +1,4 @@
-//! Questions about replication: receipts, convergence, progress, digests, order.
+//! What a node reports about replication: receipts, convergence, progress and sync counts.
 
 use crate::common::{
     TEST_TIMEOUT, builder, cluster, cut_apart, equal, heal_all, start, until, until_healthy,

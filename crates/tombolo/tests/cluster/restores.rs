@@ -299,7 +299,7 @@ async fn a_stream_that_is_restored_in_a_partition_delivers_the_entries_of_the_ot
         let all = streams[at].after(tombolo::StreamId::MIN, 9).unwrap();
         all.iter().map(|(id, _)| *id).eq([saved, other])
     };
-    until("the islands have merged", || (0..3).all(has_both)).await;
+    until("the sides have merged", || (0..3).all(has_both)).await;
     let delivered = streams[0].wait_deliver("g", "c", 9, TEST_TIMEOUT).await.unwrap();
     assert!(delivered.iter().map(|(id, _)| *id).eq([saved, other]));
 }

@@ -1,4 +1,5 @@
-//! Changes that roll through a running cluster, one node after the other, without a loss.
+//! Changes of the secret, the cluster name or the release, which restart one node after the other
+//! and lose no data.
 
 use crate::common::{builder, content, equal, tables, until, until_healthy};
 use std::path::Path;
@@ -129,7 +130,7 @@ async fn a_node_that_left_before_the_others_restarted_blocks_the_end_of_the_upgr
     until_healthy(&[first.clone(), goes.clone()]).await;
     goes.leave().await;
     until("it has left", || first.status().links.is_empty()).await;
-    // The snapshots of tables have the members.
+    // The list of nodes is saved in the snapshots of tables.
     drop(tables(std::slice::from_ref(&first), "t").await);
     first.admin().save("t").await.unwrap();
     first.leave().await;

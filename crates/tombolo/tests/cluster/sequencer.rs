@@ -97,7 +97,7 @@ impl Cluster {
         for table in &tables {
             call(table, short("who", b"")).await.unwrap();
         }
-        until("all nodes have a seat", || nodes.iter().all(is_settled)).await;
+        until("all nodes have a member id", || nodes.iter().all(is_settled)).await;
         let leader: usize = call(&tables[0], short("who", b"")).await.unwrap().parse().unwrap();
         nodes.swap(0, leader);
         tables.swap(0, leader);
@@ -118,7 +118,7 @@ impl Cluster {
         let holds = || (self.nodes[0].as_ref().memory().clients >= LARGE.len() as u64) == is_queued;
         let has_changed = async {
             until("the leader's queue has changed", holds).await;
-            // The memory also shows a call that is still arriving.
+            // The memory use also includes a call that is still arriving.
             tokio::time::sleep(Duration::from_millis(500)).await;
         };
         tokio::select! {
@@ -129,7 +129,7 @@ impl Cluster {
     }
 }
 
-/// An argument that the leader's memory shows while it waits.
+/// An argument so large that the memory use of the leader shows whether the call is queued.
 static LARGE: [u8; 1 << 20] = [b'L'; 1 << 20];
 
 fn set_procedures(nodes: &[Node]) -> (DropGuard, Arc<AtomicUsize>) {
@@ -186,7 +186,8 @@ async fn a_read_does_not_wait_for_a_long_call(mut cluster: Cluster) {
 }
 
 async fn a_long_call_takes_effect_once_although_the_leader_gets_a_new_link(mut cluster: Cluster) {
-    // The log then begins a new reign. By chance, the round of the old one is still proposed.
+    // The leader of a strict table then opens a new epoch. Depending on the timing, the batch of
+    // the old epoch is still proposed.
     for calls in 1..=12 {
         let (gate, begun) = set_procedures(&cluster.nodes);
         cluster.begun = begun;
@@ -211,7 +212,7 @@ async fn a_call_whose_caller_has_left_is_not_executed(mut cluster: Cluster) {
     assert_eq!(call(&cluster.tables[2], short("append", b"1")).await.as_deref(), Ok("01"));
 }
 
-/// Queues `before` and then a call that watches the key `k`. Returns the answer to that.
+/// Queues `before` and then a call that watches the key `k`. Returns the result of that call.
 async fn watched_behind(mut cluster: Cluster, before: [Call<'_>; 2]) -> CallResult {
     let _long = cluster.block_sequencer().await;
     let gate = cluster.gate.take();
@@ -242,7 +243,7 @@ async fn a_full_table_refuses_only_writes_that_need_memory(cluster: Cluster) {
     call(table, short("put", large_value)).await.unwrap();
     let too_much = call(table, short("put", &LARGE[..TABLE_LIMIT])).await;
     assert_eq!(too_much, Err(Refused::Memory.into()));
-    // The table has no room for this value beside the one that it replaces.
+    // The table has no memory for this value in addition to the value that it replaces.
     call(table, short("put", large_value)).await.unwrap();
     call(table, short("delete", b"")).await.unwrap();
     assert_eq!(read(table, "k").await, None);

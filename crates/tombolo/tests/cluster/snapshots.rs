@@ -1,4 +1,4 @@
-//! Restarts from snapshots: by difference, of a whole cluster, from damaged files.
+//! Restarts from snapshots: of one node, of all nodes, and from damaged files.
 
 use crate::common::{builder, content, equal, start, tables, until, until_healthy, value};
 use std::path::{Path, PathBuf};

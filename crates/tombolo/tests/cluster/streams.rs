@@ -1,3 +1,5 @@
+//! Streams and their consumer groups, on several nodes and across a partition.
+
 use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, until, until_healthy};
 use crate::database::pair;
 use std::collections::BTreeSet;

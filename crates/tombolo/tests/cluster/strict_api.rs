@@ -1,4 +1,4 @@
-//! Tables, databases, locks and backups of Rust programs, with `consistency=strict`.
+//! Typed tables, databases, locks and backups with `consistency=strict`.
 
 use crate::backups::{counts, file, options, try_restore};
 use crate::common::{builder, cut_apart, equal, heal_all, start, until, until_healthy};
@@ -94,7 +94,7 @@ async fn a_time_to_live_counts_from_its_write_and_a_watch_sees_its_end() {
     while !matches!(watch.next().await.unwrap().unwrap(), WatchEvent::Delete { .. }) {}
     assert!(!table.contains("short"));
 
-    // The time of the idle table stands still, and must not be the start of the next one.
+    // The clock of an idle table does not advance. The next TTL must not count from that old time.
     table.insert("long", &1).await.unwrap();
     tokio::time::sleep(SHORT).await;
     let before = tombolo_node::cluster_time();

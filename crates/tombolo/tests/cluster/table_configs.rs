@@ -1,4 +1,4 @@
-//! Nodes that declare one table in different ways.
+//! Nodes that open one table with different configurations.
 
 use crate::common::{
     TEST_TIMEOUT, cluster, cut_apart, heal_all, start, until, until_healthy, value,
@@ -15,8 +15,8 @@ fn of_kind(kind: Kind) -> TableConfig {
     TableConfig { kind, ..TableConfig::last_writer_wins() }
 }
 
-/// Declares a table differently on two nodes at the same time. Returns the table of the node whose
-/// declaration holds.
+/// Creates a table with different configurations on two nodes at the same time. Returns the table
+/// of the node whose configuration wins.
 async fn race(nodes: &[Node], name: &str, configs: [TableConfig; 2]) -> RawTable {
     let [first, second] = configs;
     let both = tokio::join!(
@@ -25,7 +25,7 @@ async fn race(nodes: &[Node], name: &str, configs: [TableConfig; 2]) -> RawTable
     );
     let (table, refused) = match both {
         (Ok(table), Err(refused)) | (Err(refused), Ok(table)) => (table, refused),
-        (Ok(_), Ok(_)) => panic!("both were told that they had their way"),
+        (Ok(_), Ok(_)) => panic!("both configurations were accepted"),
         (Err(one), Err(other)) => panic!("neither had its way: {one}; {other}"),
     };
     assert!(matches!(refused, CreateError::Mismatch(_)), "{refused}");
@@ -59,7 +59,7 @@ async fn of_two_concurrent_configs_one_wins_and_the_other_caller_gets_an_error()
     until_healthy(&nodes).await;
 }
 
-/// Two islands have tables with the same name that can never merge.
+/// The two sides of a partition have tables with the same name that can never merge.
 #[apply(simulated)]
 async fn tables_that_can_never_merge_are_reported_and_block_nothing() {
     let one = start("n1", &[]).await;

@@ -1,4 +1,4 @@
-//! Calls of other stores, written with those of `Table` as the changelog shows them.
+//! Calls that other stores offer, built from the methods of `Table` as the changelog shows.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -156,7 +156,8 @@ async fn messages_pass_through_other_nodes_once_and_in_order_while_links_come_an
         }
         sent += count;
     };
-    // Each cut breaks the route of the messages that are on their way. A line is left.
+    // Each cut breaks the route of the messages that are on their way. The remaining links form a
+    // chain.
     for (one, other) in [(0, 3), (1, 3), (0, 2)] {
         publish(2_000);
         cut_apart(&nodes[one..=one], &nodes[other..=other]);

@@ -54,7 +54,7 @@ fn total(table: &RawTable) -> i64 {
 }
 
 /// Transfers coins until `over` is set. Returns the numbers of the transfers that succeeded, and
-/// the number of those that are unsure.
+/// the number of those that are uncertain.
 async fn transfers(table: RawTable, from: usize, over: Arc<AtomicBool>) -> (Vec<u64>, u64) {
     let mut done = Vec::new();
     let mut uncertain = 0;

@@ -1,4 +1,5 @@
-//! Old and new versions of a program that share a table, by the steps in the docs of `Table`.
+//! Old and new versions of an application share a table, following the steps in the documentation
+//! of `Table`.
 
 use crate::common::cluster;
 use crate::table_extensions::dump;

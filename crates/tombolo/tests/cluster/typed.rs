@@ -315,7 +315,8 @@ async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
     let table =
         a.open::<Table<String, u32>>(Definition::from_config("t", ordered())).await.unwrap();
-    // Other programs open the table while it is empty, with types whose shape tells nothing.
+    // Other applications open the table while it is empty, with types whose shape does not reveal a
+    // mismatch.
     let numbers: Table<Option<u8>, u32> =
         a.open(Definition::from_config("t", ordered())).await.unwrap();
     let flags: Table<String, Option<bool>> =

@@ -29,7 +29,7 @@ fn gated(key: &u32, carts: Vec<u8>) -> Option<u8> {
     union(key, carts)
 }
 
-/// Starts n1, which leads and will have no functions, and two programs.
+/// Starts n1, which leads and will have no functions, and two application nodes.
 async fn beside_a_server() -> Vec<Node> {
     let mut nodes = vec![start("n1", &[]).await];
     for name in ["n2", "n3"] {
@@ -89,7 +89,7 @@ async fn dependent_writes(carts: &Carts) -> [Result<Option<u8>, WriteError>; 6] 
 async fn writes_need_the_function(policy: &str, older: u8, consistency: Consistency) {
     let nodes = beside_a_server().await;
     let tables = open(&nodes, TableConfig { consistency, ..config_with_policy(policy) }).await;
-    // No outcome is written while a member is down.
+    // No resolution is written while a node is down.
     let absent = start("n4", &[&nodes[0]]).await;
     until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
     drop(absent);
@@ -157,7 +157,7 @@ async fn a_function_that_no_linked_node_has_raises_an_alarm() {
         let nodes = beside_a_server().await;
         let _tables = open(&nodes, config_with_policy(policy)).await;
         tokio::time::sleep(Duration::from_secs(15)).await;
-        assert_eq!(nodes.iter().find_map(missing_function), None, "a linked program has it");
+        assert_eq!(nodes.iter().find_map(missing_function), None, "a linked application has it");
 
         cut_apart(&nodes[..1], &nodes[1..]);
         until("the alarm", || missing_function(&nodes[0]).is_some()).await;
@@ -181,7 +181,7 @@ async fn a_lua_function_raises_an_alarm_without_servers_until_the_policy_changes
 async fn a_backup_has_the_result_of_the_resolver() {
     let nodes = beside_a_server().await;
     let tables = open(&nodes, config_with_policy("resolve(union)")).await;
-    // No outcome is written while a member is down.
+    // No resolution is written while a node is down.
     let absent = start("n4", &[&nodes[0]]).await;
     until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
     drop(absent);

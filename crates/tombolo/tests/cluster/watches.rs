@@ -517,7 +517,7 @@ async fn a_watch_copies_few_large_values_ahead() {
         let mut follower = Follower::new(table.watch(Filter::All));
         follower.next().await;
         (0..50).for_each(|key| _ = table.remove(&[key]).unwrap());
-        // All the content that it still tells was copied before.
+        // The watch had already copied all the content that it still reports.
         while follower.next().await != WatchEvent::Current {}
         assert_eq!(follower.copy.len(), 3, "{name}");
     }

@@ -1,3 +1,5 @@
+//! Plain writes: their replication, their acknowledgements and their limits.
+
 use crate::common::{
     TEST_TIMEOUT, builder, cluster, equal, start, tables, transact, until, until_healthy, value,
     while_locked,
@@ -179,7 +181,7 @@ async fn a_record_that_is_too_large_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_records_replicate_and_a_slow_peer_catches_up_by_sync() {
     let (nodes, tables) = cluster(2).await;
-    // The peer takes in nothing, so the queue overflows and ops are dropped.
+    // The peer applies nothing, so the queue overflows and ops are dropped.
     let value = vec![7; 1 << 20];
     while_locked(&tables[1], || {
         for number in 0..64u32 {

@@ -1,4 +1,10 @@
-//! Values of fields, and their order.
+//! The values that a policy reads from the field of a record, and their order.
+//!
+//! Suppose that a table has the policy `last_version(/rev)`, and that the two sides of a partition
+//! wrote `{"rev": 7}` and `{"rev": 7.5}` under one key. Every node must keep the same record,
+//! although the fields have different types. So each field becomes a [`Scalar`].
+//!
+//! Invariant: the order of scalars is total, and depends on nothing but their values.
 
 use std::cmp::Ordering;
 
@@ -64,8 +70,8 @@ impl Scalar {
 
     /// Returns bytes that are equal for equal values, and different for different ones.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        // The tags keep values of different kinds apart. 0 is not among them: `RawTable::place`
-        // uses it for objects without the field.
+        // The tags keep values of different kinds apart. They are part of the stored keys of a bag,
+        // so they must not change.
         let tagged = |tag: u8, bytes: &[u8]| [&[tag], bytes].concat();
         match self {
             Scalar::Bool(truth) => tagged(1, &[u8::from(*truth)]),

@@ -1,4 +1,11 @@
-//! Decoding of keys. The bytes may come from another node, so nothing panics on invalid ones.
+//! Deserializes a key from the order-preserving format that the [parent module](super) describes.
+//!
+//! The bytes of a key do not describe themselves, so the requested Rust type decides how many bytes
+//! each value takes. For example, `(u32, String)` takes four bytes, and then the bytes up to the
+//! end marker of the string. The key's shape (see [`super::ser`]) keeps a key from being read as a
+//! key of another type.
+//!
+//! The bytes may come from another node, so invalid bytes cause an error and never a panic.
 
 use super::ser::{END, MORE, WIDE};
 use serde::Deserializer;

@@ -1,3 +1,5 @@
+//! Tests that the bytes of keys compare like the keys, and decode to the same keys.
+
 use super::{decode, encode_prefix};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;

@@ -1,4 +1,12 @@
-//! Decoding MessagePack. The bytes may come from another program, so invalid ones never panic.
+//! Deserializes a value from MessagePack, with the conventions of the [parent module](super).
+//!
+//! [`Decoder`] reads one item at a time, and passes it to the visitor of the requested type. The
+//! fields of a struct are found by name, so a struct can read values that an older version of it
+//! has written. A value that does not fit the requested type is an error, for example an integer
+//! that would be rounded as a float.
+//!
+//! The bytes may come from another application, so invalid bytes cause an error and never a panic.
+//! The depth of nesting is limited, to protect the stack.
 
 use super::byte::Bytes;
 use super::read::{Item, Reader};

@@ -1,4 +1,10 @@
-//! Converts MessagePack to and from JSON, for tools. Invalid bytes never cause a panic.
+//! Converts MessagePack to and from JSON, for tools that do not have the application's Rust types.
+//!
+//! JSON says less than MessagePack. For example, `[1, 2]` may be an array or two bytes, and `1.5`
+//! may be an `f32` or an `f64`. To encode JSON, the functions therefore take an *example*: a key or
+//! value that is already stored, and whose form the result follows.
+//!
+//! Invalid bytes never cause a panic.
 
 use super::read::{Item, Reader};
 use super::{MAX_DEPTH, SOME};

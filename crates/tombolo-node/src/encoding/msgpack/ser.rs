@@ -1,8 +1,8 @@
 //! The serde serializer for the format that the [parent module](super) describes.
 //!
 //! Serde does not say in advance that a sequence consists of bytes, and its length may be missing
-//! or wrong. So [`ItemsWriter`] starts each sequence as a byte string, converts it to an array at the
-//! first item that is not a `u8`, and corrects the header at the end.
+//! or wrong. So [`ItemsWriter`] starts each sequence as a byte string, converts it to an array at
+//! the first item that is not a `u8`, and corrects the header at the end.
 //!
 //! Keys and the values of bags are identified by their bytes, so equal values need equal bytes. Two
 //! equal hash sets or hash maps may iterate in different orders, so their items are sorted.
@@ -61,7 +61,8 @@ impl MsgpackWriter {
     ) -> Result<ItemsWriter<'_>, Error> {
         self.descend()?;
         let announced = announced.unwrap_or(0);
-        // An empty list has no known item type. Write an array, which other programs expect.
+        // An empty list has no known item type. Write an array, which other MessagePack decoders
+        // expect.
         let shape =
             if shape == ListKind::Bytes && announced == 0 { ListKind::Array } else { shape };
         let start = self.out.len();

@@ -120,7 +120,7 @@ struct Decryption {
 
 impl InputBuffer {
     pub(crate) fn new((stream, opener): ReadingEnd, memory: Arc<Memory>) -> InputBuffer {
-        // Leave extra room: one read may complete a buffered record and bring further ones.
+        // Leave extra space: one read may complete a buffered record and bring further ones.
         let normal_size = if opener.is_some() { READ_BYTES + 2 * MAX_CLEAR } else { READ_BYTES };
         let mut bytes = vec![0; normal_size];
         let mut end = 0;
@@ -153,7 +153,7 @@ impl InputBuffer {
     }
 
     async fn read_some(&mut self, link: &Link) -> Result<usize, ConnectionError> {
-        // A packet must be contiguous, so move the unread bytes to the front to make room for the
+        // A packet must be contiguous, so move the unread bytes to the front to make space for the
         // rest.
         if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
@@ -189,8 +189,8 @@ impl InputBuffer {
         Ok(count)
     }
 
-    /// Makes room for more of an incomplete packet. The buffer at most doubles, so that a peer
-    /// cannot reserve memory by announcing a size.
+    /// Grows the buffer for more of an incomplete packet. The buffer at most doubles, so that a
+    /// peer cannot reserve memory by announcing a size.
     fn grow(&mut self) -> Result<(), ConnectionError> {
         let size = packet_size(self.unread())?.unwrap_or_default();
         check_packet_size(size, &self.memory)?;
@@ -331,7 +331,8 @@ impl Reassembly {
         let growth = memory_of(bytes) - before;
         self.incomplete_bytes += growth;
         self.set_accounted(self.accounted_bytes + growth);
-        // One packet may take the memory limit, and those of other tables need room beside it.
+        // One packet may be as large as the memory limit, and the packets of other tables need
+        // memory in addition.
         check_packet_size(self.incomplete_bytes.saturating_sub(MIN_PACKET_LIMIT), &self.memory)
     }
 }

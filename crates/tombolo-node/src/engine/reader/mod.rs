@@ -2,7 +2,7 @@
 //!
 //! The data connection is the hot path. Suppose that one read brings 100 ops of the table `rooms`
 //! from node A. [`process_frames`] applies them directly to the table, several under each lock, and
-//! sends A one acknowledgement for all. The state machine is involved only if the ops reveal a gap,
+//! sends A one acknowledgement for all. The node machine is involved only if the ops reveal a gap,
 //! and for other messages, such as those of a sync.
 //!
 //! # The backlog
@@ -124,7 +124,7 @@ async fn read_data(
 fn note_busy(engine: &Arc<Engine>, link: &Link) {
     engine.links.extend_grace(link);
     let event = Event::Arriving { from: link.incarnation() };
-    // Use another task, because locking the state machine may have to wait for a large transaction.
+    // Use another task, because locking the node machine may have to wait for a large transaction.
     let node = Arc::clone(engine);
     engine.lifecycle.runtime().spawn(async move { node.handle(event) });
 }
@@ -293,7 +293,7 @@ fn on_frame(
                 table.on_ack(link.incarnation(), seq);
             }
         }
-        // A leader serves requests without the state machine, so that they do not wait for its
+        // A leader serves requests without the node machine, so that they do not wait for its
         // lock.
         Frame::Message(Message::Atomic { table, body: AtomicMessage::Request(request) })
             if engine.table(table).is_some_and(|table| table.access().leads()) =>
@@ -430,8 +430,8 @@ struct Backlog<'a> {
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// For each key of [`DivertedFrames`], a token that is cancelled when its latest task has finished.
-    /// The next task for that key waits for the token.
+    /// For each key of [`DivertedFrames`], a token that is cancelled when its latest task has
+    /// finished. The next task for that key waits for the token.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// The size of the frames of all tasks that have not been joined yet.
     bytes: usize,

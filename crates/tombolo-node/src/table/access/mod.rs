@@ -129,7 +129,7 @@ impl WriteAccess {
     }
 
     pub(crate) fn open(&self) {
-        assert!(!self.is_dropped(), "a table that was withdrawn never works again");
+        assert!(!self.is_dropped(), "a table that was dropped never works again");
         self.is_open.store(true, Release);
         self.changed.notify_waiters();
     }
@@ -264,7 +264,7 @@ impl PauseQueue {
 
     /// Waits until the writers that came earlier have dropped their permits.
     async fn wait_until_first(&self) -> SemaphorePermit<'_> {
-        self.writers.acquire().await.expect("the line is never closed")
+        self.writers.acquire().await.expect("the queue of writers is never closed")
     }
 
     /// Resolves once no guard is left.

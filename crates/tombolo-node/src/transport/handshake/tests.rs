@@ -95,7 +95,10 @@ async fn accept_after(bytes: &[u8]) -> HandshakeResult {
     outsider.write_all(bytes).await.unwrap();
     outsider.shutdown().await.unwrap();
     let local = local("b");
-    accept(HANDSHAKE_TIMEOUT, &mut accepted, &local, |_| panic!("a stranger is admitted")).await
+    accept(HANDSHAKE_TIMEOUT, &mut accepted, &local, |_| {
+        panic!("an unauthenticated peer is admitted")
+    })
+    .await
 }
 
 fn hello_of(local: &HandshakeConfig) -> Hello {

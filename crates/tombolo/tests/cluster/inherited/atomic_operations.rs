@@ -300,7 +300,7 @@ async fn a_node_that_has_left_leads_nobody_even_while_its_tables_are_read() {
     let ages = ages(&nodes).await;
     ages[1].insert_new("alice", &32).await.unwrap();
     nodes[0].leave().await;
-    // Shorter than the silence timeout: the goodbye alone must make n2 the leader.
+    // Shorter than the node timeout: the goodbye alone must make n2 the leader.
     let soon = ages[1].clone().with_ack(Ack::All, Duration::from_millis(1_500));
     assert!(soon.insert_new("bob", &1).await.unwrap());
     assert_eq!(nodes[1].leader(), "n2");

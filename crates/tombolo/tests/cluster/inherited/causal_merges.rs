@@ -83,8 +83,8 @@ async fn each_result_of_a_resolver_is_applied_and_a_panic_blocks_nothing_else() 
     assert_read(&tables, "panic", None);
 }
 
-/// Checks that the ledgers list each key with its discarded value, and each unresolved key with
-/// both values.
+/// Checks that the conflict logs list each key with its discarded value, and each unresolved key
+/// with both values.
 fn check_conflict_logs(tables: &[RawTable]) {
     let noted: Vec<_> = tables.iter().flat_map(RawTable::conflicts).collect();
     for (key, lost) in [("older", "right"), ("newer", "left"), ("made up", "left")] {
@@ -167,7 +167,7 @@ async fn only_writes_that_did_not_see_each_other_are_in_conflict() {
     }
     let expected: BTreeSet<String> = ["both recreated", "equal counts"].map(str::to_owned).into();
     assert_eq!(*resolved.lock().unwrap(), expected);
-    assert!(*begun.lock().unwrap() > 0, "it was told of a sync, and broke");
+    assert!(*begun.lock().unwrap() > 0, "the resolver was notified of a sync, and panicked");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Deletes and inserts while the cluster is split, and while a node is filled.
+//! Deletes and inserts while the cluster is split, and during the initial sync of a node.
 
 use super::{assert_read, config_with_policy, later, open_tables, rejoin, remove, split, write};
 use crate::common::{
@@ -166,7 +166,7 @@ async fn an_initial_sync_does_not_undo_a_concurrent_delete() {
         writer.insert(&(20_000 + number).to_be_bytes(), b"short-lived", None).unwrap();
         writer.remove(&(20_000 + number).to_be_bytes()).unwrap().unwrap();
     }
-    assert!(progress().is_some(), "it is still being filled");
+    assert!(progress().is_some(), "the initial sync still runs");
     let filled =
         nodes[2].as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     shared.push(filled);

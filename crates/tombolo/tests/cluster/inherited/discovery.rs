@@ -82,7 +82,7 @@ async fn a_registry_that_fails_at_first_is_initialised_and_queried_until_it_work
     let first = start("n1", &[]).await;
     let registry = Registry::says(Err("the database is starting".to_owned()));
     let second = finding("n2", &registry).start().await.unwrap();
-    until("it is told", || {
+    until("it is reported", || {
         let discovery = second.status().discovery;
         let reported =
             discovery.error.is_some_and(|error| error.contains("the database is starting"));
@@ -165,7 +165,7 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
     // Removing a node from the answers does not end its links.
     registry.say(Ok(addresses(&[&nodes[0]])));
     another.say(Ok(addresses(&[&nodes[0]])));
-    until("all heard that", || {
+    until("all nodes know that", || {
         let known = addresses(&[&nodes[0]]);
         nodes.iter().all(|node| node.status().discovery.addresses == known)
     })
@@ -197,7 +197,7 @@ async fn an_unused_address_blocks_nothing_and_is_dropped_when_the_registry_drops
     let status = second.status();
     assert!(status.discovery.works, "the back-end did what it could");
     assert_eq!((status.available, status.joined), (vec!["n1".to_owned()], vec!["n1".to_owned()]));
-    assert!(status.unavailable.is_empty(), "nobody was ever a member there");
+    assert!(status.unavailable.is_empty(), "no node ever had that address");
     registry.say(Ok(addresses(&[&first])));
     until("it is forgotten", || at(&bad).is_none()).await;
     assert_eq!(at(&first.status().address), Some(Reach::Linked("n1".to_owned())));
@@ -216,7 +216,7 @@ async fn tables_that_are_opened_later_or_twice_are_synced() {
     let nodes = [first, second];
     until_healthy(&nodes).await;
     for name in ["one", "two"] {
-        // The first node fills the table before the second one declares it.
+        // The first node fills the table before the second node opens it.
         let here =
             nodes[0].as_ref().raw_table_with(name, TableConfig::last_writer_wins()).await.unwrap();
         for number in 0..100u32 {

@@ -82,7 +82,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
         }
     }
     nodes.push(start("n3", &[&nodes[0], &nodes[1]]).await);
-    // Writers do not wait for the node that is being filled.
+    // Writers do not wait for the node that is in its initial sync.
     tables[0].insert(&7, &"new".to_owned()).await.unwrap();
     tables[1].remove(&49_999).await.unwrap();
     until_healthy(&nodes).await;

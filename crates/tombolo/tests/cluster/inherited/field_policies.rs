@@ -115,7 +115,7 @@ async fn the_greater_version_of_an_object_wins_and_other_objects_are_unaffected(
     expected.push(r#"{"id":"none","by":1}"#.to_owned());
     expected.push(r#"{"v":1}"#.to_owned());
     all_hold(&bags, b"k", &expected).await;
-    // Apart from the ties, the ledger lists only the two objects that differed.
+    // Apart from the ties, the conflict log lists only the two objects that differed.
     let noted: Vec<_> = bags.iter().flat_map(RawTable::conflicts).collect();
     let lost = noted.iter().flat_map(|one| &one.lost).filter_map(|event| event.value.clone());
     let mut lost: Vec<String> = lost.map(|value| String::from_utf8(value).unwrap()).collect();

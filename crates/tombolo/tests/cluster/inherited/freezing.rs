@@ -56,7 +56,7 @@ pub async fn freezable(name: &str, join: &[&Node]) -> (Node, Freezer) {
     on_own_runtime(builder(name).join(join).ping_interval(rarely).node_timeout(2 * rarely)).await
 }
 
-/// Starts a node on a runtime with one thread, as the daemon does.
+/// Starts a node on a runtime with one thread, as the server does.
 pub async fn on_own_runtime(described: NodeBuilder) -> (Node, Freezer) {
     let (orders, mut taken) = unbounded_channel::<Freeze>();
     let (started, starting) = oneshot::channel();

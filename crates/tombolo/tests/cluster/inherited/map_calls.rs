@@ -166,7 +166,7 @@ async fn each_side_overwrites_a_value_from_before_the_partition() {
         assert_eq!(table.replace(node.name(), &1).await, Ok(Some(0)));
     }
     let of_others = tables[0].iter().flatten().filter(|it| it.1 == 0).count();
-    assert_eq!(of_others, 2, "the islands do not hear of each other");
+    assert_eq!(of_others, 2, "the sides do not reach each other");
     heal_all(&nodes);
     until_healthy(&nodes).await;
     equal(&tables.iter().map(|table| table.as_ref().clone()).collect::<Vec<_>>()).await;

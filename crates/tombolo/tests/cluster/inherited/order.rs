@@ -46,8 +46,8 @@ async fn a_peer_that_was_frozen_applies_the_queued_writes_in_order() {
     frozen.thaw();
     equal(&tables).await;
     check_played(&tables);
-    // The links of the frozen node stand still, but its clients can write. These writes keep their
-    // order, too.
+    // The links of the frozen node carry nothing, but its clients can write. These writes keep
+    // their order, too.
     let frozen = freezer.freeze().await;
     play(&tables[1], "+2 -2 +9 +3,3 -9");
     frozen.thaw();

@@ -74,7 +74,7 @@ async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_
         remove(&shared[1], "short-lived").await;
         let again = start("two", &[&nodes[2]]).await;
         shared.insert(2, tables(std::slice::from_ref(&again), "unique").await.remove(0));
-        assert_eq!(text(&shared[2], "shared").as_ref(), Some(&value), "it is filled at once");
+        assert_eq!(text(&shared[2], "shared").as_ref(), Some(&value), "it is synced at once");
         assert_eq!(text(&shared[2], "early"), None);
         nodes.insert(2, again);
         until_healthy(&nodes).await;
@@ -93,16 +93,16 @@ async fn writes_of_a_dead_process_survive_on_the_nodes_that_received_them() {
     let (mut nodes, mut shared) = cluster(3).await;
     write(&shared[2], "k", "before").await;
     split(&nodes, 1).await;
-    write(&shared[2], "k", "of n3's island").await;
+    write(&shared[2], "k", "of n3's side").await;
     write(&shared[2], "seen by n2", "v").await;
     remove(&shared[1], "seen by n2").await;
     drop((nodes.pop(), shared.pop()));
     let again = start("n3", &[&nodes[1]]).await;
     shared.extend(tables(std::slice::from_ref(&again), "t").await);
-    assert_eq!(text(&shared[2], "k").as_deref(), Some("of n3's island"));
+    assert_eq!(text(&shared[2], "k").as_deref(), Some("of n3's side"));
     nodes.push(again);
     rejoin(&nodes, &[&shared]).await;
-    assert_read(&shared, "k", Some("of n3's island"));
+    assert_read(&shared, "k", Some("of n3's side"));
     assert_read(&shared, "seen by n2", None);
 }
 
