@@ -262,12 +262,12 @@ pub(crate) struct Hook<E> {
 impl<E: Send + 'static> Hook<E> {
     /// Calls the hook on a thread that may block. Returns it for the next event, also after a
     /// panic. `None` if the runtime shuts down.
-    pub(crate) async fn run(self, event: E, tasks: &Arc<CallbackRunner>) -> Option<Hook<E>> {
-        let tasks = Arc::clone(tasks);
+    pub(crate) async fn run(self, event: E, runner: &Arc<CallbackRunner>) -> Option<Hook<E>> {
+        let runner = Arc::clone(runner);
         // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
         let call = task::spawn_blocking(move || {
             // `CallbackRunner::call` has already reported a panic.
-            let _ = tasks.call(&self.name, None, || (self.call)(&event));
+            let _ = runner.call(&self.name, None, || (self.call)(&event));
             self
         });
         call.await.ok()
@@ -278,10 +278,10 @@ impl<E: Send + 'static> Hook<E> {
 pub(crate) async fn run_hook(
     mut events: Listener<NodeEvent>,
     mut hook: Hook<NodeEvent>,
-    tasks: Arc<CallbackRunner>,
+    runner: Arc<CallbackRunner>,
 ) {
     while let Some(event) = events.next().await {
-        let Some(called) = hook.run(event, &tasks).await else { return };
+        let Some(called) = hook.run(event, &runner).await else { return };
         hook = called;
     }
 }

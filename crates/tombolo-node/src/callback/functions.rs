@@ -44,7 +44,7 @@ fn find<F: Clone>(all: &RwLock<BTreeMap<FunctionKey, F>>, name: &str, table: &st
 #[derive(Default)]
 pub(crate) struct Functions {
     /// Running calls of these functions, and their faults.
-    pub(crate) tasks: Arc<CallbackRunner>,
+    pub(crate) runner: Arc<CallbackRunner>,
     resolvers: RwLock<BTreeMap<FunctionKey, Arc<dyn Resolver>>>,
     versioners: RwLock<BTreeMap<FunctionKey, VersionFunction>>,
     interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
@@ -225,32 +225,32 @@ mod tests {
 
     #[test]
     fn a_repeated_fault_is_reported_once_and_counted_even_if_its_text_varies() {
-        let tasks = CallbackRunner::default();
-        let mut events = tasks.events.listen(tokio_util::sync::CancellationToken::new());
+        let runner = CallbackRunner::default();
+        let mut events = runner.events.listen(tokio_util::sync::CancellationToken::new());
         for number in 0..3 {
-            let failed = tasks.call("hook 1", Some("t"), || panic!("number {number}"));
+            let failed = runner.call("hook 1", Some("t"), || panic!("number {number}"));
             assert_eq!(failed, Err::<(), _>(format!("number {number}")));
         }
-        let faults = tasks.faults();
+        let faults = runner.faults();
         assert_eq!((faults.len(), faults[0].count), (1, 3));
         assert_eq!(faults[0].cause, "it panicked: number 2");
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let event = events.next().await;
             assert!(matches!(event, Some(NodeEvent::Fault { table: Some(t), .. }) if t == "t"));
-            tasks.events.emit(NodeEvent::Complete { table: "after".to_owned() });
+            runner.events.emit(NodeEvent::Complete { table: "after".to_owned() });
             assert!(matches!(events.next().await, Some(NodeEvent::Complete { .. })));
         });
     }
 
     #[test]
     fn a_call_counts_as_running_until_it_returns_or_panics() {
-        let tasks = CallbackRunner::default();
-        let seen = tasks.call("resolver \"r\"", None, || {
-            let _ = tasks.call("resolver \"r\"", None, || panic!("over"));
-            tasks.running_calls("resolver \"r\"", None)
+        let runner = CallbackRunner::default();
+        let seen = runner.call("resolver \"r\"", None, || {
+            let _ = runner.call("resolver \"r\"", None, || panic!("over"));
+            runner.running_calls("resolver \"r\"", None)
         });
         assert_eq!(seen, Ok(1));
-        assert_eq!(tasks.running_calls("resolver \"r\"", None), 0);
+        assert_eq!(runner.running_calls("resolver \"r\"", None), 0);
     }
 }

@@ -26,44 +26,44 @@ const MAX_SYNC_CALLBACKS: usize = 8;
 /// Emits the node's events, and starts calls of the application's hooks. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Callbacks {
-    tasks: Arc<CallbackRunner>,
+    runner: Arc<CallbackRunner>,
 }
 
 impl Callbacks {
-    pub(crate) fn new(tasks: Arc<CallbackRunner>) -> Callbacks {
-        Callbacks { tasks }
+    pub(crate) fn new(runner: Arc<CallbackRunner>) -> Callbacks {
+        Callbacks { runner }
     }
 
     /// Returns the runner through which every function of the application is called.
-    pub(crate) fn tasks(&self) -> &Arc<CallbackRunner> {
-        &self.tasks
+    pub(crate) fn runner(&self) -> &Arc<CallbackRunner> {
+        &self.runner
     }
 
     pub(crate) fn emit(&self, event: NodeEvent) {
-        self.tasks.events.emit(event);
+        self.runner.events.emit(event);
     }
 
     /// Notifies the `on_node_down` hooks that a node went down. `make_guard` is called only if
     /// there is such a hook.
     pub(crate) fn emit_node_down(&self, make_guard: impl FnOnce() -> CleanupGuard) {
-        self.tasks.events.emit_node_down(make_guard);
+        self.runner.events.emit_node_down(make_guard);
     }
 
     /// Returns the events from now until the node ends.
     pub(crate) fn events(&self, lifecycle: &Lifecycle) -> EventStream {
-        self.tasks.events.listen(lifecycle.running())
+        self.runner.events.listen(lifecycle.running())
     }
 
     /// Returns a listener that gets a guard for each node that goes down, from now until this node
     /// stops.
     pub(crate) fn node_downs(&self, lifecycle: &Lifecycle) -> Listener<Arc<CleanupGuard>> {
-        self.tasks.events.node_downs(lifecycle.running())
+        self.runner.events.node_downs(lifecycle.running())
     }
 
     /// Calls a hook with every event from now on.
     pub(crate) fn spawn_hook(&self, lifecycle: &Lifecycle, hook: Hook<NodeEvent>) {
-        let events = self.tasks.events.all(lifecycle.running());
-        lifecycle.runtime().spawn(run_hook(events, hook, Arc::clone(&self.tasks)));
+        let events = self.runner.events.all(lifecycle.running());
+        lifecycle.runtime().spawn(run_hook(events, hook, Arc::clone(&self.runner)));
     }
 
     /// Tells a table's resolver that a sync begins or has ended. The call runs on a thread that may
@@ -75,17 +75,17 @@ impl Callbacks {
         (table, peer): (String, String),
         begins: bool,
     ) {
-        let tasks = Arc::clone(&self.tasks);
+        let runner = Arc::clone(&self.runner);
         // Limit the calls, because each one that hangs ties up a thread of the runtime.
-        if tasks.running_calls(SYNC_CALLBACK_NAME, Some(&table)) >= MAX_SYNC_CALLBACKS {
+        if runner.running_calls(SYNC_CALLBACK_NAME, Some(&table)) >= MAX_SYNC_CALLBACKS {
             let cause = "its earlier calls have not returned, so it is not notified of further \
                          syncs";
-            tasks.fault(SYNC_CALLBACK_NAME, Some(&table), cause);
+            runner.fault(SYNC_CALLBACK_NAME, Some(&table), cause);
             return;
         }
         lifecycle.runtime().spawn_blocking(move || {
             // `CallbackRunner::call` has already reported a panic.
-            let _ = tasks.call(SYNC_CALLBACK_NAME, Some(&table), || {
+            let _ = runner.call(SYNC_CALLBACK_NAME, Some(&table), || {
                 if begins { resolver.begin(&table, &peer) } else { resolver.finish(&table, &peer) }
             });
         });

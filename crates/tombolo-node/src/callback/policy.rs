@@ -252,7 +252,7 @@ impl ConflictResolver {
     /// Calls a function of the application for `key`. Catches a panic, and tracks whether the call
     /// hangs.
     fn call<R>(&self, what: &str, key: &[u8], run: impl FnOnce() -> R) -> Result<R, String> {
-        self.monitor.track(key, || self.functions.tasks.call(what, Some(&self.table), run))
+        self.monitor.track(key, || self.functions.runner.call(what, Some(&self.table), run))
     }
 
     /// True if a call for `key` would probably hang. Callers must then not start another one.

@@ -109,10 +109,10 @@ impl Engine {
         let upgrade = Upgrade::new(&local);
         let (admission, addresses) = Admission::new(local);
         let overdue_after = setup.timeouts.overdue_after();
-        let procedures = Procedures::new(Arc::clone(&resources.functions.tasks), overdue_after);
+        let procedures = Procedures::new(Arc::clone(&resources.functions.runner), overdue_after);
         let engine = Engine {
             lifecycle: Lifecycle::new(me, setup.predecessor, runtime, resources.running.clone()),
-            callbacks: Callbacks::new(Arc::clone(&resources.functions.tasks)),
+            callbacks: Callbacks::new(Arc::clone(&resources.functions.runner)),
             tables: TableRegistry::new(setup.registry, &resources),
             machine: NodeMachine::new(node, resources.lists.long_locks),
             links,

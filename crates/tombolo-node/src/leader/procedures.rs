@@ -27,7 +27,7 @@ pub(crate) type Procedure = Arc<dyn Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> +
 /// The procedures of a node by name. All tables share them.
 pub(crate) struct Procedures {
     named: ArcSwap<BTreeMap<String, Procedure>>,
-    tasks: Arc<CallbackRunner>,
+    runner: Arc<CallbackRunner>,
     overdue_after: Duration,
     /// The cancelled calls whose threads have not returned yet, oldest first.
     hanging: Mutex<Vec<Weak<HungCall>>>,
@@ -43,8 +43,8 @@ pub(crate) struct HungCall {
 }
 
 impl Procedures {
-    pub(crate) fn new(tasks: Arc<CallbackRunner>, overdue_after: Duration) -> Procedures {
-        Procedures { named: ArcSwap::default(), tasks, overdue_after, hanging: Mutex::default() }
+    pub(crate) fn new(runner: Arc<CallbackRunner>, overdue_after: Duration) -> Procedures {
+        Procedures { named: ArcSwap::default(), runner, overdue_after, hanging: Mutex::default() }
     }
 
     /// Registers a procedure. It replaces an earlier one of the same name.
@@ -82,8 +82,8 @@ impl Procedures {
                 transaction.show_sets();
                 let run = || procedure(transaction, call.argument);
                 let output = match call.is_long {
-                    true => self.tasks.call("procedure", Some(table.name()), run),
-                    false => self.tasks.call_short("procedure", Some(table.name()), run),
+                    true => self.runner.call("procedure", Some(table.name()), run),
+                    false => self.runner.call_short("procedure", Some(table.name()), run),
                 };
                 output.or(Err(Refused::Panicked))?
             }

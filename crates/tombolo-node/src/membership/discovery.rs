@@ -70,7 +70,7 @@ pub(crate) struct DiscoveryState {
 struct DiscoveryContext {
     state: Arc<DiscoveryState>,
     me: Registration,
-    tasks: Arc<CallbackRunner>,
+    runner: Arc<CallbackRunner>,
     runtime: Runtime,
     running: CancellationToken,
     /// Hands an event to the node machine.
@@ -124,7 +124,7 @@ impl DiscoveryState {
                 address: local.address.clone(),
                 clusters: local.clusters.clone(),
             },
-            tasks: Arc::clone(callbacks.tasks()),
+            runner: Arc::clone(callbacks.runner()),
             runtime: lifecycle.runtime().clone(),
             running: lifecycle.running(),
             report: Box::new(report),
@@ -303,11 +303,11 @@ async fn query(
     ready: bool,
 ) -> Option<(QueryResult, bool, Box<dyn Discovery>)> {
     context.state.change(index, |state| state.status.asked = Some(monotonic_system_time()));
-    let tasks = Arc::clone(&context.tasks);
+    let runner = Arc::clone(&context.runner);
     let what = format!("discovery by {name}");
     let mut querying = task::spawn_blocking(move || {
         let mut is_ready = ready;
-        let reply = tasks.call(&what, None, || {
+        let reply = runner.call(&what, None, || {
             if !is_ready {
                 backend.init()?;
                 is_ready = true;
@@ -538,7 +538,7 @@ mod tests {
         let context = &Arc::new(DiscoveryContext {
             state: Arc::default(),
             me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
-            tasks: Arc::default(),
+            runner: Arc::default(),
             runtime: tombolo_platform::task::Runtime::current(),
             running: Default::default(),
             report: Box::new(drop),

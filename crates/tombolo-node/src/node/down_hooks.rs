@@ -65,8 +65,9 @@ impl Node {
                     let name = guard.node.name.clone();
                     let guarded =
                         Node { handle: node.handle.non_owning(Some(guard)), ..node.clone() };
-                    let called =
-                        hook.run(NodeDownEvent { name, guarded }, engine.callbacks().tasks()).await;
+                    let called = hook
+                        .run(NodeDownEvent { name, guarded }, engine.callbacks().runner())
+                        .await;
                     let Some(called) = called else { return };
                     hook = called;
                 }

@@ -286,7 +286,7 @@ impl OrphanCleaner {
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);
-        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.name()), belongs)
+        engine.callbacks().runner().call("remove_when_down", Some(self.raw.name()), belongs)
             == Ok(true)
     }
 

@@ -207,7 +207,10 @@ impl Host for GroupHost {
             return false;
         };
         let change = postcard::from_bytes(change);
-        matches!(change, Ok(CatalogChange::Retire { member_ids, .. }) if member_ids.contains(&member_id))
+        matches!(
+            change,
+            Ok(CatalogChange::Retire { member_ids, .. }) if member_ids.contains(&member_id)
+        )
     }
 
     fn applied(&self, index: u64) {

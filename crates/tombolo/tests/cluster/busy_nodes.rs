@@ -128,8 +128,8 @@ async fn a_request_and_its_reply_may_be_larger_than_any_record() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
-    // A measurement of the clocks must not wait for the table, which the test locks without marking
-    // it as contended.
+    // Ping rarely, so that no measurement of the clocks waits for the table while the test has
+    // locked it.
     let rarely = Duration::from_secs(100);
     let calm = |name| builder(name).ping_interval(rarely).node_timeout(4 * rarely);
     let runtime = tombolo_node::runtime(std::num::NonZeroUsize::MIN).unwrap();
