@@ -6,7 +6,8 @@
 //! Within a table, the pieces of one key follow each other. No piece spans two blocks.
 
 use crate::debug_as;
-use crate::persistence::snapshot::{ContainerKind, ContainerReader, Damage, invalid_content};
+use crate::persistence::container::{ContainerKind, ContainerReader, Damage};
+use crate::persistence::snapshot_file::invalid_content;
 use serde::{Deserialize, Serialize};
 use tombolo_core::TableConfig;
 use tombolo_data::saved::Piece;

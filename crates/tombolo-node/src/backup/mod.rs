@@ -16,7 +16,7 @@ mod restore;
 mod restore_table;
 pub(crate) mod save;
 
-pub use crate::persistence::snapshot::Damage;
+pub use crate::persistence::container::Damage;
 pub use restore::{Restore, RestoreOptions};
 pub use restore_table::{RestoreError, Restored, RestoredTable};
 pub use save::{Backup, BackupError};

@@ -18,7 +18,8 @@ use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, T
 use crate::callback::policy::{describe_missing_function, registered_name};
 use crate::debug_as;
 use crate::node::Node;
-use crate::persistence::snapshot::{ContainerKind, ContainerReader, invalid_content};
+use crate::persistence::container::{ContainerKind, ContainerReader};
+use crate::persistence::snapshot_file::invalid_content;
 use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};

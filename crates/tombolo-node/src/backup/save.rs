@@ -13,7 +13,7 @@ use crate::clock::{ClockOffset, now};
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::node::Node;
-use crate::persistence::snapshot::{ContainerKind, ContainerWriter};
+use crate::persistence::container::{ContainerKind, ContainerWriter};
 use crate::table::{RawTable, snapshot_all};
 use std::collections::VecDeque;
 use tombolo_core::Millis;

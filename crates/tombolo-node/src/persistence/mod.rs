@@ -8,4 +8,4 @@
 pub(crate) mod container;
 pub(crate) mod data_dir;
 pub(crate) mod snapshot;
-mod snapshot_file;
+pub(crate) mod snapshot_file;

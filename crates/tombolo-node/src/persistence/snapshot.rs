@@ -21,12 +21,6 @@
 //! - `sites` has the site of each node. Without it, a node that starts while it is cut off could
 //!   not count the majority of its site.
 
-pub use super::container::Damage;
-pub(crate) use super::container::{ContainerKind, ContainerReader, ContainerWriter};
-pub(crate) use super::snapshot_file::invalid_content;
-#[cfg(any(feature = "strict", fuzzing))]
-pub(crate) use super::snapshot_file::message;
-
 use super::snapshot_file::{
     CheckedSnapshot, ENDING, SnapshotError, SnapshotHeader, SnapshotWriter, TEMP_ENDING, check,
     for_each_message, path_of,

@@ -8,7 +8,7 @@
 //! A *number* is a database number, by which a Redis client selects a table. A *member id*
 //! identifies a node in the Raft group.
 
-use crate::persistence::snapshot::message;
+use crate::persistence::snapshot_file::message;
 use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
