@@ -33,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use tokio::sync::Notify;
+#[cfg(feature = "strict")]
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     EntryRef, Incarnation, Kind, MemoryUse, NewTable, SyncReport, Table, TableId, TableLimits,
@@ -297,6 +298,7 @@ pub(crate) struct TableIndex {
     /// appears as `NAME~shadowed`.
     strict_names: Mutex<BTreeSet<String>>,
     /// Used as a latch: cancelled when the first strict table appears.
+    #[cfg(feature = "strict")]
     has_strict: CancellationToken,
     /// Notified when a strict table is created.
     strict_table_created: Notify,
