@@ -6,7 +6,8 @@ use crate::encoding::field::Path;
 use crate::encoding::key;
 use crate::encoding::msgpack::{decode as decode_value, encode as encode_value};
 use crate::node::Node;
-use crate::persistence::snapshot::{ContainerKind, ContainerReader, ContainerWriter, message};
+use crate::persistence::container::{ContainerKind, ContainerReader, ContainerWriter};
+use crate::persistence::snapshot_file::message;
 use crate::timeouts::HANDSHAKE_TIMEOUT;
 use crate::transport::handshake::{self, HandshakeConfig};
 use std::sync::LazyLock;
@@ -122,7 +123,7 @@ pub fn handshake(input: &[u8]) {
     runtime.block_on(async {
         let (_far, mut near) = preloaded_connection(input).await;
         let accepted = handshake::accept(HANDSHAKE_TIMEOUT, &mut near, &local, |_| {
-            panic!("a stranger is admitted")
+            panic!("an unauthenticated peer is admitted")
         });
         assert!(accepted.await.is_err());
         let (_far, mut near) = preloaded_connection(input).await;

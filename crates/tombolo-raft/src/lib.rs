@@ -6,8 +6,7 @@
 //! runs the group implements [`Host`], and uses the group through [`Group`].
 //!
 //! A *member* is a voter or a learner of the group. Its *member id* is a random number that belongs
-//! to the node's log, so a node that loses its disk returns as a new member. The public API calls a
-//! member id a *seat*.
+//! to the node's log, so a node that loses its disk returns as a new member.
 //!
 //! | module | contents |
 //! |---|---|
@@ -55,5 +54,5 @@ mod types;
 mod voters;
 
 pub use directory::Directory;
-pub use group::{Deposed, Group, Leader};
-pub use host::{Capture, Host, Stage, Surroundings};
+pub use group::{Group, Leader, NotLeader};
+pub use host::{ClusterView, Host, SnapshotWriter, Stage};

@@ -26,7 +26,7 @@ const INTERNAL: [&str; 8] = [
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Path prefixes of the files whose timers and tasks run only on the node's runtime.
-const ON_NODE_RUNTIME: [&str; 15] = [
+const ON_NODE_RUNTIME: [&str; 14] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -38,7 +38,6 @@ const ON_NODE_RUNTIME: [&str; 15] = [
     "persistence/snapshot.rs",
     "protocol_tests.rs",
     "registry/",
-    "schedule.rs",
     "strict/leader.rs",
     "transport/handshake/",
     "transport/security.rs",

@@ -12,14 +12,15 @@
 //! - The texts of Lua functions go with the tables that name them; see `metadata.rs`.
 //! - The database numbers go with their tables too; see `metadata.rs`.
 
-use super::format::{self, Header, Item};
+use super::format::{self, BackupHeader, BackupItem};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
 use super::restore_table::{RestoreError, RestoreMode, Restored, RestoredTable, TableRestore};
-use crate::blocking::yield_cpu;
 use crate::callback::policy::{describe_missing_function, registered_name};
 use crate::debug_as;
 use crate::node::Node;
-use crate::persistence::snapshot::{ContainerKind, ContainerReader, invalid_content};
+use crate::persistence::container::{ContainerKind, ContainerReader};
+use crate::persistence::snapshot_file::invalid_content;
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};
 use std::collections::BTreeSet;
@@ -78,7 +79,7 @@ pub struct Restore {
     node: Node,
     options: RestoreOptions,
     reader: ContainerReader,
-    header: Option<Header>,
+    header: Option<BackupHeader>,
     /// The tables of the backup by their numbers. `None` for those that are not being restored.
     targets: Vec<Option<TableRestore>>,
     texts: RestoredTexts,
@@ -214,25 +215,25 @@ impl Restore {
             let (item, after) = format::read(rest)?;
             rest = after;
             match item {
-                Item::Table(table) if table.name == FUNCTION_TEXTS => {
+                BackupItem::Table(table) if table.name == FUNCTION_TEXTS => {
                     self.texts.unopened = Some((self.targets.len(), table));
                     self.targets.push(None);
                 }
-                Item::Table(table)
+                BackupItem::Table(table)
                     if table.name == DATABASE_NUMBERS && self.is_of_other_table() =>
                 {
                     self.reported_numbers = Some(self.targets.len());
                     self.targets.push(None);
                 }
-                Item::Table(table) if self.wants(&table.name) => {
+                BackupItem::Table(table) if self.wants(&table.name) => {
                     let target = self.open(table).await?;
                     self.targets.push(Some(target));
                 }
-                Item::Table(_) => self.targets.push(None),
-                Item::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
+                BackupItem::Table(_) => self.targets.push(None),
+                BackupItem::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
                     self.report_number(&piece);
                 }
-                Item::Piece(number, piece, encoded) => {
+                BackupItem::Piece(number, piece, encoded) => {
                     self.open_texts().await?;
                     self.take_piece(number, &piece, encoded).await?;
                 }
@@ -395,12 +396,12 @@ impl Restore {
     async fn confirm(&self, targets: &[TableRestore]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
-        let tables = tables.filter(|table| !table.is_strict());
+        let tables = tables.filter(|table| !table.backend().has_durable_writes());
         let wanted: Vec<_> =
             tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
         let begun = current().steady();
         loop {
-            let mut lacking = self.node.engine().driver().other_nodes();
+            let mut lacking = self.node.engine().machine().other_nodes();
             lacking
                 .retain(|(peer, _)| wanted.iter().any(|(table, seen)| lacks(table, *peer, seen)));
             let names = lacking.into_iter().map(|(_, name)| name);

@@ -6,12 +6,13 @@
 //!
 //! The writes are ordinary transactions, of limited size. A large collection spans several.
 
-use crate::blocking::yield_cpu;
+use crate::acknowledgement::Ack;
 use crate::clock::now;
 use crate::error::WriteError;
 use crate::node::CreateError;
-use crate::persistence::snapshot::{Damage, invalid_content};
-use crate::receipt::Ack;
+use crate::persistence::container::Damage;
+use crate::persistence::snapshot_file::invalid_content;
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{RESTORE_CATCH_UP_TIMEOUT, RESTORE_WRITE_TIMEOUT};
 use serde::{Deserialize, Serialize};
@@ -58,20 +59,20 @@ pub(super) struct TableRestore {
     /// which ends early leaves no key half replaced.
     open: Option<PartialKey>,
     /// Pieces that wait for their transaction.
-    unwritten: Pieces,
+    unwritten: EncodedPieces,
     ack: Ack,
 }
 
 /// A key whose last piece has not arrived yet.
 struct PartialKey {
     comparison: Comparison,
-    pieces: Vec<Pieces>,
+    pieces: Vec<EncodedPieces>,
     bytes: usize,
 }
 
 /// Encoded pieces of keys.
 #[derive(Default)]
-struct Pieces {
+struct EncodedPieces {
     bytes: Vec<u8>,
     writes: usize,
 }
@@ -93,7 +94,7 @@ impl TableRestore {
             mode,
             saved: (mode == RestoreMode::Exact).then(HashSet::new),
             open: None,
-            unwritten: Pieces::default(),
+            unwritten: EncodedPieces::default(),
             ack: Ack::All,
         }
     }
@@ -134,7 +135,7 @@ impl TableRestore {
         }
         open.bytes += encoded.len();
         if !self.dry_run {
-            open.pieces.push(Pieces { bytes: encoded.to_vec(), writes: piece.writes() });
+            open.pieces.push(EncodedPieces { bytes: encoded.to_vec(), writes: piece.writes() });
         }
         if !piece.is_last {
             self.open = Some(open);
@@ -201,7 +202,7 @@ impl TableRestore {
             // A scan may show a key twice, and it must count once.
             for key in keys.into_iter().filter(|key| known.insert(xxh3_128(key))) {
                 self.report.deleted += 1;
-                let mut delete = Pieces { bytes: Vec::new(), writes: 1 };
+                let mut delete = EncodedPieces { bytes: Vec::new(), writes: 1 };
                 CollectionSaver::begin(&key, Value::Missing, &mut delete.bytes);
                 self.write(delete).await?;
             }
@@ -214,7 +215,7 @@ impl TableRestore {
     }
 
     /// Adds pieces to the next transaction, and runs that once it is full.
-    async fn write(&mut self, pieces: Pieces) -> Result<(), RestoreError> {
+    async fn write(&mut self, pieces: EncodedPieces) -> Result<(), RestoreError> {
         if self.dry_run {
             return Ok(());
         }
@@ -230,7 +231,7 @@ impl TableRestore {
 
     /// Writes all pieces that wait.
     pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
-        let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten);
+        let EncodedPieces { bytes, .. } = std::mem::take(&mut self.unwritten);
         let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
         match table.restore_pieces(&bytes, self.ack, RESTORE_WRITE_TIMEOUT).await {
             Ok(()) => {}

@@ -7,13 +7,13 @@
 //!
 //! [`TableExport`] reads the same kind of snapshot as the keys of a Redis database.
 
-use super::format::{self, Header};
+use super::format::{self, BackupHeader};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text};
 use crate::clock::{ClockOffset, now};
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::node::Node;
-use crate::persistence::snapshot::{ContainerKind, ContainerWriter};
+use crate::persistence::container::{ContainerKind, ContainerWriter};
 use crate::table::{RawTable, snapshot_all};
 use std::collections::VecDeque;
 use tombolo_core::Millis;
@@ -58,7 +58,8 @@ impl Node {
     /// Dropping the future has no effect.
     pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         self.wait_until_table_known(only).await.map_err(BackupError::TablesUnknown)?;
-        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
+        let strict =
+            self.raw_tables().into_iter().find(|table| table.backend().has_logged_catalog());
         if let Some(table) = strict.filter(|_| only.is_none()) {
             // Catching up with the Raft log may reveal further strict tables, so do that before
             // listing them.
@@ -69,7 +70,7 @@ impl Node {
         let snapshots = self.snapshot_tables(&tables).await?;
         let source = |(number, snapshot)| TableBackup { number, snapshot, saving: None };
         let sources = (0..).zip(snapshots).map(source).collect();
-        let header = Header {
+        let header = BackupHeader {
             cluster: self.engine().admission().local().cluster().to_owned(),
             node: self.name().to_owned(),
             at: now().0,
@@ -134,7 +135,7 @@ impl Node {
         let (snapshots, now) = snapshot_all(tables)
             .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
         let begun = |(table, snapshot): (&RawTable, CowSnapshot)| {
-            let at = if table.is_strict() { table.now() } else { now };
+            let at = if table.backend().uses_log_time() { table.now() } else { now };
             TableSnapshotReader {
                 name: table.name().to_owned(),
                 snapshot,

@@ -3,11 +3,11 @@
 //! A link consists of three TCP connections: data, control and topics. Suppose that node A dials B.
 //! A opens the connections one after the other, and sends the same random link number in each
 //! handshake. B collects them by that number in [`PendingLinks`]. When all three are there, each
-//! node calls [`Engine::link_up`], which tells the state machine and starts a reader for each
+//! node calls [`Engine::link_up`], which tells the node machine and starts a reader for each
 //! connection. When any task of the link ends, the entire link ends.
 //!
 //! Invariant: there is at most one link to each process. Links come up and go down under one lock,
-//! so the state machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
+//! so the node machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
 //!
 //! # Unauthenticated connections
 //!
@@ -75,7 +75,7 @@ impl Engine {
             self.end_link(&old, "a newer connection replaced it");
         }
         // The handshake may have begun before fault injection cut the link.
-        if self.life.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
+        if self.lifecycle.has_ended() || self.admission.gate().is_cut(&link.peer().name) {
             return;
         }
         let link = Arc::new(link);
@@ -97,7 +97,7 @@ impl Engine {
 
     fn spawn_link(self: &Arc<Self>, link: &Arc<Link>, incoming: ReadingEnds) {
         // Each connection has its own task, because one reader may wait for a table or for the
-        // state machine, and the others must go on.
+        // node machine, and the others must go on.
         self.spawn_for(link, move |engine, link| async move {
             engine.handle_read_error(&link, &reader::run_data(&engine, &link, incoming.data).await)
         });
@@ -119,7 +119,7 @@ impl Engine {
         });
         let engine = Arc::clone(self);
         let dump_link = Arc::clone(link);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             let replies = engine.links.serve_dumps(&engine.tables, &dump_link);
             dump_link.run_until_closing(replies).await;
         });
@@ -135,7 +135,7 @@ impl Engine {
         let task = task(Arc::clone(self), Arc::clone(link));
         let engine = Arc::clone(self);
         let link = Arc::clone(link);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             // However this task ends, even by a panic, the other tasks of the link end with it.
             let _closes = link.close_on_drop();
             let ended = tokio::select! {
@@ -143,7 +143,7 @@ impl Engine {
                 // cause.
                 biased;
                 () = link.closing() => "the link was closed".to_owned(),
-                () = engine.life.ended() => "this node is shutting down".to_owned(),
+                () = engine.lifecycle.ended() => "this node is shutting down".to_owned(),
                 why = task => why,
             };
             engine.link_down(&link, &ended);
@@ -180,7 +180,7 @@ impl Engine {
         }
     }
 
-    /// Tells the state machine that this node's name is free, if peers have refused the name as
+    /// Tells the node machine that this node's name is free, if peers have refused the name as
     /// taken, but not within the last `ago`.
     pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
         if self.admission.forget_name_refusals(ago) {
@@ -194,7 +194,7 @@ impl Engine {
         self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
         // Update this while the link is still there: since the last tick, the link may have shown
         // that this node knows all tables.
-        self.membership.may_miss_tables(&self.driver);
+        self.membership.may_miss_tables(&self.machine);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
@@ -210,7 +210,7 @@ impl Engine {
 /// The result of dialling: the node that replied, which may be this node itself, or the error.
 type DialOutcome = Result<NodeId, HandshakeError>;
 
-/// Dials each address that the state machine requests once, and reports the result as
+/// Dials each address that the node machine requests once, and reports the result as
 /// `Event::Dialled`.
 pub(crate) async fn dial_addresses(engine: Arc<Engine>, mut addresses: UnboundedReceiver<String>) {
     while let Some(address) = addresses.recv().await {
@@ -255,7 +255,7 @@ fn unreachable(cause: String) -> HandshakeError {
     HandshakeError::Unreachable(cause)
 }
 
-/// Translates the result of dialling for the state machine.
+/// Translates the result of dialling for the node machine.
 fn dial_result_of(dialled: DialOutcome) -> DialResult {
     match dialled {
         Ok(peer) => DialResult::Node(peer),
@@ -283,7 +283,7 @@ fn is_refusal(error: &HandshakeError) -> bool {
 /// still consider an earlier process of this node to be up.
 async fn dial_with_retries(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     loop {
-        let offset = engine.driver.lock_for(None).clock().ahead();
+        let offset = engine.machine.lock_for(None).clock().ahead();
         let dialled = match dial(engine, address).await {
             Err(HandshakeError::Refused { refusal: Refusal::OneSelf, .. }) => {
                 Ok(engine.me().clone())
@@ -328,7 +328,8 @@ fn on_refused(engine: &Arc<Engine>, refusal: &Refusal) {
     if let Refusal::NameTaken { .. } = refusal {
         engine.handle(Event::NameTaken { taken: true });
     }
-    if let Some(reason) = engine.admission.refused_by_peer(&engine.driver, &engine.links, refusal) {
+    if let Some(reason) = engine.admission.refused_by_peer(&engine.machine, &engine.links, refusal)
+    {
         engine.stop(reason);
     }
 }
@@ -371,7 +372,7 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
             // The peer would close a connection that sends nothing during the wait.
             drop(first);
             let permit = engine.admission.gate().permit().await;
-            if let Some(peer) = engine.driver.linked_at(address) {
+            if let Some(peer) = engine.machine.linked_at(address) {
                 return Ok(peer);
             }
             (connect(engine, address).await?, permit)
@@ -390,7 +391,7 @@ async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
 async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> DialOutcome {
     // The number tells the peer which connections belong to one link.
     let number: u64 = random();
-    let nodes = |kind| move || Ok(engine.driver.nodes_for_handshake(kind));
+    let nodes = |kind| move || Ok(engine.machine.nodes_for_handshake(kind));
     let (data, peer) = security::dial(
         first,
         engine.admission.local(),
@@ -420,7 +421,7 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     )
     .await?;
     let confirm = || {
-        turn.confirm(is_linked).map(|()| engine.driver.nodes_for_handshake(ConnectionKind::Topics))
+        turn.confirm(is_linked).map(|()| engine.machine.nodes_for_handshake(ConnectionKind::Topics))
     };
     let last = dial_connection(engine, address, ConnectionKind::Topics, number, confirm).await;
     let (topics, third) = match last {
@@ -466,8 +467,8 @@ pub(crate) struct PeerPort {
 }
 
 impl PeerPort {
-    pub(crate) fn new(life: &Lifecycle, listener: Listener) -> PeerPort {
-        PeerPort { listener, _freed: life.port_guard() }
+    pub(crate) fn new(lifecycle: &Lifecycle, listener: Listener) -> PeerPort {
+        PeerPort { listener, _freed: lifecycle.port_guard() }
     }
 }
 
@@ -495,7 +496,7 @@ pub(crate) async fn accept_links(engine: Arc<Engine>, port: PeerPort) {
         let engine = Arc::clone(&engine);
         let pending = Arc::clone(&pending);
         let handshaking = Arc::clone(&handshaking);
-        let runtime = engine.life.runtime().clone();
+        let runtime = engine.lifecycle.runtime().clone();
         let waits = runtime.clone().spawn(async move {
             // A node sends its hello at once. A port scan sends nothing, and must not use up a
             // handshake slot.
@@ -541,7 +542,7 @@ async fn accept_connection(
     stream: Stream,
 ) -> Result<(), HandshakeError> {
     crate::transport::tune(&stream, engine.links.timeouts().tcp_timeout());
-    let admit = |hello: &Hello| engine.admission.admit(&engine.driver, &engine.links, hello);
+    let admit = |hello: &Hello| engine.admission.admit(&engine.machine, &engine.links, hello);
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);
     let mut waiting = pending.lock();
@@ -556,7 +557,7 @@ async fn accept_connection(
         assemble_link(engine, key.0, connections);
     } else if is_first {
         let pending = Arc::clone(pending);
-        engine.life.runtime().spawn(async move {
+        engine.lifecycle.runtime().spawn(async move {
             tokio::time::sleep(LINK_COMPLETION_TIMEOUT).await;
             // A completed link has already left the map. Link numbers are random, so this removes
             // no other link.
@@ -623,7 +624,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn only_a_node_that_knows_the_secret_can_tell_the_time() {
+    fn only_an_authenticated_node_can_report_a_clock_difference() {
         let refusal = Refusal::ClockDrift { millis: 5_000, ahead: false, max: 1_000 };
         let ahead = |proved| {
             let refusal = refusal.clone();
@@ -635,7 +636,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_connection_takes_the_place_of_the_oldest() {
+    async fn a_new_connection_replaces_the_oldest() {
         let unauthenticated = UnauthenticatedTasks::new(4, 2);
         let [one, other] = [1, 2].map(|last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last)));
         let third = IpAddr::from(Ipv4Addr::new(10, 0, 0, 3));

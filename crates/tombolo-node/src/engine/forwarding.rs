@@ -1,7 +1,7 @@
 //! The requester's side of a request to the leader of a table that is not strict.
 //!
 //! Suppose that a client of follower B sends `INCR n`. [`Engine::request`] passes the call to the
-//! state machine, and waits for the reply. The state machine finds the leader, repeats the request
+//! node machine, and waits for the reply. The node machine finds the leader, repeats the request
 //! when that is safe, and applies the timeouts (rule "Requests to the leader"). If the caller's
 //! future is dropped, the request is cancelled on this node and on the leader.
 //!
@@ -10,7 +10,7 @@
 //! A connection forwards the commands of a pipeline as one request. A Rust application has no
 //! pipeline: it has many tasks, each with one call. With a request for each call, a follower would
 //! spend most of its time on numbering and sending requests, and its threads would contend for the
-//! state machine's lock.
+//! node machine's lock.
 //!
 //! For example, 64 tasks on B call `insert_new`. The first call finds no request in flight, and is
 //! sent at once by itself. The second call opens a [`SharedRequest`]. The next calls add their
@@ -27,8 +27,8 @@
 //! calls of a shared request go on.
 
 use super::Engine;
+use crate::acknowledgement::Ack;
 use crate::clock::monotonic;
-use crate::receipt::Ack;
 use crate::registry::RegistryHost;
 use crate::table::RawTable;
 use crate::table::forwarding::{Caller, SharedRequest, SingleRequest, UnsentRequest};
@@ -51,7 +51,7 @@ impl Engine {
     /// Cancels a request whose caller has gone away, so that this node neither executes nor repeats
     /// it. A remote leader is told to drop the request, but may have begun it by then.
     fn cancel_abandoned(self: &Arc<Self>, table: TableId, id: RequestId) {
-        self.driver.lock_for(None).cancel_request(table, id);
+        self.machine.lock_for(None).cancel_request(table, id);
         self.spawn(Arc::clone(self).cancel_on_leader(table, id, None));
     }
 
@@ -60,7 +60,7 @@ impl Engine {
     async fn cancel_on_leader(self: Arc<Self>, table: TableId, id: RequestId, part: Option<usize>) {
         let Some(table) = self.table(table) else { return };
         table.congestion().released().await;
-        let mut node = self.driver.lock_for(Some(&table));
+        let mut node = self.machine.lock_for(Some(&table));
         // Send the cancellation twice. As a request, it survives a broken link, but may be queued
         // behind the very request that it cancels. So a direct message goes ahead of it.
         let call = Call::cancellation(id.number, part);
@@ -89,9 +89,9 @@ impl Engine {
         timeout: Duration,
     ) -> (Reply, Option<String>) {
         let sent = {
-            let mut turn = pin!(self.driver.request_turn(table));
+            let mut turn = pin!(self.machine.request_turn(table));
             if let Poll::Ready(_turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
-                let mut node = self.driver.lock_for(Some(table));
+                let mut node = self.machine.lock_for(Some(table));
                 self.send_unsent_requests(&mut node, table);
                 self.send_request(&mut node, table, call, ack, timeout)
             } else {
@@ -100,7 +100,7 @@ impl Engine {
                 let queued =
                     QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
                 let _turn = turn.await;
-                self.send_unsent_requests(&mut self.driver.lock_for(Some(table)), table);
+                self.send_unsent_requests(&mut self.machine.lock_for(Some(table)), table);
                 queued.into_caller()
             }
         };
@@ -108,7 +108,7 @@ impl Engine {
         self.wait_for_reply(table, caller).await
     }
 
-    /// Passes a request to the state machine, which queues it for the leader. Returns `None` if the
+    /// Passes a request to the node machine, which queues it for the leader. Returns `None` if the
     /// node has stopped. The caller must go on to [`Engine::wait_for_reply`], or cancel the
     /// request.
     fn send_request(
@@ -154,7 +154,7 @@ impl Engine {
         // There is no reply only if the node has stopped.
         let Some((reply, executor)) = outcome else { return (Reply::Uncertain, None) };
         let name = executor.filter(|_| reply == Reply::Uncertain).and_then(|executor| {
-            self.driver.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
+            self.machine.lock().nodes().find(executor).map(|known| known.node.id.name.clone())
         });
         (reply, name)
     }
@@ -202,7 +202,7 @@ impl Engine {
         Some(part.reply().await)
     }
 
-    /// Passes the table's unsent requests to the state machine, the oldest first.
+    /// Passes the table's unsent requests to the node machine, the oldest first.
     fn send_unsent_requests(self: &Arc<Self>, node: &mut Node<RegistryHost>, table: &RawTable) {
         while let Some(request) = table.unsent_requests().pop() {
             match request {
@@ -237,7 +237,7 @@ impl Engine {
     }
 }
 
-/// A request whose caller waits for its turn to lock the state machine. Another task may send the
+/// A request whose caller waits for its turn to lock the node machine. Another task may send the
 /// request meanwhile. Dropping this value cancels the request, whether or not it was sent.
 struct QueuedRequest<'a> {
     engine: &'a Arc<Engine>,
@@ -262,7 +262,7 @@ impl<'a> QueuedRequest<'a> {
 
 impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        // A separate statement releases the request's lock, under which the state machine must not
+        // A separate statement releases the request's lock, under which the node machine must not
         // be locked.
         let request = take(&mut *self.request.lock());
         match request {
@@ -334,9 +334,9 @@ impl Drop for SharedPart<'_> {
             return;
         }
         let table = self.table.id();
-        // The `SendTask` keeps the state machine locked from freezing the request until it has set
+        // The `SendTask` keeps the node machine locked from freezing the request until it has set
         // the id. So a request without an id here was not sent with this part.
-        let mut node = self.engine.driver.lock_for(None);
+        let mut node = self.engine.machine.lock_for(None);
         let Some(id) = self.request.id() else { return };
         node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
         self.engine.spawn(Arc::clone(self.engine).cancel_on_leader(table, id, Some(self.index)));
@@ -367,8 +367,8 @@ impl SendTask {
             tokio::task::yield_now().await;
         }
         let SendTask { engine, table, has_sent } = &mut self;
-        let _turn = engine.driver.request_turn(table).await;
-        engine.send_unsent_requests(&mut engine.driver.lock_for(Some(table)), table);
+        let _turn = engine.machine.request_turn(table).await;
+        engine.send_unsent_requests(&mut engine.machine.lock_for(Some(table)), table);
         *has_sent = true;
     }
 }

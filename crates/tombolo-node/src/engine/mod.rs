@@ -1,18 +1,19 @@
-//! The engine: feeds events to the node's state machine, and carries out its effects.
+//! The engine: feeds events to the node machine, and carries out its effects.
 //!
-//! The replication rules live in [`tombolo_core::Node`], the *state machine*, which does no I/O.
-//! Suppose that a report from peer B shows writes that this node lacks. The reader of B's link
-//! calls [`Engine::handle`] with `Event::Received`. The state machine returns `Effect::Send` with a
-//! sync request, and [`Engine::carry_out`] queues that request on the link. Plain reads and writes,
-//! and the ops of peers, go directly to their table and do not lock the state machine.
+//! The replication rules live in [`tombolo_core::Node`], the *node machine*: a state machine that
+//! does no I/O. Suppose that a report from peer B shows writes that this node lacks. The reader of
+//! B's link calls [`Engine::handle`] with `Event::Received`. The node machine returns
+//! `Effect::Send` with a sync request, and [`Engine::carry_out`] queues that request on the link.
+//! Plain reads and writes, and the ops of peers, go directly to their table and do not lock the
+//! node machine.
 //!
-//! Invariant: the state machine stays locked until the effects of a step are carried out. So the
-//! effects of two steps never interleave, and code that runs for an effect must not lock the state
+//! Invariant: the node machine stays locked until the effects of a step are carried out. So the
+//! effects of two steps never interleave, and code that runs for an effect must not lock the node
 //! machine again.
 //!
-//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `driver`, `links`
-//! and `membership`. Each of those may use only the ones before it, and none knows the engine. The
-//! files here do the work that needs several of them:
+//! The engine owns the state in the modules `lifecycle`, `callback`, `registry`, `node_machine`,
+//! `links` and `membership`. Each of those may use only the ones before it, and none knows the
+//! engine. The files here do the work that needs several of them:
 //!
 //! | File | Subject |
 //! |---|---|
@@ -35,7 +36,6 @@ pub(crate) mod tasks;
 
 use crate::callback::Callbacks;
 use crate::clock::{self, monotonic};
-use crate::driver::Driver;
 use crate::error::StopReason;
 use crate::leader::Sequencer;
 use crate::leader::procedures::Procedures;
@@ -45,7 +45,9 @@ use crate::membership::admission::Admission;
 use crate::membership::discovery::DiscoveryState;
 use crate::membership::upgrade::Upgrade;
 use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
+use crate::node_machine::NodeMachine;
 use crate::registry::{RegistryHost, TableIndex, TableRegistry};
+use crate::table::backend::TableBackend;
 use crate::table::{NodeResources, RawTable};
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
@@ -64,10 +66,10 @@ use tombolo_platform::task::Runtime;
 
 /// The runtime state of one node. Each field may use only the fields above it.
 pub(crate) struct Engine {
-    life: Lifecycle,
+    lifecycle: Lifecycle,
     callbacks: Callbacks,
     tables: TableRegistry,
-    driver: Driver,
+    machine: NodeMachine,
     links: Links,
     admission: Admission,
     upgrade: Upgrade,
@@ -80,7 +82,7 @@ pub(crate) struct Engine {
 pub(crate) struct EngineSetup {
     pub(crate) predecessor: Option<NodeId>,
     pub(crate) local: HandshakeConfig,
-    pub(crate) common: NodeResources,
+    pub(crate) resources: NodeResources,
     pub(crate) registry: Arc<TableIndex>,
     pub(crate) node: Node<RegistryHost>,
     pub(crate) throttle: Option<Throttle>,
@@ -92,27 +94,27 @@ pub(crate) struct EngineSetup {
 
 /// The receiving end of the engine's `Effect::Dial`s, which [`tasks::start`] passes to a task.
 pub(crate) struct DialRequests {
-    /// The addresses to dial. The state machine requests one attempt at a time for each address.
+    /// The addresses to dial. The node machine requests one attempt at a time for each address.
     addresses: UnboundedReceiver<String>,
 }
 
 impl Engine {
     /// Creates an engine. It does nothing until the caller passes it to [`tasks::start`].
     pub(crate) fn new(setup: EngineSetup, runtime: Runtime) -> (Arc<Engine>, DialRequests) {
-        let EngineSetup { local, common, node, .. } = setup;
+        let EngineSetup { local, resources, node, .. } = setup;
         let me = local.id.clone();
         assert_eq!(node.nodes().me().node.id, me, "machine and handshakes name one process");
-        let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
+        let links = Links::new(me.incarnation(), &resources, setup.timeouts, setup.throttle);
         let membership = Membership::new(&local, setup.expected, setup.past);
         let upgrade = Upgrade::new(&local);
         let (admission, addresses) = Admission::new(local);
         let overdue_after = setup.timeouts.overdue_after();
-        let procedures = Procedures::new(Arc::clone(&common.functions.tasks), overdue_after);
+        let procedures = Procedures::new(Arc::clone(&resources.functions.runner), overdue_after);
         let engine = Engine {
-            life: Lifecycle::new(me, setup.predecessor, runtime, common.running.clone()),
-            callbacks: Callbacks::new(Arc::clone(&common.functions.tasks)),
-            tables: TableRegistry::new(setup.registry, &common),
-            driver: Driver::new(node, common.lists.long_locks),
+            lifecycle: Lifecycle::new(me, setup.predecessor, runtime, resources.running.clone()),
+            callbacks: Callbacks::new(Arc::clone(&resources.functions.runner)),
+            tables: TableRegistry::new(setup.registry, &resources),
+            machine: NodeMachine::new(node, resources.lists.long_locks),
             links,
             admission,
             upgrade,
@@ -123,8 +125,8 @@ impl Engine {
         (Arc::new(engine), DialRequests { addresses })
     }
 
-    pub(crate) fn life(&self) -> &Lifecycle {
-        &self.life
+    pub(crate) fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
     }
 
     pub(crate) fn callbacks(&self) -> &Callbacks {
@@ -135,8 +137,8 @@ impl Engine {
         &self.tables
     }
 
-    pub(crate) fn driver(&self) -> &Driver {
-        &self.driver
+    pub(crate) fn machine(&self) -> &NodeMachine {
+        &self.machine
     }
 
     pub(crate) fn links(&self) -> &Links {
@@ -166,11 +168,11 @@ impl Engine {
     // Shortcuts for the most frequent uses of the parts.
 
     pub(crate) fn me(&self) -> &NodeId {
-        self.life.me()
+        self.lifecycle.me()
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
-        self.life.runtime()
+        self.lifecycle.runtime()
     }
 
     pub(crate) fn mesh(&self) -> &Arc<Mesh> {
@@ -183,7 +185,7 @@ impl Engine {
 
     /// Runs a task until it ends or the node stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.life.spawn(task);
+        self.lifecycle.spawn(task);
     }
 
     /// Runs a task whose panic stops the node. Otherwise the node would keep its links and its
@@ -204,32 +206,32 @@ impl Engine {
     pub(crate) fn stop_if_out_of_memory(&self) -> bool {
         self.links.measure_memory(&self.tables);
         if let Some(reason) =
-            self.tables.out_of_memory_reason().filter(|_| !self.driver.has_joined())
+            self.tables.out_of_memory_reason().filter(|_| !self.machine.has_joined())
         {
             self.stop(reason);
         }
-        self.life.has_ended()
+        self.lifecycle.has_ended()
     }
 
     /// Stops the node. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: StopReason) {
-        self.life.note_stop(reason);
+        self.lifecycle.note_stop(reason);
         // Mark the mesh as ended first. Links close as soon as the tasks end, and without peers all
         // writes would seem acknowledged.
         self.mesh().end();
-        self.life.end();
+        self.lifecycle.end();
         self.sequencer.callers().end();
         self.tables.release_all();
         self.links.topics().end();
     }
 
-    /// Passes an event to the state machine, and carries out the effects in their order.
+    /// Passes an event to the node machine, and carries out the effects in their order.
     pub(crate) fn handle(self: &Arc<Self>, event: Event) {
-        let mut node = self.driver.lock_to_handle(&self.tables, &event);
+        let mut node = self.machine.lock_to_handle(&self.tables, &event);
         self.handle_in(&mut node, event);
     }
 
-    /// Does the same as [`Engine::handle`], for a caller that has already locked the state machine.
+    /// Does the same as [`Engine::handle`], for a caller that has already locked the node machine.
     pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<RegistryHost>, event: Event) {
         trace_event(&event);
         let effects = node.handle(monotonic(), event);
@@ -246,13 +248,13 @@ impl Engine {
         name: &str,
         config: TableConfig,
     ) -> Result<Option<RawTable>, CreateTableError> {
-        // Most tables are open already. Do not lock the state machine for them, because that may
+        // Most tables are open already. Do not lock the node machine for them, because that may
         // have to wait for a large transaction.
         let is_same = |table: &RawTable| table.config() == config;
         if let Some(table) = self.tables.named(name).filter(is_same) {
             return Ok(Some(table));
         }
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let id = node.id_of(name);
         if let Some(table) =
             self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
@@ -265,7 +267,8 @@ impl Engine {
             let found = TableConfigMismatch { table: name.into(), peer, ours: config, theirs };
             return Err(CreateTableError::Mismatch(Box::new(found)));
         }
-        if node.declared(id).is_none() && (config.is_strict() || self.table(id).is_some()) {
+        let needs_log = TableBackend::of(&config).has_logged_catalog();
+        if node.declared(id).is_none() && (needs_log || self.table(id).is_some()) {
             return Ok(None);
         }
         let (id, effects) = node.create(monotonic(), name, config)?;
@@ -275,7 +278,7 @@ impl Engine {
 
     /// Returns the replication state of a table, or `None` if the table was dropped.
     pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
-        let node = self.driver.lock();
+        let node = self.machine.lock();
         let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_strict(table));
         (!table.is_dropped()).then(view)
     }
@@ -298,13 +301,13 @@ impl Engine {
         }
     }
 
-    /// Calls `command` with the locked state machine and the monotonic time, and carries out the
+    /// Calls `command` with the locked node machine and the monotonic time, and carries out the
     /// effects that it returns.
     pub(crate) fn command<E>(
         self: &Arc<Self>,
         command: impl FnOnce(&mut Node<RegistryHost>, Millis) -> Result<Vec<Effect>, E>,
     ) -> Result<(), E> {
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let effects = command(&mut node, monotonic())?;
         self.carry_out(&node, effects);
         Ok(())
@@ -349,7 +352,7 @@ impl Engine {
                     }
                 }
                 Effect::ResolveConflicts { table, rank } => {
-                    self.tables.resolve_conflicts(&self.life, &self.callbacks, table, rank)
+                    self.tables.resolve_conflicts(&self.lifecycle, &self.callbacks, table, rank)
                 }
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {
@@ -371,7 +374,7 @@ impl Engine {
             }
         }
         self.links.flush(unflushed);
-        self.driver.wake_tasks(node);
+        self.machine.wake_tasks(node);
     }
 
     /// Tells pub/sub over which peers it can reach each node, and which peers a subscription need
@@ -390,7 +393,7 @@ impl Engine {
 
     /// Tells the peers that this node is leaving.
     pub(crate) fn say_goodbye(self: &Arc<Self>) {
-        let mut node = self.driver.lock();
+        let mut node = self.machine.lock();
         let effects = node.leave();
         self.carry_out(&node, effects);
     }

@@ -1,7 +1,7 @@
-//! Turns the state machine's notices into log lines and [`NodeEvent`]s for the application.
+//! Turns the node machine's notices into log lines and [`NodeEvent`]s for the application.
 //!
 //! For example, `Notice::Down` for node B is logged, recorded for the status, and emitted as
-//! `NodeEvent::NodeDown`. The handlers run while the state machine is locked, so they must not lock
+//! `NodeEvent::NodeDown`. The handlers run while the node machine is locked, so they must not lock
 //! it again.
 //!
 //! # The alarm for a missing conflict function
@@ -52,7 +52,7 @@ impl Engine {
         );
     }
 
-    /// Handles one notice. `machine` is the locked state machine.
+    /// Handles one notice. `machine` is the locked node machine.
     pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
         match notice {
             Notice::Joined { bootstrapped: true } => log_bootstrap(machine),
@@ -95,7 +95,7 @@ impl Engine {
                 tracing::info!(table, config = %config, "the table was altered");
                 self.tables.save_soon(&table);
                 let config = config.to_string();
-                self.callbacks.emit(NodeEvent::Altered { table, declaration: config });
+                self.callbacks.emit(NodeEvent::Altered { table, config });
             }
             Notice::Dropped { table } => {
                 tracing::info!(table, "the table was dropped");
@@ -142,7 +142,7 @@ impl Engine {
         self.discovery.recheck();
         let left = cause == DownCause::Left;
         if machine.liveness().has_ended(node.incarnation()) {
-            self.links.end_source(&self.life, node.incarnation(), left);
+            self.links.note_publisher_ended(&self.lifecycle, node.incarnation(), left);
         }
         self.callbacks.emit(NodeEvent::NodeDown { node: node.name, left });
     }
@@ -205,7 +205,7 @@ impl Engine {
     /// Bans a peer that has announced more nodes than a cluster can have, and closes its link.
     fn end_flood(&self, peer: &NodeId) {
         self.admission.ban(&peer.name, "it reports more nodes than a cluster can have");
-        // The state machine is locked here, so only cancel the link. Its own tasks then take it
+        // The node machine is locked here, so only cancel the link. Its own tasks then take it
         // down.
         self.mesh().link(peer.incarnation()).iter().for_each(|link| link.close());
     }
@@ -234,10 +234,10 @@ impl Engine {
         self.record_sync(id, incarnation, report);
         let name = table.clone();
         self.callbacks.emit(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // Use another task, because the caller has locked the state machine, which `view_of` needs
+        // Use another task, because the caller has locked the node machine, which `view_of` needs
         // too.
         let engine = Arc::clone(self);
-        self.life.runtime().spawn(async move {
+        self.lifecycle.runtime().spawn(async move {
             let view = engine.table(id).and_then(|it| engine.view_of(&it));
             if view.is_some_and(|view| view.missing.is_empty()) {
                 engine.callbacks.emit(NodeEvent::Complete { table });
@@ -258,7 +258,7 @@ impl Engine {
         if let Some(resolver) =
             self.table(id).and_then(|table| table.conflict_resolver().resolver())
         {
-            self.callbacks.notify_sync(&self.life, resolver, self.names(id, peer), begins);
+            self.callbacks.notify_sync(&self.lifecycle, resolver, self.names(id, peer), begins);
         }
     }
 
@@ -277,7 +277,7 @@ impl Engine {
             }
             if self.has_function_of(&table) {
                 note_available(&table);
-            } else if table.is_writable() && self.driver.has_joined() {
+            } else if table.is_writable() && self.machine.has_joined() {
                 note_absent(&table);
             }
         }
@@ -358,7 +358,7 @@ fn note_available(table: &RawTable) {
             return;
         }
         resolution_passes.set_function_state(FunctionState::Available);
-        table.with_core(|machine| machine.end_alarms());
+        table.with_core(|core| core.end_alarms());
         resolution_passes.finish(false);
     } else {
         resolution_passes.set_function_state(FunctionState::Available);

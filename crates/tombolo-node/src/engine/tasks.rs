@@ -2,26 +2,27 @@
 //!
 //! [`start`] spawns all of them. This file implements four:
 //!
-//! - The ticker gives the state machine the time, and measures the links.
+//! - The ticker gives the node machine the time, and measures the links.
 //! - The sync task produces and finishes sync responses in short steps.
 //! - The garbage collector drops stable tombstones and expired values.
 //! - The memory watcher measures the memory usage.
 //!
-//! Each task runs often while it has work, and rarely on an idle node; see [`schedule`]. A panic in
+//! Each task runs often while it has work, and rarely on an idle node; see [`next_run`]. A panic in
 //! any task stops the node.
 
 use super::failure_detection::{self, LinkMonitor};
 use super::{DialRequests, Engine, connections};
-use crate::blocking::yield_cpu;
 use crate::clock::{monotonic, wall};
 use crate::registry::maintenance::{IdleTables, MemoryMonitor};
-use crate::schedule;
+use crate::scheduling::yield_cpu;
+
 use crate::timeouts::{
     CONFLICT_FUNCTION_POLL_INTERVAL, GC_INTERVAL, JOINING_MEMORY_POLL_INTERVAL,
     MEMORY_POLL_INTERVAL, NAME_REFUSAL_EXPIRY, STALENESS_PING_INTERVAL, SYNC_TIME_SLICE,
 };
 use crate::transport::heartbeat::HeartbeatThread;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_discovery::Discovery;
@@ -35,15 +36,15 @@ pub(crate) fn start(
     engine: &Arc<Engine>,
     listener: Listener,
     dial_requests: DialRequests,
-    pulse: HeartbeatThread,
+    heartbeat: HeartbeatThread,
     backends: Vec<Box<dyn Discovery>>,
 ) {
-    let port = connections::PeerPort::new(&engine.life, listener);
+    let port = connections::PeerPort::new(&engine.lifecycle, listener);
     spawn(engine, |engine| connections::accept_links(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
     spawn(engine, |engine| connections::dial_addresses(engine, dial_requests.addresses));
-    spawn(engine, |engine| run_ticker(engine, pulse));
+    spawn(engine, |engine| run_ticker(engine, heartbeat));
     spawn(engine, failure_detection::catch_up_after_pauses);
     spawn(engine, run_syncs);
     spawn(engine, run_garbage_collection);
@@ -54,7 +55,7 @@ pub(crate) fn start(
     let local = engine.admission.local();
     #[cfg(feature = "tls")]
     if let Some(certificate) = local.certificate.clone() {
-        let running = engine.life.running();
+        let running = engine.lifecycle.running();
         let mesh = Arc::clone(engine.mesh());
         // Only a handshake checks a certificate. So close all links, and let the peers whose
         // certificates are still valid link again.
@@ -63,7 +64,7 @@ pub(crate) fn start(
     }
     let receiver = Arc::clone(engine);
     let report = move |event| receiver.handle(event);
-    engine.discovery.start(&engine.life, &engine.callbacks, local, backends, report);
+    engine.discovery.start(&engine.lifecycle, &engine.callbacks, local, backends, report);
 }
 
 fn spawn<F: Future<Output = ()> + Send + 'static>(
@@ -73,15 +74,36 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
     engine.spawn_vital(task(Arc::clone(engine)));
 }
 
-/// Sends `Event::Tick` to the state machine, and measures the links for its failure detector.
-async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
+/// Waits for the next run of a periodic task. Once `work` resolves, that is the next multiple of
+/// `period`. Without work, it is the next multiple of `idle_period`.
+///
+/// On an idle node, waking a thread costs more than the work itself. Tasks with the same period
+/// wake at the same multiples, and so share one wake-up.
+async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Output = ()>) {
+    tokio::select! {
+        // Check for work first, so that an overdue idle run does not start at once. It would delay
+        // the writes that have just ended the idle period.
+        biased;
+        () = work => multiple_of(period).await,
+        () = multiple_of(idle_period.max(period)) => {}
+    }
+}
+
+/// Waits until the monotonic time is the next multiple of `period`.
+async fn multiple_of(period: Duration) {
+    let begun = tombolo_platform::current().steady().as_nanos() % period.as_nanos();
+    tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
+}
+
+/// Sends `Event::Tick` to the node machine, and measures the links for its failure detector.
+async fn run_ticker(engine: Arc<Engine>, heartbeat: HeartbeatThread) {
     let idle_period = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();
     let mut last_function_check = Instant::now();
     let mut monitor = LinkMonitor::new();
     loop {
-        schedule::next(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
-        pulse.note_tick();
+        next_run(TICK, idle_period, has_tick_work(&engine, &monitor)).await;
+        heartbeat.note_tick();
         monitor.measure(&engine);
         if last_fresh.elapsed() >= STALENESS_PING_INTERVAL {
             last_fresh = Instant::now();
@@ -92,9 +114,9 @@ async fn run_ticker(engine: Arc<Engine>, pulse: HeartbeatThread) {
             engine.check_functions();
         }
         engine.forget_name_refusal(NAME_REFUSAL_EXPIRY);
-        engine.membership.may_miss_tables(&engine.driver);
+        engine.membership.may_miss_tables(&engine.machine);
         let awaits_peers = {
-            let mut node = engine.driver.lock();
+            let mut node = engine.machine.lock();
             node.set_stalled(engine.mesh().has_stalled(monotonic()));
             // Read the wall clock under the lock. A reading from before a long wait would look like
             // a jump of the clock.
@@ -119,7 +141,7 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
         () = engine.tables.dirty() => {}
         () = engine.tables.awaiting_acks() => {}
         () = engine.links.topics().wait_began() => {}
-        () = engine.driver.needs_tick() => {}
+        () = engine.machine.needs_tick() => {}
     }
 }
 
@@ -128,7 +150,7 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
 async fn run_syncs(engine: Arc<Engine>) {
     loop {
         tokio::select! {
-            () = engine.driver.has_syncs() => {}
+            () = engine.machine.has_syncs() => {}
             () = engine.mesh().sync_capacity_noted() => {}
         }
         let mut turn = Instant::now();
@@ -148,7 +170,7 @@ async fn run_syncs(engine: Arc<Engine>) {
 fn advance_syncs(engine: &Arc<Engine>) -> bool {
     let mut busy = false;
     {
-        let mut node = engine.driver.lock();
+        let mut node = engine.machine.lock();
         // Finishing a sync that this node has requested sends no pieces, so it does not depend on
         // the links (rule "Syncs").
         if let Some(effects) = node.finish_sync_step(monotonic()) {
@@ -156,7 +178,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             busy = true;
         }
     }
-    let requesters = engine.driver.lock().requesting_peers();
+    let requesters = engine.machine.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
         // The send queue had overflowed, and accepts ops again. Each table whose ops were dropped
         // tells the peer with which op it continues.
@@ -171,14 +193,14 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             continue;
         }
         let Some(window) = engine.links.sync_window(link) else { continue };
-        let mut node = engine.driver.lock();
+        let mut node = engine.machine.lock();
         // Links and sync responses change together under this lock. Without the check, a piece for
         // a peer's new link could go to the link that it replaced.
         if !engine.mesh().has(link) {
             continue;
         }
-        let has_room = |table| link.data().can_queue_piece(table);
-        match node.respond_step_within(link.incarnation(), window, has_room) {
+        let can_queue = |table| link.data().can_queue_piece(table);
+        match node.respond_step_within(link.incarnation(), window, can_queue) {
             ResponseProgress::Idle => continue,
             ResponseProgress::Walked => busy = true,
             ResponseProgress::Send(message) => {
@@ -195,14 +217,14 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 /// Drops stable tombstones, and frees expired values.
 async fn run_garbage_collection(engine: Arc<Engine>) {
     let idle_period = engine.links.timeouts().idle_tick();
-    let mut resting = IdleTables::default();
+    let mut idle = IdleTables::default();
     for pass in (1..=CLEAR_CACHE_EVERY).cycle() {
         if pass == CLEAR_CACHE_EVERY {
             tombolo_store::clear_cache();
         }
-        schedule::next(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
-        let may_sweep = engine.driver.lock().may_sweep(monotonic());
-        engine.tables.collect_garbage(&engine.life, &mut resting, may_sweep).await;
+        next_run(GC_INTERVAL, idle_period, engine.tables.gc_due()).await;
+        let may_sweep = engine.machine.lock().may_sweep(monotonic());
+        engine.tables.collect_garbage(&engine.lifecycle, &mut idle, may_sweep).await;
     }
 }
 
@@ -214,10 +236,10 @@ async fn watch_memory(engine: Arc<Engine>) {
     loop {
         let interval = if is_joining { JOINING_MEMORY_POLL_INTERVAL } else { MEMORY_POLL_INTERVAL };
         // Measure often only while tables change, because they are what makes memory grow.
-        schedule::next(interval, idle_period, engine.tables.gc_due()).await;
-        is_joining = is_joining && !engine.driver.has_joined();
+        next_run(interval, idle_period, engine.tables.gc_due()).await;
+        is_joining = is_joining && !engine.machine.has_joined();
         engine.links.measure_memory(&engine.tables);
-        let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);
+        let is_limited = engine.tables.watch_memory(&engine.lifecycle, &mut watch, is_joining);
         if is_limited && is_joining {
             engine.stop_if_out_of_memory();
         }

@@ -2,7 +2,7 @@
 //!
 //! A back-end is a source of addresses, such as a fixed list, DNS or Kubernetes. Each back-end has
 //! its own task, because it may block, fail or panic. Whenever the combined list changes, the
-//! node's state machine gets an `Event::Discovered`, and decides which addresses to dial.
+//! node machine gets an `Event::Discovered`, and decides which addresses to dial.
 //!
 //! The event also says whether discovery is *complete*. A node that finds no other node may
 //! bootstrap a new cluster (rule "Joining a cluster"), so it must not conclude that too early.
@@ -55,7 +55,7 @@ pub(crate) struct DiscoveryState {
     backends: Mutex<Vec<BackendState>>,
     /// The addresses behind host names.
     names: HostLookups,
-    /// Discovery result that was last reported to the node's state machine and the log.
+    /// Discovery result that was last reported to the node machine and the log.
     reported: Mutex<LastReported>,
     /// Changes whenever a node comes up or goes down, which makes the back-ends be queried early.
     recheck: watch::Sender<u64>,
@@ -70,10 +70,10 @@ pub(crate) struct DiscoveryState {
 struct DiscoveryContext {
     state: Arc<DiscoveryState>,
     me: Registration,
-    tasks: Arc<CallbackRunner>,
+    runner: Arc<CallbackRunner>,
     runtime: Runtime,
     running: CancellationToken,
-    /// Hands an event to the node's state machine.
+    /// Hands an event to the node machine.
     report: Box<dyn Fn(Event) + Send + Sync>,
 }
 
@@ -107,10 +107,10 @@ impl DiscoveryState {
         DiscoveryState { bootstrap_timeout, ..DiscoveryState::default() }
     }
 
-    /// Starts the queries. `report` hands their results to the node's state machine.
+    /// Starts the queries. `report` hands their results to the node machine.
     pub(crate) fn start(
         self: &Arc<Self>,
-        life: &Lifecycle,
+        lifecycle: &Lifecycle,
         callbacks: &Callbacks,
         local: &HandshakeConfig,
         backends: Vec<Box<dyn Discovery>>,
@@ -124,9 +124,9 @@ impl DiscoveryState {
                 address: local.address.clone(),
                 clusters: local.clusters.clone(),
             },
-            tasks: Arc::clone(callbacks.tasks()),
-            runtime: life.runtime().clone(),
-            running: life.running(),
+            runner: Arc::clone(callbacks.runner()),
+            runtime: lifecycle.runtime().clone(),
+            running: lifecycle.running(),
             report: Box::new(report),
         };
         spawn(&Arc::new(context), backends);
@@ -182,7 +182,7 @@ impl DiscoveryState {
     /// Returns true if the link to `address` was refused for a reason that no retry can fix:
     /// another secret, certificate, cluster name or protocol version.
     pub(crate) fn is_refused_permanently(&self, address: &str) -> bool {
-        self.dial_results.lock().get(address).is_some_and(|(_, lasts)| *lasts)
+        self.dial_results.lock().get(address).is_some_and(|(_, is_persistent)| *is_persistent)
     }
 
     /// Records the result of an attempt to dial an address.
@@ -199,7 +199,7 @@ impl DiscoveryState {
                 (None, _) => Reach::NotTombolo(error.to_string()),
             },
         };
-        let lasts =
+        let is_persistent =
             outcome.as_ref().err().and_then(HandshakeError::refusal).is_some_and(|refusal| {
                 use Refusal::{Certificate, Cluster, Protocol, Secret};
                 matches!(refusal, Secret | Certificate | Cluster { .. } | Protocol { .. })
@@ -209,7 +209,7 @@ impl DiscoveryState {
         if dial_results.len() >= MAX_DIAL_RESULTS && !dial_results.contains_key(address) {
             dial_results.clear();
         }
-        dial_results.insert(address.to_owned(), (dial_result, lasts));
+        dial_results.insert(address.to_owned(), (dial_result, is_persistent));
     }
 
     fn change(&self, index: usize, change: impl FnOnce(&mut BackendState)) {
@@ -303,11 +303,11 @@ async fn query(
     ready: bool,
 ) -> Option<(QueryResult, bool, Box<dyn Discovery>)> {
     context.state.change(index, |state| state.status.asked = Some(monotonic_system_time()));
-    let tasks = Arc::clone(&context.tasks);
+    let runner = Arc::clone(&context.runner);
     let what = format!("discovery by {name}");
     let mut querying = task::spawn_blocking(move || {
         let mut is_ready = ready;
-        let reply = tasks.call(&what, None, || {
+        let reply = runner.call(&what, None, || {
             if !is_ready {
                 backend.init()?;
                 is_ready = true;
@@ -395,7 +395,7 @@ fn record_reply(
     report_changes(context);
 }
 
-/// Logs a new error, and tells the node's state machine if the addresses or their completeness have
+/// Logs a new error, and tells the node machine if the addresses or their completeness have
 /// changed.
 fn report_changes(context: &Arc<DiscoveryContext>) {
     // Keep the lock until the end. Otherwise an older result from one task could overwrite a newer
@@ -538,7 +538,7 @@ mod tests {
         let context = &Arc::new(DiscoveryContext {
             state: Arc::default(),
             me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
-            tasks: Arc::default(),
+            runner: Arc::default(),
             runtime: tombolo_platform::task::Runtime::current(),
             running: Default::default(),
             report: Box::new(drop),
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_stands_for_each_of_its_addresses() {
+    fn a_name_resolves_to_all_its_addresses() {
         let names = HostLookups::default();
         let given = ["service:1".to_owned(), "10.0.0.9:1".to_owned()];
         let resolved = || names.resolved(&given, "10.0.0.1:1");

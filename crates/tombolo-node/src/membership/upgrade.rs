@@ -16,9 +16,9 @@
 //! - A node without files starts with the lowest version of its release, so joining a cluster never
 //!   raises the version of that cluster.
 
-use crate::blocking::block_in_place;
-use crate::driver::Driver;
 use crate::links::Links;
+use crate::node_machine::NodeMachine;
+use crate::scheduling::block_in_place;
 use crate::transport::handshake::HandshakeConfig;
 use crate::transport::link::Link;
 use parking_lot::Mutex;
@@ -57,7 +57,7 @@ impl Upgrade {
         let protocol = Arc::clone(&local.protocol);
         assert!(
             local.speaks.contains(&protocol.load(Acquire)),
-            "a node starts at a level that it speaks"
+            "a node starts at a protocol version that it speaks"
         );
         Upgrade {
             me: local.id.incarnation(),
@@ -130,12 +130,12 @@ impl Upgrade {
     /// Handles the active version and the releases that a peer has sent.
     pub(crate) fn on_releases(
         &self,
-        driver: &Driver,
+        machine: &NodeMachine,
         links: &Links,
         link: &Link,
         received: Releases,
     ) {
-        let node = driver.lock();
+        let node = machine.lock();
         let nodes = node.nodes().others().map(|known| known.node.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = nodes.collect();
         wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
@@ -154,9 +154,9 @@ impl Upgrade {
         }
     }
 
-    /// See [`Admin::finish_upgrade`](crate::Admin::finish_upgrade).
-    pub(crate) fn finish(&self, driver: &Driver, links: &Links) -> Result<u16, String> {
-        let node = driver.lock();
+    /// See [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade).
+    pub(crate) fn finish(&self, machine: &NodeMachine, links: &Links) -> Result<u16, String> {
+        let node = machine.lock();
         if node.join_state() != JoinState::Joined {
             return Err(
                 "this node has not joined its cluster yet; send the request to a node that has \
@@ -186,7 +186,7 @@ impl Upgrade {
         }
         assert!(
             self.speaks.contains(&protocol),
-            "the level is raised only to one that this release speaks"
+            "the protocol version is raised only to one that this release speaks"
         );
         if let Some(dir) = &*dir {
             block_in_place(|| save_protocol(dir, protocol)).map_err(|error| {

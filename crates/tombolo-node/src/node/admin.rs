@@ -1,6 +1,6 @@
 //! The operations of an operator, such as altering a table, approving a merge or removing a node.
 //!
-//! Most operations are commands to the node's state machine in `tombolo-core`, which tells the
+//! Most operations are commands to the node machine in `tombolo-core`, which tells the
 //! peers. A change to a strict table is an entry in the Raft log instead, so it needs a majority,
 //! and its method is asynchronous.
 
@@ -71,17 +71,17 @@ impl<'n> Admin<'n> {
                 old.check_alteration(name, &new)?;
                 self.check_owners_are_up(&table)?;
             }
-            if !table.is_strict() {
+            let Some(raft) = table.raft_backend() else {
                 let name = table.original_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
-            }
+            };
             old.check_alteration(name, &new)?;
             if old == new {
                 return Ok(());
             }
             let versions =
                 versions.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
-            if self.node.handle.strict.alter(&table, new, versions, self.node.ack.1).await? {
+            if raft.alter(&table, new, versions, self.node.ack.1).await? {
                 return Ok(());
             }
         }
@@ -92,8 +92,8 @@ impl<'n> Admin<'n> {
     /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
     /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
     fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
-        let up = self.node.engine().driver().lock().liveness().up();
-        match table.peek_core(|machine| machine.records_of_absent_owners(&up)) {
+        let up = self.node.engine().machine().lock().liveness().up();
+        match table.peek_core(|core| core.records_of_absent_owners(&up)) {
             0 => Ok(()),
             records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
         }
@@ -131,7 +131,7 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name under which the node's state machine knows a table.
+    /// Returns the name under which the node machine knows a table.
     fn original_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
         table.as_ref().map_or(name, |table| table.original_name()).to_owned()
@@ -172,11 +172,11 @@ impl<'n> Admin<'n> {
     /// If the future is dropped, a strict table may or may not have been dropped.
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
-        if !table.is_strict() {
+        let Some(raft) = table.raft_backend() else {
             let name = table.original_name();
             return self.node.engine().command(|node, _| node.drop_table(name));
-        }
-        match self.node.handle.strict.drop_table(&table, self.node.ack.1).await? {
+        };
+        match raft.drop_table(&table, self.node.ack.1).await? {
             true => Ok(()),
             false => Err(AdminError::NoTable(name.to_owned())),
         }
@@ -192,7 +192,7 @@ impl<'n> Admin<'n> {
     /// partition. **The changes that only the other side made are discarded.**
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
-            let keys = raw.peek_core(|machine| machine.keys_with_siblings());
+            let keys = raw.peek_core(|core| core.keys_with_siblings());
             if let Some(key) =
                 keys.iter().find(|it| raw.records().conflict(it, raw.now()).is_some())
             {
@@ -226,7 +226,7 @@ impl<'n> Admin<'n> {
     /// the new release supports. **Afterwards no node can go back to the old release.**
     pub fn finish_upgrade(self) -> Result<u16, AdminError> {
         let engine = self.node.engine();
-        engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)
+        engine.upgrade().finish(engine.machine(), engine.links()).map_err(AdminError::Cluster)
     }
 
     /// Makes the strict tables available again after a majority of their voters is permanently

@@ -51,7 +51,7 @@ impl Node {
     pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
-        let mut witnessed = engine.callbacks().node_downs(engine.life());
+        let mut witnessed = engine.callbacks().node_downs(engine.lifecycle());
         let mut unseen = UnseenDowns::new(&engine);
         self.engine().spawn(async move {
             loop {
@@ -65,8 +65,9 @@ impl Node {
                     let name = guard.node.name.clone();
                     let guarded =
                         Node { handle: node.handle.non_owning(Some(guard)), ..node.clone() };
-                    let called =
-                        hook.run(NodeDownEvent { name, guarded }, engine.callbacks().tasks()).await;
+                    let called = hook
+                        .run(NodeDownEvent { name, guarded }, engine.callbacks().runner())
+                        .await;
                     let Some(called) = called else { return };
                     hook = called;
                 }
@@ -85,7 +86,7 @@ struct UnseenDowns {
 
 impl UnseenDowns {
     fn new(engine: &Engine) -> UnseenDowns {
-        let saved = membership::node_states(&engine.driver().lock(), engine.me()).into_keys();
+        let saved = membership::node_states(&engine.machine().lock(), engine.me()).into_keys();
         UnseenDowns { waiting: saved.map(|id| (id, 0)).collect(), notified: BTreeSet::new() }
     }
 
@@ -96,9 +97,9 @@ impl UnseenDowns {
 
     /// Updates the counts, and returns a guard for each process for which the hook is now due.
     fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
-        let machine = engine.driver().lock();
+        let machine = engine.machine().lock();
         let mut presence = membership::node_states(&machine, engine.me());
-        let predecessor = machine.nodes().predecessor().max(engine.life().predecessor());
+        let predecessor = machine.nodes().predecessor().max(engine.lifecycle().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));
         self.notified.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.notified.contains(id)) {

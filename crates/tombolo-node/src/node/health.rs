@@ -5,8 +5,8 @@
 //! `status_report::readiness` writes those messages.
 
 use super::Node;
+use crate::acknowledgement::Ack;
 use crate::clock::monotonic;
-use crate::receipt::Ack;
 use crate::status_report::readiness;
 use crate::timeouts::HEALTH_POLL_INTERVAL;
 use crate::transport::link::Link;
@@ -48,7 +48,7 @@ impl Node {
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
-            engine.driver(),
+            engine.machine(),
             engine.links(),
             &engine.tables().synced(),
         )
@@ -69,7 +69,7 @@ impl Node {
     }
 
     pub(super) fn other_nodes_where(&self, counts: impl Fn(NodeState) -> bool) -> Vec<String> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let others =
             node.nodes().others().filter(|known| counts(node.liveness().report(&known.node).state));
         others.map(|known| known.node.id.name.clone()).collect()
@@ -78,7 +78,7 @@ impl Node {
     /// Returns the name of the default leader, which is the lowest name among this node and its
     /// connected peers.
     pub fn leader(&self) -> String {
-        self.engine().driver().lock().leader_name().to_owned()
+        self.engine().machine().lock().leader_name().to_owned()
     }
 
     /// Returns the last 256 times that a node went down, oldest first. Each entry has the node's
@@ -143,7 +143,7 @@ impl Node {
             let acked = table.acknowledged(receipt, Ack::All, left).await;
             missing.extend(acked.err().into_iter().flat_map(|late| late.missing));
         }
-        if missing.is_empty() && !engine.life().has_ended() {
+        if missing.is_empty() && !engine.lifecycle().has_ended() {
             return Ok(());
         }
         Err(self.ping_error(missing.into_iter().collect()))
@@ -168,7 +168,7 @@ impl Node {
     /// Returns true once the node has joined a cluster or bootstrapped one. The node then knows all
     /// tables that its peers had. It may serve strict tables even before that.
     pub fn has_joined(&self) -> bool {
-        self.engine().driver().has_joined()
+        self.engine().machine().has_joined()
     }
 
     /// Returns a reason if the cluster may have a table that this node does not know yet. With
@@ -203,8 +203,8 @@ impl Node {
     /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
     pub fn missing(&self) -> Vec<String> {
         let strict = &self.handle.strict;
-        let is_led = strict.has_tables() && strict.outage().is_none();
-        readiness::missing(self.engine(), is_led)
+        let serves_strict_tables = strict.has_tables() && strict.outage().is_none();
+        readiness::missing(self.engine(), serves_strict_tables)
     }
 
     /// Returns the names of the tables that are catching up on this node. Readers of such a table
@@ -212,7 +212,7 @@ impl Node {
     /// none.
     pub fn catching_up(&self) -> Vec<String> {
         let tables = self.engine().tables().all().into_iter();
-        let late = tables.filter(|table| table.peek_core(|machine| machine.is_catching_up()));
+        let late = tables.filter(|table| table.peek_core(|core| core.is_catching_up()));
         let names: BTreeSet<String> = late.map(|table| table.name().to_owned()).collect();
         names.into_iter().collect()
     }
@@ -246,7 +246,7 @@ impl Node {
             if missing.is_empty() {
                 return Ok(());
             }
-            if self.engine().life().has_ended() {
+            if self.engine().lifecycle().has_ended() {
                 return Err(NotReady { missing: vec!["the node has stopped".to_owned()] });
             }
             if begun.elapsed() >= timeout {

@@ -26,6 +26,7 @@ pub(crate) mod health;
 pub(crate) mod orphans;
 pub(crate) mod shutdown;
 
+use crate::acknowledgement::Ack;
 use crate::callback::events::EventStream;
 use crate::clock::{millis, monotonic};
 use crate::debug_as;
@@ -36,9 +37,9 @@ use crate::handle::Handle;
 use crate::memory::Account;
 use crate::persistence::snapshot::SnapshotManager;
 use crate::pubsub::{LocalTopics, PublishError, SubscribeError, Subscriber};
-use crate::receipt::Ack;
 use crate::status_report::{self, readiness, risks};
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use crate::timeouts::NODE_POLL_INTERVAL;
 use admin::Admin;
 use std::collections::BTreeMap;
@@ -268,7 +269,7 @@ impl Node {
             if self.raw_table(name).is_none() {
                 self.handle.strict.wait_until_known(name, self.ack.1).await?;
             }
-            if config.is_strict() && self.raw_table(name).is_none() {
+            if TableBackend::of(&config).has_logged_catalog() && self.raw_table(name).is_none() {
                 self.prepare_strict().await?;
                 if self.raw_table(name).is_none() {
                     self.handle.strict.create(name, &config, None, self.ack.1).await?;
@@ -302,13 +303,13 @@ impl Node {
     async fn prepare_strict(&self) -> Result<(), CreateError> {
         let engine = self.engine();
         let joined = async {
-            while !engine.driver().has_joined() {
+            while !engine.machine().has_joined() {
                 timer::sleep(NODE_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
+            joined = engine.lifecycle().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
             why = readiness::join_failed(engine) => return Err(CreateError::CannotJoin(why)),
         }
         self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
@@ -324,7 +325,7 @@ impl Node {
     /// another node goes down, or when a key has an unresolved conflict.
     pub fn events(&self) -> EventStream {
         let engine = self.engine();
-        engine.callbacks().events(engine.life())
+        engine.callbacks().events(engine.lifecycle())
     }
 
     /// Returns the table `name` as a table of bytes; `None` if the node does not have it.
@@ -363,9 +364,9 @@ impl Node {
     /// Returns the number of writes that this node has not saved in a snapshot yet. Writes to
     /// strict tables do not count, because they are in the Raft log. Takes the lock of each table.
     pub fn unsaved_writes(&self) -> u64 {
-        let tables = self.engine().tables().all();
-        let merging = tables.iter().filter(|table| !table.is_strict());
-        merging
+        let tables = self.engine().tables().of_backend(TableBackend::Merging);
+        tables
+            .iter()
             .map(|it| crate::persistence::snapshot::unsaved_writes(self.snapshots.as_deref(), it))
             .sum()
     }

@@ -20,11 +20,11 @@
 //!
 //! Invariant: a record that is written again between the scan and the delete is not deleted.
 
+use crate::acknowledgement::Ack;
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::WriteError;
 use crate::membership;
-use crate::receipt::Ack;
 use crate::table::RawTable;
 use crate::table::read::record_of;
 use crate::table::write::WriteRequest;
@@ -52,7 +52,7 @@ const HEALING_POLLS: u32 = 10;
 
 /// The application's function. Returns true if a key and its value belong to one of the named
 /// nodes.
-type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
+type BelongsToNodes = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
 
 /// The keys of orphans, each with the dots of the versions that the search found.
 type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
@@ -104,7 +104,7 @@ impl StaleWrites {
             }
             StaleWrites::Before(start) => {
                 // The clock may have been set back between the two processes.
-                engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
+                engine.lifecycle().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
                     || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
             }
         }
@@ -166,14 +166,14 @@ impl CleanupPlanner {
 fn is_majority(engine: &Engine) -> bool {
     // The failure detector of a stopped node does not learn that its links have closed.
     !engine.mesh().has_ended()
-        && engine.driver().lock().liveness().is_linked_with_majority(&engine.me().name)
+        && engine.machine().lock().liveness().is_linked_with_majority(&engine.me().name)
 }
 
 /// The task that removes the orphans of one table.
 #[derive(Clone)]
 struct OrphanCleaner {
     raw: RawTable,
-    belongs: Arc<Belongs>,
+    belongs: Arc<BelongsToNodes>,
 }
 
 impl OrphanCleaner {
@@ -187,7 +187,7 @@ impl OrphanCleaner {
         loop {
             let seen = Arc::clone(&planner.before.seen);
             let mut plan = planner.plan(engine, self.observe());
-            let began = Millis(now().0.saturating_sub(engine.life().age()));
+            let began = Millis(now().0.saturating_sub(engine.lifecycle().age()));
             // A clock that is set ahead must not make later writes look older than this process.
             start = start.min(self.raw.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), StaleWrites::Before(start));
@@ -207,7 +207,7 @@ impl OrphanCleaner {
         let seen = Arc::new(self.raw.peek_core(|table| table.seen()));
         Observation {
             seen,
-            presence: membership::node_states(&engine.driver().lock(), engine.me()),
+            presence: membership::node_states(&engine.machine().lock(), engine.me()),
         }
     }
 
@@ -286,7 +286,7 @@ impl OrphanCleaner {
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);
-        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.name()), belongs)
+        engine.callbacks().runner().call("remove_when_down", Some(self.raw.name()), belongs)
             == Ok(true)
     }
 

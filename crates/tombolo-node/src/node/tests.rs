@@ -20,7 +20,7 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     node.raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    // The keeper did not run, as if it were busy with other tables.
+    // The task that writes snapshots did not run, as if it were busy with other tables.
     let manager =
         Arc::new(SnapshotManager::open(dir.path().to_owned(), Duration::from_secs(1)).unwrap());
     manager.finish(node.engine()).await;
@@ -54,7 +54,7 @@ async fn catching_up(dir: &std::path::Path, config: TableConfig) -> (Node, Node,
         EntryRef { dot, timestamp: Timestamp(1), meta, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
-        table.with_core(|machine| machine.apply_op(dot.origin, &op));
+        table.with_core(|core| core.apply_op(dot.origin, &op));
         node.engine().handle(Event::Gap { from: dot.origin, table: table.id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -21,20 +21,15 @@
 //! - `sites` has the site of each node. Without it, a node that starts while it is cut off could
 //!   not count the majority of its site.
 
-pub use super::container::Damage;
-pub(crate) use super::container::{ContainerKind, ContainerReader, ContainerWriter};
-pub(crate) use super::snapshot_file::invalid_content;
-#[cfg(any(feature = "strict", fuzzing))]
-pub(crate) use super::snapshot_file::message;
-
 use super::snapshot_file::{
-    CheckedSnapshot, ENDING, Header, SnapshotError, SnapshotWriter, TEMP_ENDING, check,
+    CheckedSnapshot, ENDING, SnapshotError, SnapshotHeader, SnapshotWriter, TEMP_ENDING, check,
     for_each_message, path_of,
 };
 use crate::clock::{moment, monotonic, monotonic_system_time, now};
 use crate::engine::Engine;
 use crate::error::StartError;
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use crate::timeouts::{DATA_DIR_LOCK_TIMEOUT, MAX_SNAPSHOT_INTERVAL, MIN_SNAPSHOT_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -180,7 +175,7 @@ impl SnapshotManager {
                 // Save at once: the configuration of a strict table must be as durable as its
                 // records.
                 () = engine.tables().strict_table_created() => {
-                    _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict()).await;
+                    _ = self.save_if(&engine, CatchingUp::Skip, is_config_only).await;
                 }
                 // Save at once, or a crash would undo an alteration, or bring back a forgotten
                 // node.
@@ -197,7 +192,7 @@ impl SnapshotManager {
     pub(crate) async fn finish(self: &Arc<Self>, engine: &Arc<Engine>) {
         self.save(engine).await;
         // A table may have been dropped while the last snapshots were written.
-        if !engine.driver().lock().dropped().is_empty() {
+        if !engine.machine().lock().dropped().is_empty() {
             self.note_dropped(engine).await;
         }
         // Release the lock last, so that the next process reads only complete snapshots.
@@ -239,11 +234,11 @@ impl SnapshotManager {
         self.save_sites(engine);
         // Skip tables in their initial sync: they may have fewer records than their last snapshot.
         let is_due =
-            |table: &RawTable| is_selected(table) && (table.is_writable() || table.is_strict());
+            |table: &RawTable| is_selected(table) && (table.is_writable() || is_config_only(table));
         let began = monotonic_system_time();
         let tables = engine.tables().all();
         let takes_all = tables.iter().all(|table| {
-            is_due(table) && (table.is_strict() || table.peek_core(|it| it.is_consistent()))
+            is_due(table) && (is_config_only(table) || table.peek_core(|it| it.is_consistent()))
         });
         for table in tables.into_iter().filter(is_due) {
             failed = self.save_one(engine, &table, catching_up).err().or(failed);
@@ -254,7 +249,8 @@ impl SnapshotManager {
         failed.map(io::Error::other).map_or(Ok(()), Err)
     }
 
-    /// Writes the snapshot of one table if it is due, and notes the outcome in status and log.
+    /// Writes the snapshot of one table if it is due, and records the result in the status and the
+    /// log.
     fn save_one(
         &self,
         engine: &Engine,
@@ -313,7 +309,7 @@ impl SnapshotManager {
         let mut useless =
             files_ending_with(&self.dir, TEMP_ENDING).map_err(|error| self.failed(error))?;
         {
-            let mut node = engine.driver().lock();
+            let mut node = engine.machine().lock();
             // The drops come first, so that the snapshots of dropped tables are refused below.
             let effects = node.restore_dropped(found.dropped);
             engine.carry_out(&node, effects);
@@ -323,7 +319,7 @@ impl SnapshotManager {
             // The size is only shown in the status.
             let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
             if let Some(name) = strict_name(&checked) {
-                let mut node = engine.driver().lock();
+                let mut node = engine.machine().lock();
                 let effects = node.restore_nodes(monotonic(), &checked.nodes);
                 engine.carry_out(&node, effects);
                 let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
@@ -366,7 +362,7 @@ impl SnapshotManager {
     fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
         let _saving = task::block_on(self.saving.write());
         self.errors.lock().retain(|id, _| engine.table(*id).is_some());
-        let dropped = engine.driver().lock().dropped();
+        let dropped = engine.machine().lock().dropped();
         let mut file = SnapshotWriter::create(dropped_list_path(&self.dir), &header(engine))?;
         file.push(&Message::Dropped(dropped))?;
         file.finish()?;
@@ -420,6 +416,11 @@ impl SnapshotManager {
     }
 }
 
+/// Returns true if the snapshot of `table` has no records, because the Raft log has them.
+fn is_config_only(table: &RawTable) -> bool {
+    table.backend().has_durable_writes()
+}
+
 fn writes_in(seen: &VersionVector) -> u64 {
     seen.iter().fold(0, |total, (_, writes)| total.saturating_add(writes))
 }
@@ -453,9 +454,9 @@ fn save_table(
         let forgotten = gone.fold(0, |all, node| all ^ node.id.incarnation().0);
         // Read the state under the same lock that begins the snapshot. Otherwise a change between
         // the two could count as saved.
-        let (state, stream) = table.peek_core(|machine| {
+        let (state, stream) = table.peek_core(|core| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
-            if table.is_strict() {
+            if is_config_only(table) {
                 let state = SavedState {
                     seen: VersionVector::default(),
                     fingerprint: 0,
@@ -466,8 +467,8 @@ fn save_table(
                 return (state, is_due.then(SnapshotStream::empty));
             }
             let state = SavedState {
-                seen: machine.seen(),
-                fingerprint: machine.fingerprint(),
+                seen: core.seen(),
+                fingerprint: core.fingerprint(),
                 config_version,
                 forgotten,
             };
@@ -478,10 +479,10 @@ fn save_table(
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || config.is_zonal()
-                || engine.life().has_ended() && machine.last_written() > saved;
-            let is_due = before != Some(&state) && (machine.is_consistent() || must);
-            let copy_budget = MIN_COPY_BUDGET + 2 * machine.store().bytes();
-            (state, is_due.then(|| SnapshotStream::begin(machine, copy_budget)))
+                || engine.lifecycle().has_ended() && core.last_written() > saved;
+            let is_due = before != Some(&state) && (core.is_consistent() || must);
+            let copy_budget = MIN_COPY_BUDGET + 2 * core.store().bytes();
+            (state, is_due.then(|| SnapshotStream::begin(core, copy_budget)))
         });
         let Some(stream) = stream else { return Ok(None) };
         // Start again if the table was altered meanwhile: its records could have a configuration
@@ -501,8 +502,8 @@ fn save_table(
 }
 
 /// Returns the header of a file that is written now.
-fn header(engine: &Engine) -> Header {
-    Header {
+fn header(engine: &Engine) -> SnapshotHeader {
+    SnapshotHeader {
         cluster: engine.admission().local().cluster().to_owned(),
         node: engine.me().name.clone(),
         started: engine.me().started,
@@ -516,8 +517,8 @@ fn config_and_nodes(
     engine: &Engine,
     table: &RawTable,
 ) -> Option<(Message, Vec<tombolo_core::NodeInfo>)> {
-    let node = engine.driver().lock();
-    // The state machine does not know the configuration of a strict table, so take it from the
+    let node = engine.machine().lock();
+    // The node machine does not know the configuration of a strict table, so take it from the
     // table.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_dropped()).then(|| table.declare());
@@ -555,7 +556,7 @@ fn files_ending_with(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
 /// Returns the name of a snapshot's table if the table is strict. Only the Raft log may create such
 /// a table.
 fn strict_name(checked: &CheckedSnapshot) -> Option<&str> {
-    checked.config.is_strict().then(|| split_name(&checked.name).0)
+    TableBackend::of(&checked.config).has_logged_catalog().then(|| split_name(&checked.name).0)
 }
 
 /// Creates a table, and replays its snapshot. Returns the table and the number of loaded records.
@@ -566,7 +567,7 @@ fn load(
 ) -> Result<(RawTable, u64), SnapshotError> {
     let CheckedSnapshot { name, config, history, nodes, header } = checked;
     let id = {
-        let mut node = engine.driver().lock();
+        let mut node = engine.machine().lock();
         let restored = node.restore(monotonic(), &name, config, history, &nodes);
         let (id, effects) = restored.map_err(SnapshotError::TableConfig)?;
         engine.carry_out(&node, effects);
@@ -582,7 +583,7 @@ fn load(
             return Ok(());
         }
         if let Message::Sync { body, .. } = message {
-            match table.with_core(|machine| machine.replay(monotonic(), body)) {
+            match table.with_core(|core| core.replay(monotonic(), body)) {
                 ReplayStep::More => {}
                 ReplayStep::Complete(report) => complete = Some(report.brought),
                 ReplayStep::Refused => return Err(SnapshotError::Order),
@@ -590,7 +591,7 @@ fn load(
         }
         Ok(())
     });
-    table.with_core(|machine| machine.drop_replay());
+    table.with_core(|core| core.drop_replay());
     walked.map(|_| (table, complete.unwrap_or_default()))
 }
 

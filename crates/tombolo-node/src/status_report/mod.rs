@@ -2,7 +2,7 @@
 //!
 //! The status is this node's own view. Building it sends no message, so it also works during a
 //! network partition, when it is needed most. [`build`] reads the nodes, links and tables from the
-//! node's state machine under one lock, so that they agree with each other. It then adds the
+//! node machine under one lock, so that they agree with each other. It then adds the
 //! counters of the links and of each table. The core identifies a process by its incarnation, which
 //! [`NodeNames`] translates to a name.
 //!
@@ -52,7 +52,7 @@ pub(crate) fn build(
 ) -> Status {
     // Take the lock only once, so that the nodes, links and tables are consistent with each other.
     let (known, link_views, table_views, nodes_in_initial_sync, leader, rehearsing, joined) = {
-        let node = engine.driver().lock();
+        let node = engine.machine().lock();
         let all = listed_nodes(engine, &node);
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
@@ -68,19 +68,19 @@ pub(crate) fn build(
         )
     };
     let names = NodeNames::of(&known);
-    let members: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
+    let nodes: Vec<_> = known.iter().map(|listed| node_status(engine, listed, &names)).collect();
     let (tables, lags) = tables_and_lags(engine, &table_views, &names);
     let clocks = clocks(engine);
     // A node that has not joined yet cannot assess the cluster, because it may never be part of it.
     let assessed = joined.then(|| {
-        summary::cluster_state(&members, &tables, &nodes_in_initial_sync, monotonic_system_time())
+        summary::cluster_state(&nodes, &tables, &nodes_in_initial_sync, monotonic_system_time())
     });
     let (state, line) = stuck(engine).or(assessed).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name);
     let line = line + &summary_suffix(&memory, engine.tables().has_evicting_table());
     let line = line + &summary::missing_functions_suffix(&tables);
-    let summary = summarize_membership(engine, &members, &tables);
+    let summary = summarize_membership(engine, &nodes, &tables);
     Status {
         name: engine.me().name.clone(),
         cluster: engine.admission().local().cluster().to_owned(),
@@ -98,8 +98,8 @@ pub(crate) fn build(
         failover_scope: engine.admission().local().profile.failover_scope,
         missing,
         links: links(engine, &link_views, &lags),
-        discovery: discovery_status(engine, &members),
-        nodes: members,
+        discovery: discovery_status(engine, &nodes),
+        nodes,
         sites: site_statuses(engine),
         tables,
         refusals: engine.admission().refusals(),
@@ -114,8 +114,8 @@ pub(crate) fn build(
         freshness: freshness(engine),
         paths: path_statuses(engine),
         downs: engine.membership().down_history().history(),
-        long_tasks: engine.callbacks().tasks().long_calls(),
-        faults: engine.callbacks().tasks().faults(),
+        long_tasks: engine.callbacks().runner().long_calls(),
+        faults: engine.callbacks().runner().faults(),
         strict,
         snapshots: snapshots.map(SnapshotManager::status),
         memory,
@@ -128,8 +128,8 @@ pub(crate) fn build(
 struct NodeNames(BTreeMap<Incarnation, String>);
 
 impl NodeNames {
-    fn of(members: &[ListedNode]) -> NodeNames {
-        let ids = members.iter().map(|(known, _)| &known.node.id);
+    fn of(nodes: &[ListedNode]) -> NodeNames {
+        let ids = nodes.iter().map(|(known, _)| &known.node.id);
         NodeNames(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
     }
 
@@ -166,11 +166,13 @@ fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
     engine.upgrade().listed(node.nodes()).into_iter().map(with_state).collect()
 }
 
-/// Returns the views of all tables: those of the node's state machine, and the strict tables that
+/// Returns the views of all tables: those of the node machine, and the strict tables that
 /// only the Raft log knows.
 fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();
-    logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
+    logged.retain(|table| {
+        table.backend().has_logged_catalog() && node.declared(table.id()).is_none()
+    });
     node.table_views()
         .into_iter()
         .chain(logged.iter().map(|it| engine.view_of_strict(it)))
@@ -187,7 +189,7 @@ fn nodes_in_initial_sync(node: &Node<RegistryHost>) -> Vec<String> {
 }
 
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
-    engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
+    engine.membership().freshness(engine.machine(), engine.links(), &engine.tables().synced())
 }
 
 /// Returns the cluster state `stuck` and its summary line, if a procedure hangs on this node.
@@ -215,7 +217,7 @@ fn joining(engine: &Engine) -> (ClusterState, String) {
 
 /// The clocks of this node and the linked ones, this node's first.
 fn clocks(engine: &Engine) -> Vec<ClockStatus> {
-    let node = engine.driver().lock();
+    let node = engine.machine().lock();
     let errors = node.clock_errors().into_iter();
     let clocks = errors.map(|(id, ahead)| ClockStatus {
         node: id.name,
@@ -409,12 +411,12 @@ fn pending_merge(merge: &BlockedMergeView, names: &NodeNames, me: &str) -> Pendi
 }
 
 /// Lists the addresses that discovery has found, each with the result of dialling it.
-fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus {
+fn discovery_status(engine: &Engine, nodes: &[NodeStatus]) -> DiscoveryStatus {
     let found = engine.discovery().discovered();
     let backends = engine.discovery().backends();
     let is_linked = |name: &str| name == engine.me().name || engine.mesh().named(name).is_some();
     let reach = |address: &String| {
-        let there = members.iter().find(|node| node.address == *address);
+        let there = nodes.iter().find(|node| node.address == *address);
         let reach = match (there, engine.discovery().dial_result(address)) {
             // The peer may have dialled this node, which then never dials the peer's address.
             (Some(node), _) if is_linked(&node.name) => Reach::Node(node.name.clone()),
@@ -463,14 +465,14 @@ struct MembershipSummary {
 
 fn summarize_membership(
     engine: &Engine,
-    members: &[NodeStatus],
+    nodes: &[NodeStatus],
     tables: &[TableStatus],
 ) -> MembershipSummary {
     let links = engine.mesh().links();
     let linked: BTreeSet<&str> = links.iter().map(|link| link.peer().name.as_str()).collect();
     let refused = engine.links().refused_tables();
     let mut summary = MembershipSummary::default();
-    for node in members.iter().filter(|node| !node.is_self) {
+    for node in nodes.iter().filter(|node| !node.is_self) {
         let name = &node.name;
         if !linked.contains(name.as_str()) {
             if node.state != NodeState::Left {
@@ -509,7 +511,7 @@ fn summarize_membership(
 
 /// Returns the peers whose links keep breaking, and the linked peers that reply slowly.
 fn path_statuses(engine: &Engine) -> Vec<PathStatus> {
-    let flapping = engine.driver().lock().liveness().flapping_nodes();
+    let flapping = engine.machine().lock().liveness().flapping_nodes();
     let broken = flapping.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().down_history().cause(&peer).unwrap_or_default();
         let problem = format!(
@@ -549,12 +551,12 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     let Some(own) = site_of.get(me).filter(|own| !own.is_empty()) else { return Vec::new() };
     // For each site: its nodes, and the smallest lag among them.
     let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
-    let node = engine.driver().lock();
+    let node = engine.machine().lock();
     for known in node.nodes().others().filter(|known| !known.node.left) {
         let id = &known.node.id;
         let Some(site) = site_of.get(&id.name) else { continue };
-        let (members, least) = sites.entry(site).or_default();
-        members.push(id.name.clone());
+        let (nodes, least) = sites.entry(site).or_default();
+        nodes.push(id.name.clone());
         let lag = (site != own).then(|| node.lag_of(id.incarnation(), monotonic()));
         *least = least.iter().copied().chain(lag).min();
     }
@@ -562,13 +564,9 @@ fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     if sites.len() < 2 {
         return Vec::new();
     }
-    let statuses = sites.into_iter().map(|(name, (mut members, least))| {
-        members.sort();
-        SiteStatus {
-            name: name.clone(),
-            nodes: members,
-            lag: Duration::from_millis(least.unwrap_or(0)),
-        }
+    let statuses = sites.into_iter().map(|(name, (mut nodes, least))| {
+        nodes.sort();
+        SiteStatus { name: name.clone(), nodes, lag: Duration::from_millis(least.unwrap_or(0)) }
     });
     statuses.collect()
 }

@@ -14,11 +14,12 @@
 //! the same order. Each has one block with its log position, and the blocks of a sync response with
 //! its records.
 
-use super::catalog::{Catalog, CatalogData, Change, LoggedTable, frame, malformed, parse};
+use super::catalog::{Catalog, CatalogChange, CatalogData, LoggedTable, frame, malformed, parse};
 use super::epochs::LeaderEpoch;
-use super::state::{Command, Strict, clocks, encode, executed_reply};
+use super::state::{LogCommand, Strict, clocks, encode, executed_reply};
 use crate::registry::RegistryHost;
 use crate::table::RawTable;
+use crate::table::backend::TableBackend;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use tombolo_core::{
     ChunkKey, Dot, ExecutedReply, Incarnation, Message, Node, Reply, RequestId, SyncBody, TableId,
 };
 use tombolo_data::{LogEntry, LogPosition};
-use tombolo_raft::{Capture, Stage};
+use tombolo_raft::{SnapshotWriter, Stage};
 use tombolo_store::{ConcurrentStore, SnapshotStream};
 
 /// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
@@ -39,7 +40,7 @@ impl Strict {
         let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
         let is_present = |epoch: u64| epoch == self.epochs().applied().id;
         match command {
-            Command::Begin(epoch) => {
+            LogCommand::Begin(epoch) => {
                 if self.applied_catalog().is_none() {
                     self.replace_catalog(CatalogData::default(), &[])?;
                     self.publish_if_current();
@@ -47,13 +48,13 @@ impl Strict {
                 self.begin_epoch(epoch, &Reply::Retry);
                 Ok(())
             }
-            Command::Batch { epoch, table } if is_present(epoch) => {
+            LogCommand::Batch { epoch, table } if is_present(epoch) => {
                 self.table(TableId(table)).map_or(Ok(()), |table| self.apply_batch(&table, rest))
             }
-            Command::Change { epoch, request } if is_present(epoch) => {
+            LogCommand::Change { epoch, request } if is_present(epoch) => {
                 self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
             }
-            Command::Batch { .. } | Command::Change { .. } => Ok(()),
+            LogCommand::Batch { .. } | LogCommand::Change { .. } => Ok(()),
         }
     }
 
@@ -91,11 +92,11 @@ impl Strict {
         applied.or_else(|error| table.is_dropped().then_some(()).ok_or(io::Error::other(error)))
     }
 
-    fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
-        let mut node = self.engine().driver().lock();
+    fn apply_change(&self, change: CatalogChange, (origin, number): (u64, u64)) -> io::Result<()> {
+        let mut node = self.engine().machine().lock();
         let mut catalog = Arc::unwrap_or_clone(self.applied_catalog().ok_or_else(malformed)?);
         let altered = match &change {
-            Change::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
+            CatalogChange::Alter(table) => Some(LoggedTable::parse(table)?.as_new().id),
             _ => None,
         };
         let result = catalog.change(change, |named| node.tables().open_strict(named.as_new()))?;
@@ -119,7 +120,7 @@ impl Strict {
         data: CatalogData,
         tables: &[&[u8]],
     ) -> io::Result<Vec<RawTable>> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let mut catalog = Catalog { data, ..Catalog::default() };
         let mut opened = Vec::new();
         for frame in tables {
@@ -132,7 +133,7 @@ impl Strict {
     }
 
     pub(super) fn publish_if_current(&self) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         if self.is_current() {
             self.publish(&mut node);
         }
@@ -148,7 +149,7 @@ impl Strict {
     /// Records how far the Raft group has caught up. Publishes the catalog once when the files are
     /// loaded, and again when the node has caught up with the log.
     pub(super) fn set_stage(&self, stage: Stage) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         let is_first = self.visible().borrow().catalog().is_none();
         let is_published = stage == Stage::Current || stage == Stage::Loaded && is_first;
         if is_published {
@@ -176,7 +177,7 @@ impl Strict {
     /// Handles a peer's hints: names and database numbers that entries beyond the applied one may
     /// have.
     pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
-        let mut node = self.engine().driver().lock();
+        let mut node = self.engine().machine().lock();
         if !self.is_current() {
             if self.visible().add_peer_hints(names, numbers) {
                 // Pass the hints on, because a peer may have no link with their sender.
@@ -205,7 +206,7 @@ impl Strict {
 
     /// Begins a copy-on-write snapshot of all strict tables. The returned function writes the
     /// snapshot, while further entries are applied.
-    pub(super) fn snapshot(&self) -> Capture {
+    pub(super) fn snapshot(&self) -> SnapshotWriter {
         let begin = |table: RawTable| {
             // No memory limit is needed: the copies of replaced records are at most the table's
             // present size.
@@ -241,8 +242,7 @@ impl Strict {
         // results, because the snapshot skips the entries that have their replies.
         self.begin_epoch(LeaderEpoch::default(), &Reply::Uncertain);
         self.set_applied_index(0);
-        let mut before = self.engine().tables().all();
-        before.retain(|table| table.is_strict());
+        let before = self.engine().tables().of_backend(TableBackend::Raft);
         let mut installed = BTreeSet::new();
         let mut epoch = LeaderEpoch::default();
         if let Some(from) = snapshot {
@@ -295,11 +295,11 @@ fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
             SyncBody::End(_) => break,
             SyncBody::Chunk(chunk) => {
                 let chunk = chunk.without_pages::<ConcurrentStore>().or(Err(malformed()))?;
-                table.peek_core(|machine| {
+                table.peek_core(|core| {
                     for ChunkKey { key, entries, .. } in &chunk.keys {
                         entries
                             .iter()
-                            .for_each(|it| machine.install(&mut installed, key, it.as_ref()));
+                            .for_each(|it| core.install(&mut installed, key, it.as_ref()));
                     }
                 });
             }

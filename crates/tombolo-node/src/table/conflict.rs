@@ -14,11 +14,11 @@
 
 use super::RawTable;
 use super::write::WriteRequest;
+use crate::acknowledgement::{Ack, Acked};
 use crate::callback::policy::common_expiry;
 use crate::clock::moment;
 use crate::encoding::field::Scalar;
 use crate::error::WriteError;
-use crate::receipt::{Ack, Acked};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
@@ -106,8 +106,8 @@ impl RawTable {
     /// Returns this node's conflict log, oldest entry first: the values that merges have discarded,
     /// and the keys that they left unresolved.
     pub fn conflicts(&self) -> Vec<Conflict> {
-        // Get the node names before locking the table, because the core node's lock comes first in
-        // the lock order.
+        // Get the node names before locking the table, because the node machine's lock comes first
+        // in the lock order.
         let formatter = self.formatter();
         let mut all: Vec<Conflict> = self.with_core(|core| {
             let lost = core.conflict_log().iter().filter(|conflict| has_lost_data(conflict));
@@ -300,7 +300,7 @@ impl RawTable {
     }
 
     fn formatter(&self) -> VersionFormatter<'_> {
-        let node = self.engine().driver().lock();
+        let node = self.engine().machine().lock();
         let nodes = node.nodes();
         let all = std::iter::once(nodes.me()).chain(nodes.others());
         let named = all.map(|known| (known.node.id.incarnation(), known.node.id.name.clone()));
@@ -348,7 +348,7 @@ impl RawTable {
             }
         }
         match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
-            Some((key, identity)) if self.has_second_key() => {
+            Some((key, identity)) if self.has_secondary_key() => {
                 // An object that lacks the secondary key's field is identified by a 0 byte followed
                 // by its own bytes.
                 let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);

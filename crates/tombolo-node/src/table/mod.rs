@@ -7,8 +7,8 @@
 //! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
 //!
 //! These files use three terms. The *core table* is the state machine [`Table`] inside the lock.
-//! The *core node* is the state machine `tombolo_core::Node`, which the engine drives under another
-//! lock. The *feed* is the core table's buffer of recent changes, from which watches read.
+//! The *node machine* is the state machine `tombolo_core::Node`, which the engine drives under
+//! another lock. The *feed* is the core table's buffer of recent changes, from which watches read.
 //!
 //! # Who keeps whom alive
 //!
@@ -20,10 +20,10 @@
 //! | handle | made by | keeps the node running | used by |
 //! |---|---|---|---|
 //! | with the node's [`Handle`] | [`RawTable::with_node`] | yes | the application |
-//! | with a lent `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
+//! | with a non-owning `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
 //! | without a node | [`RawTable::without_node`] | no | the engine, watches |
 //!
-//! The lent `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
+//! The non-owning `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
 //! writes.
 //!
 //! Invariant: the engine stores only handles without a node, and the application gets only handles
@@ -32,6 +32,7 @@
 
 pub(crate) mod access;
 pub(crate) mod acks;
+pub(crate) mod backend;
 mod bag;
 pub(crate) mod config;
 pub(crate) mod conflict;
@@ -54,7 +55,7 @@ pub(crate) use config::FunctionState;
 pub use read::Value;
 pub(crate) use write::Execution;
 
-use crate::blocking::LockContention;
+use crate::acknowledgement::Receipt;
 use crate::callback::events::CleanupGuard;
 use crate::callback::functions::{Functions, Resolver, Version};
 use crate::callback::policy::ConflictResolver;
@@ -65,12 +66,13 @@ use crate::engine::Engine;
 use crate::error::WriteError;
 use crate::handle::Handle;
 use crate::memory::Memory;
-use crate::receipt::Receipt;
+use crate::scheduling::LockContention;
 use crate::strict::Strict;
 use crate::timeouts::MULTI_TABLE_LOCK_TIMEOUT;
 use crate::transport::Mesh;
 use access::WriteAccess;
 use acks::AckTracker;
+use backend::TableBackend;
 use config::{LiveConfig, ResolutionPasses, TableIdentity, rules};
 use eviction::EvictableTables;
 use forwarding::UnsentRequests;
@@ -151,8 +153,8 @@ debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.le
 
 /// The state that all handles of a table share. Only `locked` needs the table's lock.
 ///
-/// Locks are taken in this order: the core node, a table, a link's send queue, and last a queue of
-/// waiting writers. No lock is held across an `await`. Wakers are called only while neither the
+/// Locks are taken in this order: the node machine, a table, a link's send queue, and last a queue
+/// of waiting writers. No lock is held across an `await`. Wakers are called only while neither the
 /// table's lock nor that of the waiting writers is held, because a waker may run any code.
 struct TableState {
     identity: TableIdentity,
@@ -191,7 +193,7 @@ impl RawTable {
         let state = Arc::new(TableState {
             identity,
             live_config: LiveConfig::new(name, config, history, &resources.functions, &records),
-            clock: TableClock::new(config.is_strict()),
+            clock: TableClock::new(TableBackend::of(config).uses_log_time()),
             records,
             locked: NotifyingLock::new(locked, LockedState::before_unlock),
             hub: WatchHub::default(),
@@ -242,8 +244,11 @@ impl RawTable {
     /// Returns the back end that orders this table's requests through Raft, or `None` if the engine
     /// orders them under a leader lease. Only a handle with a node can reach the back end.
     #[inline]
-    fn raft_backend(&self) -> Option<&Arc<Strict>> {
-        self.is_strict().then(|| &self.node().strict)
+    pub(crate) fn raft_backend(&self) -> Option<&Arc<Strict>> {
+        match self.backend() {
+            TableBackend::Raft => Some(&self.node().strict),
+            TableBackend::Merging => None,
+        }
     }
 
     /// Returns the guard that restricts this handle's writes. Only the handles of a hook that
@@ -356,7 +361,7 @@ impl RawTable {
             }
             tokio::select! {
                 () = opened => {}
-                () = self.engine().life().ended() => return Err(WriteError::Stopped),
+                () = self.engine().lifecycle().ended() => return Err(WriteError::Stopped),
             }
         }
     }
@@ -379,7 +384,7 @@ impl RawTable {
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
         let config = TableConfig { policy, owner_down, ttl: None, ..self.config() };
-        config.takes_collections() && !config.is_strict()
+        config.takes_collections() && self.backend().replicates_by_ops()
     }
 
     /// Returns the time that is left until `expires`.
@@ -392,17 +397,18 @@ impl RawTable {
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
-    /// Returns true if the table has `consistency=strict`, so that its writes go through Raft.
+    /// Returns the protocol that commits the table's writes. Ask it for the guarantee that you
+    /// need.
     #[inline]
-    pub fn is_strict(&self) -> bool {
-        self.state.clock.follows_log()
+    pub fn backend(&self) -> TableBackend {
+        self.state.identity.backend()
     }
 
-    /// Returns true if a write commits on one node first, and then reaches the peers as an op that
-    /// they acknowledge, or by a sync. False if it commits through the Raft log.
+    /// Returns true if the table has `consistency=strict`. This is for the back ends themselves,
+    /// and for settings that name strict tables. Other code uses [`RawTable::backend`].
     #[inline]
-    pub(crate) fn is_replicated_by_ops(&self) -> bool {
-        !self.is_strict()
+    pub fn is_strict(&self) -> bool {
+        self.backend() == TableBackend::Raft
     }
 
     /// Returns the number of stored records: keys that have a value, or objects of a bag. It takes
@@ -459,7 +465,7 @@ impl RawTable {
     /// Returns the table's configuration, size and peers. It briefly locks the node and the table.
     pub fn info(&self) -> TableInfo {
         let view = self.engine().view_of(self);
-        let leader = self.engine().driver().lock().leader_name().to_owned();
+        let leader = self.engine().machine().lock().leader_name().to_owned();
         let (carried, missing) =
             view.map(|view| (view.carried_by, view.missing)).unwrap_or_default();
         let joined: Vec<Incarnation> =
@@ -517,8 +523,8 @@ impl RawTable {
         self.state.identity.id()
     }
 
-    /// Returns the name under which the table was created, and by which the core node knows it. It
-    /// differs from [`RawTable::name`] while a strict table has taken that name.
+    /// Returns the name under which the table was created, and by which the node machine knows it.
+    /// It differs from [`RawTable::name`] while a strict table has taken that name.
     pub(crate) fn original_name(&self) -> &str {
         self.state.identity.original_name()
     }
@@ -802,7 +808,7 @@ impl RawTable {
     }
 
     /// Does one short step of garbage collection, which frees stable tombstones and expired values.
-    /// Returns true if the current round has more to do.
+    /// Returns true if the current pass has more to do.
     pub(crate) fn gc_step(&self, may_sweep: SweepScope) -> bool {
         let mut locked = self.state.locked.lock();
         let (now, monotonic_now) = self.read_clock(locked.table_mut());

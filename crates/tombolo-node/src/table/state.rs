@@ -14,7 +14,7 @@
 //! [`TableClock`], which readers use without the lock.
 
 use super::work_lists::{WorkListHandle, WorkLists};
-use crate::blocking::{LockContention, LongHeldMutex};
+use crate::scheduling::{LockContention, LongHeldMutex};
 use crate::transport::link::Link;
 use crate::transport::send_ops;
 use parking_lot::MutexGuard;
@@ -73,7 +73,7 @@ impl LockedState {
         leads: Arc<AtomicBool>,
     ) -> LockedState {
         let gc_due = lists.gc_due.handle_for(id);
-        // Request a first round of garbage collection. It gives the core table the monotonic time,
+        // Request a first pass of garbage collection. It gives the core table the monotonic time,
         // by which the table later forgets executed requests.
         gc_due.add();
         LockedState {
@@ -267,7 +267,7 @@ impl LockedState {
         }
     }
 
-    /// Does one step of the core table's garbage collection. Returns true if the current round has
+    /// Does one step of the core table's garbage collection. Returns true if the current pass has
     /// more to do.
     pub(crate) fn gc_step(
         &mut self,
@@ -279,7 +279,7 @@ impl LockedState {
         if has_more {
             return true;
         }
-        // The round is over, so free the spare buffers. Every change triggers a round, so this also
+        // The pass is over, so free the unused buffers. Every change triggers a pass, so this also
         // happens after the last write of a burst.
         self.table.store_mut().free_removed();
         self.peers.free_encoder();
@@ -483,7 +483,7 @@ impl<T> DerefMut for NotifyingGuard<'_, T> {
 
 /// Blocked clients that compete for the same elements, each with its optional rank. Clients with a
 /// rank come first, lowest rank first. The others follow in the order of their arrival.
-type WaitQueue = VecDeque<(Option<u64>, Arc<Notify>)>;
+type BlockedClients = VecDeque<(Option<u64>, Arc<Notify>)>;
 
 /// The clients that are blocked on keys of the table, as in `BLPOP` or `XREADGROUP`.
 ///
@@ -491,7 +491,7 @@ type WaitQueue = VecDeque<(Option<u64>, Arc<Notify>)>;
 /// clients share a queue, and only the first of each queue is woken. A key can have several queues,
 /// identified by numbers, for example one for each consumer group of a stream.
 #[derive(Default)]
-pub(crate) struct KeyWaitQueues(BTreeMap<Box<[u8]>, BTreeMap<u64, WaitQueue>>);
+pub(crate) struct KeyWaitQueues(BTreeMap<Box<[u8]>, BTreeMap<u64, BlockedClients>>);
 
 impl KeyWaitQueues {
     /// Adds `client` to the queue `number` of `key`.

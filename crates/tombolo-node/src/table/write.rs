@@ -47,7 +47,7 @@
 //!
 //! # Invariants
 //!
-//! - Only `WriteAccess::route` (`access.rs`) decides whether a write may run locally. It reads
+//! - Only `WriteAccess::route` (`access/mod.rs`) decides whether a write may run locally. It reads
 //!   atomics that may be stale, so the commit checks the leader lease again under the table's lock.
 //! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
 //!   reply is lost, the caller gets [`WriteError::Uncertain`], and no further step is tried.
@@ -72,11 +72,11 @@ use super::long_transaction::JobProgress;
 use super::state::{LockedState, NotifyingGuard};
 use super::watch::keys::KeyWatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
+use crate::acknowledgement::{Ack, AckTimeout, Acked, Receipt};
 use crate::callback::events::CleanupGuard;
 use crate::clock::{millis_at, moment, now, now_and_nanos};
 use crate::debug_as;
 use crate::error::WriteError;
-use crate::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::timeouts::{MAX_PROPOSAL_TIME, PROPOSAL_RETRY_DELAY};
 use std::fmt;
 use std::iter::once;
@@ -822,7 +822,7 @@ impl RawTable {
             return Ok(ForwardOutcome::Propose(ProposalReason::Guarded));
         }
         let shared_reply = match remote.body {
-            CallBody::Operations(ops) if self.is_replicated_by_ops() => {
+            CallBody::Operations(ops) if self.backend().replicates_by_ops() => {
                 self.check_writable()?;
                 self.engine().request_shared(self, ops, ack, timeout).await
             }
@@ -898,8 +898,8 @@ impl RawTable {
             Reply::Refused(refused) => Ok(LeaderReply::Refused(refused)),
             Reply::Retry => Err(WriteError::NoLeader),
             Reply::Uncertain => {
-                let asked = leader.unwrap_or_else(|| "the previous leader".to_owned());
-                Err(WriteError::Uncertain { asked })
+                let leader = leader.unwrap_or_else(|| "the previous leader".to_owned());
+                Err(WriteError::Uncertain { leader })
             }
         }
     }

@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn one_packet_beyond_the_limit_leaves_room_for_messages() {
+    fn one_packet_beyond_the_limit_does_not_block_messages() {
         let mut queue = SendQueue::default();
         let huge = frame(b's', UNDROPPABLE_LIMIT + MIN_TURN);
         assert!(queue.push(Some(FlowId::Dump), huge).is_some());
@@ -796,7 +796,11 @@ mod tests {
         wire.push_ops(CACHE, b'a', 18, small);
         assert_eq!(wire.queue.ops_stats().overflows, 1);
         wire.push_ops(CACHE, b'a', 1, small);
-        assert_eq!(wire.queue.ops_stats().overflows, 2, "the room is gone with the large packet");
+        assert_eq!(
+            wire.queue.ops_stats().overflows,
+            2,
+            "the raised limit ends with the large packet"
+        );
     }
 
     #[test]

@@ -1,4 +1,12 @@
-//! Decoding MessagePack. The bytes may come from another program, so invalid ones never panic.
+//! Deserializes a value from MessagePack, with the conventions of the [parent module](super).
+//!
+//! [`Decoder`] reads one item at a time, and passes it to the visitor of the requested type. The
+//! fields of a struct are found by name, so a struct can read values that an older version of it
+//! has written. A value that does not fit the requested type is an error, for example an integer
+//! that would be rounded as a float.
+//!
+//! The bytes may come from another application, so invalid bytes cause an error and never a panic.
+//! The depth of nesting is limited, to protect the stack.
 
 use super::byte::Bytes;
 use super::read::{Item, Reader};
@@ -82,12 +90,12 @@ impl<'de> Decoder<'de> {
                 none_left(value, bytes.left.len())
             }
             Item::Array(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count, fields: &[] };
+                let mut items = ItemsAccess { decoder, left: count, fields: &[] };
                 let value = visitor.visit_seq(&mut items)?;
                 none_left(value, items.left)
             }),
             Item::Map(count) => self.nested(|decoder| {
-                let mut items = Items { decoder, left: count, fields: &[] };
+                let mut items = ItemsAccess { decoder, left: count, fields: &[] };
                 let value = visitor.visit_map(&mut items)?;
                 none_left(value, items.left)
             }),
@@ -242,7 +250,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
                 Err(Error::custom("expected a struct, found a list"))
             }
             Item::Map(left) => self.nested(|decoder| {
-                let mut items = Items { decoder, left, fields };
+                let mut items = ItemsAccess { decoder, left, fields };
                 let value = visitor.visit_map(&mut items)?;
                 none_left(value, items.left)
             }),
@@ -267,14 +275,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 }
 
 /// The items of an array or a map that are still to be decoded.
-struct Items<'d, 'de> {
+struct ItemsAccess<'d, 'de> {
     decoder: &'d mut Decoder<'de>,
     left: usize,
     /// The names of a struct's fields, from the one that is expected next.
     fields: &'static [&'static str],
 }
 
-impl Items<'_, '_> {
+impl ItemsAccess<'_, '_> {
     fn size_hint(&self) -> Option<usize> {
         // Each item takes at least one byte, so a forged count cannot reserve more than the input
         // length.
@@ -282,7 +290,7 @@ impl Items<'_, '_> {
     }
 }
 
-impl<'de> de::SeqAccess<'de> for &mut Items<'_, 'de> {
+impl<'de> de::SeqAccess<'de> for &mut ItemsAccess<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
@@ -297,11 +305,11 @@ impl<'de> de::SeqAccess<'de> for &mut Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Items::size_hint(self)
+        ItemsAccess::size_hint(self)
     }
 }
 
-impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
+impl<'de> de::MapAccess<'de> for &mut ItemsAccess<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<S>(&mut self, seed: S) -> Result<Option<S::Value>, Error>
@@ -329,7 +337,7 @@ impl<'de> de::MapAccess<'de> for &mut Items<'_, 'de> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Items::size_hint(self)
+        ItemsAccess::size_hint(self)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The data connection is the hot path. Suppose that one read brings 100 ops of the table `rooms`
 //! from node A. [`process_frames`] applies them directly to the table, several under each lock, and
-//! sends A one acknowledgement for all. The state machine is involved only if the ops reveal a gap,
+//! sends A one acknowledgement for all. The node machine is involved only if the ops reveal a gap,
 //! and for other messages, such as those of a sync.
 //!
 //! # The backlog
@@ -17,9 +17,9 @@
 pub(crate) mod input;
 
 use super::Engine;
-use crate::blocking::yield_cpu;
 use crate::clock::millis;
 use crate::memory::Account;
+use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::transport::link::{Link, ReadingEnd};
 use input::{ConnectionError, InputBuffer, Reassembly, max_packet_size};
@@ -124,9 +124,9 @@ async fn read_data(
 fn note_busy(engine: &Arc<Engine>, link: &Link) {
     engine.links.extend_grace(link);
     let event = Event::Arriving { from: link.incarnation() };
-    // Use another task, because locking the state machine may have to wait for a large transaction.
+    // Use another task, because locking the node machine may have to wait for a large transaction.
     let node = Arc::clone(engine);
-    engine.life.runtime().spawn(async move { node.handle(event) });
+    engine.lifecycle.runtime().spawn(async move { node.handle(event) });
 }
 
 /// Processes frames of the data connection in order, and then acknowledges their ops.
@@ -172,7 +172,7 @@ fn process_frames(
     }
     // Acknowledgements are cumulative, so one for each table covers all of its ops.
     for table in &touched {
-        if let Some(seq) = table.with_core(|machine| machine.ack_for(link.incarnation())) {
+        if let Some(seq) = table.with_core(|core| core.ack_for(link.incarnation())) {
             link.send(&Message::Ack { table: table.id(), seq });
         }
     }
@@ -281,7 +281,7 @@ fn on_frame(
             }
         }
         Frame::Releases(releases) => {
-            engine.upgrade.on_releases(&engine.driver, &engine.links, link, releases)
+            engine.upgrade.on_releases(&engine.machine, &engine.links, link, releases)
         }
         Frame::Busy => note_busy(engine, link),
         Frame::Memory { used, limit } => link.set_peer_memory(used, limit),
@@ -293,7 +293,7 @@ fn on_frame(
                 table.on_ack(link.incarnation(), seq);
             }
         }
-        // A leader serves requests without the state machine, so that they do not wait for its
+        // A leader serves requests without the node machine, so that they do not wait for its
         // lock.
         Frame::Message(Message::Atomic { table, body: AtomicMessage::Request(request) })
             if engine.table(table).is_some_and(|table| table.access().leads()) =>
@@ -421,7 +421,7 @@ type ProcessFrames = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> ProcessResult;
 
 /// Diverted frames, by their table. The frames under `None` must wait for the earlier ops of all
 /// tables.
-type Diverted = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
+type DivertedFrames = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
 
 /// The frames of one link that blocking tasks process, so that the reader need not wait for them.
 struct Backlog<'a> {
@@ -430,8 +430,8 @@ struct Backlog<'a> {
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// For each key of [`Diverted`], a token that is cancelled when its latest task has finished.
-    /// The next task for that key waits for the token.
+    /// For each key of [`DivertedFrames`], a token that is cancelled when its latest task has
+    /// finished. The next task for that key waits for the token.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// The size of the frames of all tasks that have not been joined yet.
     bytes: usize,
@@ -458,7 +458,7 @@ impl<'a> Backlog<'a> {
 
     /// Removes from `frames` those that are large, or whose table is locked or has a backlog, and
     /// returns them. First waits if the backlog is full.
-    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<Diverted, ConnectionError> {
+    async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<DivertedFrames, ConnectionError> {
         self.ends.retain(|_, end| !end.is_cancelled());
         if self.ends.is_empty() {
             self.drain().await?;
@@ -472,7 +472,7 @@ impl<'a> Backlog<'a> {
             assert!(size <= self.bytes, "the frames of every task were counted");
             self.bytes -= size;
         }
-        let mut diverted = Diverted::default();
+        let mut diverted = DivertedFrames::default();
         let is_unblocked = self.ends.is_empty() && !self.engine.tables.has_long_lock();
         if is_unblocked && !frames.iter().any(|frame| is_large(frame)) {
             return Ok(diverted);

@@ -73,7 +73,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
-        self.pause_queue().add_guard(|| self.engine().driver().lock().pause(self.id()));
+        self.pause_queue().add_guard(|| self.engine().machine().lock().pause(self.id()));
         PauseGuard { table: self.clone() }
     }
 
@@ -156,7 +156,7 @@ impl RawTable {
     /// Returns the error for a write that timed out in [`RawTable::in_turn`]. The error names what
     /// the write was waiting for: the end of a pause, or the opening of the table.
     #[inline]
-    pub fn waited_for(&self) -> WriteError {
+    pub fn wait_timeout_error(&self) -> WriteError {
         if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }
     }
 
