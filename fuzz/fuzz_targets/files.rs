@@ -6,7 +6,7 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|input: &[u8]| {
     tombolo_node::fuzzing::file(input);
     if let Ok(text) = std::str::from_utf8(input) {
-        let _ = tombolo_discovery::check_address(text);
-        let _ = tombolo_discovery::parse(text);
+        let _ = tombolo_io::discovery::check_address(text);
+        let _ = tombolo_io::discovery::parse(text);
     }
 });

@@ -11,10 +11,10 @@ use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
+use tombolo_io::disk::{File, NewFile};
 use tombolo_node::backup::RestoredTable;
 use tombolo_node::status::TableStatus;
 use tombolo_node::{BackupRecordCounter, Policy};
-use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
 use crate::args::{BackupArgs, RestoreArgs};

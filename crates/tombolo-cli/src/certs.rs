@@ -14,8 +14,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use tombolo_platform::disk::{self, NewFile};
-use tombolo_tls::End;
+use tombolo_io::disk::{self, NewFile};
+use tombolo_io::tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::exit::Exit;

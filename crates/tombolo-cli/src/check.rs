@@ -16,9 +16,9 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use serde::Deserialize;
+use tombolo_io::tls::{MutualTls, Tls};
 use tombolo_node::status::{ClusterState, Risk, StrictStatus};
 use tombolo_server::resp::acl::AclFile;
-use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
 use crate::client::{Api, ApiError};
@@ -370,8 +370,8 @@ fn expiring_certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let now = SystemTime::now();
     let mut weak = Vec::new();
     for (whom, opened) in clients.into_iter().chain(nodes) {
-        let all = tombolo_tls::statuses(whom, opened?);
-        weak.extend(all.iter().filter_map(|it| tombolo_tls::warning(it, now)));
+        let all = tombolo_io::tls::statuses(whom, opened?);
+        weak.extend(all.iter().filter_map(|it| tombolo_io::tls::warning(it, now)));
     }
     Ok(weak)
 }

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tombolo_platform::disk::File;
+use tombolo_io::disk::File;
 use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader, WARNING};
 
 use crate::backup::write_atomically;

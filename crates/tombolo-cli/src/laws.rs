@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use tombolo_platform::disk;
+use tombolo_io::disk;
 use tombolo_redis::lua::{Library, resolve_conflict};
 
 use crate::exit::{Exit, status_of};

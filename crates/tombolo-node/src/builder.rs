@@ -47,10 +47,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::oneshot;
 use tombolo_core::{BootstrapRule, LivenessTimeouts, NodeId, Settings, TableLimits};
-use tombolo_discovery::{Discovery, Static};
-use tombolo_platform::net::Listener;
-use tombolo_platform::task::Runtime;
-use tombolo_platform::{disk, timer};
+use tombolo_io::discovery::{Discovery, Static};
+use tombolo_io::net::Listener;
+use tombolo_io::task::Runtime;
+use tombolo_io::{disk, timer};
 use tombolo_status::FailoverScope;
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
@@ -103,8 +103,9 @@ struct CertificateFiles {
 
 #[cfg(feature = "tls")]
 impl CertificateFiles {
-    fn open(self) -> Result<tombolo_tls::MutualTls, StartError> {
-        let opened = tombolo_tls::MutualTls::open(&self.certificate, &self.key, &self.authority);
+    fn open(self) -> Result<tombolo_io::tls::MutualTls, StartError> {
+        let opened =
+            tombolo_io::tls::MutualTls::open(&self.certificate, &self.key, &self.authority);
         opened.map_err(|error| StartError::Certificate(error.to_string()))
     }
 }
@@ -435,7 +436,7 @@ impl NodeBuilder {
     /// does this without a hook.
     #[must_use]
     pub fn on_node_down(mut self, hook: impl AsyncFn(NodeDownEvent) + Send + 'static) -> Self {
-        let call = move |down: &NodeDownEvent| tombolo_platform::task::block_on(hook(down.clone()));
+        let call = move |down: &NodeDownEvent| tombolo_io::task::block_on(hook(down.clone()));
         let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
         self.down_hooks.push(Hook { name, call: Box::new(call) });
         self
@@ -727,11 +728,11 @@ impl NodeBuilder {
     fn bind(&self, runtime: &Runtime) -> Result<(Listener, String), StartError> {
         let failed = |error| StartError::Listen { address: self.listen, error };
         let _entered = runtime.enter();
-        let listener = tombolo_platform::current().listen(self.listen).map_err(failed)?;
+        let listener = tombolo_io::current().listen(self.listen).map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
         let address = match &self.advertise {
             Some(address) => {
-                tombolo_discovery::check_address(address).map_err(StartError::Advertise)?;
+                tombolo_io::discovery::check_address(address).map_err(StartError::Advertise)?;
                 address.clone()
             }
             None if bound.ip().is_unspecified() => return Err(StartError::Unspecified(bound)),

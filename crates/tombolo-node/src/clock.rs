@@ -11,12 +11,12 @@
 //! time does not follow the jump, so A does not expire its keys early. See
 //! rule "Expiry and clocks".
 //!
-//! All clocks are read through `tombolo-platform`, so that a simulator can replace them.
+//! All clocks are read through `tombolo-io`, so that a simulator can replace them.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
-use tombolo_platform::current;
+use tombolo_io::current;
 
 pub use tombolo_data::time::moment;
 pub(crate) use tombolo_data::time::{ClockOffset, after_epoch, millis_at};
@@ -91,5 +91,5 @@ pub(crate) fn unix_micros() -> u64 {
 
 fn since_epoch() -> Duration {
     // A clock that shows a time before 1970 is wrong, but must not stop the node.
-    tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
+    tombolo_io::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

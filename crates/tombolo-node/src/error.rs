@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 use tombolo_core::{AdminError, CreateTableError, Kind, Refused};
 use tombolo_data::{Refusal, TransactionError};
-use tombolo_discovery::AddressError;
+use tombolo_io::discovery::AddressError;
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME};
 
 /// An error from a write, an atomic operation or a transaction.

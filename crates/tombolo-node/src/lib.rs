@@ -97,7 +97,7 @@ pub use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
     StreamId, StringsOnly, Transaction, TransactionError,
 };
-pub use tombolo_discovery as discovery;
+pub use tombolo_io::discovery;
 pub use tombolo_status as status;
 #[doc(no_inline)]
 pub use tombolo_status::{FailoverScope, Status};

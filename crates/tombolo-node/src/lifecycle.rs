@@ -10,7 +10,7 @@ use crate::error::StopReason;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo_core::{Millis, NodeId};
-use tombolo_platform::task::Runtime;
+use tombolo_io::task::Runtime;
 
 /// One incarnation of a node, from its start to its stop.
 ///

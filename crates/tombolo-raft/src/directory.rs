@@ -14,8 +14,8 @@
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use tombolo_platform::disk::{self, Kind, disk, exists};
-use tombolo_platform::task;
+use tombolo_io::disk::{self, Kind, disk, exists};
+use tombolo_io::task;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::bootstrap::ClusterId;

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
-use tombolo_platform::task;
+use tombolo_io::task;
 use tombolo_status::StrictStatus;
 
 use crate::directory::{self, Directory};

@@ -39,7 +39,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tombolo_platform::random;
+use tombolo_io::random;
 
 use crate::bootstrap::NodeState;
 use crate::directory::blocking;

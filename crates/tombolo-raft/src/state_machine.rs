@@ -25,8 +25,8 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
 use tokio::sync::Mutex;
-use tombolo_platform::disk::{NewFile, disk};
-use tombolo_platform::task::block_on;
+use tombolo_io::disk::{NewFile, disk};
+use tombolo_io::task::block_on;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::directory::{SNAPSHOT, blocking};

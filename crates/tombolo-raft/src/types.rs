@@ -8,7 +8,7 @@ use openraft::{AsyncRuntime, TokioRuntime};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
-use tombolo_platform::{random, task};
+use tombolo_io::{random, task};
 
 use crate::timeouts::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 
@@ -41,7 +41,7 @@ pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
 
 // ---- The runtime --------------------------------------------------------------------------------
 
-/// Tokio's runtime, but with the tasks and random numbers of `tombolo-platform`, so that the
+/// Tokio's runtime, but with the tasks and random numbers of `tombolo-io`, so that the
 /// simulator controls them.
 #[derive(Debug)]
 pub(crate) struct PlatformRuntime(TokioRuntime);

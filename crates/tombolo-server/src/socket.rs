@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::coop::has_budget_remaining;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
-use tombolo_platform::current;
-use tombolo_platform::net::Stream;
-use tombolo_tls::Tls;
+use tombolo_io::current;
+use tombolo_io::net::Stream;
+use tombolo_io::tls::Tls;
 
 use crate::timeouts::{ACCEPT_LOG_INTERVAL, ACCEPT_RETRY_DELAY, TLS_HANDSHAKE_TIMEOUT};
 
@@ -48,7 +48,7 @@ impl Socket {
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(TLS_HANDSHAKE_TIMEOUT, first).await?? };
-        if first == Some(tombolo_tls::FIRST_BYTE) {
+        if first == Some(tombolo_io::tls::FIRST_BYTE) {
             let stream = timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
         }

@@ -11,8 +11,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_platform::disk::{self, Drive, Operation};
-use tombolo_platform::task::sleep;
+use tombolo_io::disk::{self, Drive, Operation};
+use tombolo_io::task::sleep;
 
 /// The state of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

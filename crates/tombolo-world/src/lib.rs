@@ -1,6 +1,6 @@
 //! A simulated world of machines, processes, disks and a network, built on the crate `turmoil`.
 //!
-//! Tombolo gets its time, tasks, sockets and files through `tombolo-platform`. A
+//! Tombolo gets its time, tasks, sockets and files through `tombolo-io`. A
 //! [`process::Process`] implements that platform, so unchanged nodes can run here. Everything runs
 //! on one real thread, in simulated time, and a seed decides every choice. For example, a test can
 //! cut the power of a machine, wait a simulated minute in no real time, and restart it from what
@@ -78,7 +78,7 @@ pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Proce
     socket::clear();
     let outside = Process::new(Machine::new("client", 250, Duration::ZERO));
     // Tasks that belong to no other process are those of the director.
-    tombolo_platform::enter(outside, || step_through(tick, delay, outside, director(outside)));
+    tombolo_io::enter(outside, || step_through(tick, delay, outside, director(outside)));
 }
 
 fn step_through(tick: Duration, delay: Duration, outside: &'static Process, director: Local) {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::time::sleep;
-use tombolo_platform::{Boxed, Output, Platform};
+use tombolo_io::{Boxed, Output, Platform};
 
 /// The time at which a run begins: in January 2027.
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);

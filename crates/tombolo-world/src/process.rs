@@ -21,9 +21,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tombolo_platform::disk::Disk;
-use tombolo_platform::net::{Listener, Stream};
-use tombolo_platform::{Boxed, Output, Platform, Work};
+use tombolo_io::disk::Disk;
+use tombolo_io::net::{Listener, Stream};
+use tombolo_io::{Boxed, Output, Platform, Work};
 use tombolo_store::allocated_records;
 
 thread_local! {
@@ -140,7 +140,7 @@ impl Process {
             self.records.store(other_part, Relaxed);
         };
         switch();
-        let result = tombolo_platform::enter(self, step);
+        let result = tombolo_io::enter(self, step);
         switch();
         RUNNING.set(None);
         result

@@ -20,8 +20,8 @@ use std::{fmt, io};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use tombolo_platform::Boxed;
-use tombolo_platform::net::{Keepalive, Listener, Port, Socket, Stream};
+use tombolo_io::Boxed;
+use tombolo_io::net::{Keepalive, Listener, Port, Socket, Stream};
 use turmoil::net::{TcpListener, TcpStream};
 
 /// Time after which the kernel closes an unresponsive connection that has no timeout of its own.

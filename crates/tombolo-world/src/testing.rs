@@ -6,7 +6,7 @@ use std::panic::resume_unwind;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tombolo_platform::task::spawn_blocking;
+use tombolo_io::task::spawn_blocking;
 
 /// Length of a step, and so the time that a packet takes.
 const TICK: Duration = Duration::from_millis(1);
@@ -18,7 +18,7 @@ const LONGEST: Duration = Duration::from_secs(600);
 ///
 /// The nodes that the test starts get the sockets, the disk and the clocks of that machine. An
 /// `async` function runs as a task. Any other runs on a simulated thread, and may block only by
-/// way of `tombolo_platform::task`. There is one real thread, so no race between threads shows.
+/// way of `tombolo_io::task`. There is one real thread, so no race between threads shows.
 #[macro_export]
 macro_rules! simulated {
     ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
@@ -65,7 +65,7 @@ pub fn run_blocking(test: fn()) {
 mod tests {
     use crate::apply;
     use std::time::Duration;
-    use tombolo_platform::{task, wall};
+    use tombolo_io::{task, wall};
 
     #[apply(simulated)]
     #[should_panic(expected = "of the task")]

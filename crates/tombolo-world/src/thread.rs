@@ -12,7 +12,7 @@ use std::pin::{Pin, pin};
 use std::ptr::NonNull;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tombolo_platform::{Output, Work};
+use tombolo_io::{Output, Work};
 
 /// Twice the stack of a real thread, because the build may not be optimised.
 const STACK: usize = 4 << 20;

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use tombolo_discovery::Discovery;
+use tombolo_io::discovery::Discovery;
 use tombolo_node::conflict::Resolver;
 use tombolo_node::{Ack, NodeEvent, StartError};
 use tombolo_status::FailoverScope;

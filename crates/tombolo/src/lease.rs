@@ -15,8 +15,8 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
 use tombolo_data::{Order, Transaction, TransactionError};
+use tombolo_io::timer::{sleep, timeout_at};
 use tombolo_node::{Ack, RawTable, WriteError, WriteRequest, debug_as};
-use tombolo_platform::timer::{sleep, timeout_at};
 
 /// Delay before a failed renewal is retried.
 const RENEW_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -25,7 +25,7 @@ pub use tombolo_core::{
     TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
 };
 pub use tombolo_data::StreamId;
-pub use tombolo_discovery as discovery;
+pub use tombolo_io::discovery;
 pub use tombolo_node::{
     Ack, AckTimeout, Acked, CreateError, Cursor, DumpError, EventStream, NodeEvent, NotReady,
     PauseGuard, PingError, PublishError, Published, ReadError, Receipt, Stale, StartError,

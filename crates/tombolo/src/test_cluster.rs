@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::ops::Index;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_platform::timer::sleep;
+use tombolo_io::timer::sleep;
 use tombolo_status::{NodeState, Status};
 
 /// Time after which [`Cluster::settle`] panics, and so fails the test.

@@ -8,17 +8,15 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 22] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
     ("tombolo-store", &["tombolo-core", "tombolo-data"]),
     ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
-    ("tombolo-discovery", &[]),
-    ("tombolo-platform", &[]),
     ("tombolo-status", &["tombolo-core", "tombolo-data"]),
-    ("tombolo-raft", &["tombolo-platform", "tombolo-status"]),
-    ("tombolo-tls", &["tombolo-platform", "tombolo-status"]),
+    ("tombolo-io", &["tombolo-status"]),
+    ("tombolo-raft", &["tombolo-io", "tombolo-status"]),
     (
         "tombolo-node",
         &[
@@ -27,10 +25,8 @@ const ARROWS: [(&str, &[&str]); 22] = [
             "tombolo-data",
             "tombolo-store",
             "tombolo-status",
-            "tombolo-discovery",
-            "tombolo-platform",
+            "tombolo-io",
             "tombolo-raft",
-            "tombolo-tls",
         ],
     ),
     (
@@ -40,26 +36,19 @@ const ARROWS: [(&str, &[&str]); 22] = [
             "tombolo-data",
             "tombolo-store",
             "tombolo-status",
-            "tombolo-discovery",
-            "tombolo-platform",
+            "tombolo-io",
             "tombolo-node",
         ],
     ),
     ("tombolo-tower-sessions", &["tombolo"]),
-    (
-        "tombolo-server",
-        &["tombolo-node", "tombolo-data", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
-    ),
-    (
-        "tombolo-cli",
-        &["tombolo-server", "tombolo-node", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
-    ),
+    ("tombolo-server", &["tombolo-node", "tombolo-data", "tombolo-io", "tombolo-redis"]),
+    ("tombolo-cli", &["tombolo-server", "tombolo-node", "tombolo-io", "tombolo-redis"]),
     (
         "tombolo-sim",
         &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],
     ),
-    ("tombolo-nodesim", &["tombolo-cli", "tombolo-platform", "tombolo-world"]),
-    ("tombolo-world", &["tombolo-platform", "tombolo-store"]),
+    ("tombolo-nodesim", &["tombolo-cli", "tombolo-io", "tombolo-world"]),
+    ("tombolo-world", &["tombolo-io", "tombolo-store"]),
     ("tombolo-model", &[]),
     ("xtask", &[]),
     (
@@ -70,7 +59,7 @@ const ARROWS: [(&str, &[&str]); 22] = [
             "tombolo-store",
             "tombolo-wire",
             "tombolo-redis",
-            "tombolo-discovery",
+            "tombolo-io",
             "tombolo-node",
             "tombolo-server",
         ],
@@ -220,8 +209,8 @@ mod tests {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
-              in [dependencies]. It may depend on tombolo-node, tombolo-data, tombolo-platform, \
-              tombolo-redis, tombolo-tls."]
+              in [dependencies]. It may depend on tombolo-node, tombolo-data, tombolo-io, \
+              tombolo-redis."]
         );
         assert_eq!(
             check_with("tombolo-core", "[dependencies]\n\ntombolo-wire = { path = \"x\" }\n"),

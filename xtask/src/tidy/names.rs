@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use crate::tidy::source::code_of;
 use crate::tidy::{File, Violation};
 
-/// The crates whose items the library exports.
-const CRATES: [&str; 7] = [
-    "tombolo",
-    "tombolo-core",
-    "tombolo-data",
-    "tombolo-discovery",
-    "tombolo-node",
-    "tombolo-status",
-    "tombolo-store",
+/// The folders whose items the library exports.
+const FOLDERS: [&str; 7] = [
+    "crates/tombolo/src/",
+    "crates/tombolo-core/src/",
+    "crates/tombolo-data/src/",
+    "crates/tombolo-io/src/discovery/",
+    "crates/tombolo-node/src/",
+    "crates/tombolo-status/src/",
+    "crates/tombolo-store/src/",
 ];
 
 /// The types of the variables and calls that the pages call methods on.
@@ -39,8 +39,7 @@ type Names = BTreeSet<(String, String)>;
 /// Checks the second column of every table.
 pub fn check(files: &[File]) -> Vec<Violation> {
     let is_source = |file: &&File| {
-        let mut folders = CRATES.iter().map(|name| format!("crates/{name}/src/"));
-        file.path.ends_with(".rs") && folders.any(|folder| file.path.starts_with(&folder))
+        file.path.ends_with(".rs") && FOLDERS.iter().any(|folder| file.path.starts_with(folder))
     };
     let names: Names = files.iter().filter(is_source).flat_map(|it| defined(&it.text)).collect();
     let is_page = |file: &&File| {

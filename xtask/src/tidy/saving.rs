@@ -1,4 +1,4 @@
-//! Files are written through `tombolo-platform`, so that no flush can be forgotten.
+//! Files are written through `tombolo-io`, so that no flush can be forgotten.
 //!
 //! Clippy's `disallowed_methods` cannot do this check. It has one list for all crates, and that
 //! list also forbids clocks, threads and sockets, which the command line needs.
@@ -19,7 +19,7 @@ const CALLS: [&str; 8] = [
 
 /// Beginnings of the paths that may use them.
 const EXEMPT: [&str; 3] = [
-    "crates/tombolo-platform/",
+    "crates/tombolo-io/src/os.rs",
     // These files are thrown away, or are part of a build.
     "crates/tombolo-cli/src/demo/",
     "crates/tombolo-cli/src/manual.rs",
@@ -35,12 +35,7 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
     let writes = |line: &str| CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
     let lines = (1..).zip(code.lines().take_while(|line| *line != "mod tests {"));
     let violation = |(number, _)| {
-        Violation::new(
-            path,
-            number,
-            "a power cut may undo this",
-            "Use the crate `tombolo-platform`",
-        )
+        Violation::new(path, number, "a power cut may undo this", "Use the crate `tombolo-io`")
     };
     lines.filter(|(_, line)| writes(line)).map(violation).collect()
 }

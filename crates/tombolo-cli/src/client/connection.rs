@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tombolo_tls::{Secured, TlsError, Trust};
+use tombolo_io::tls::{Secured, TlsError, Trust};
 
 const NO_TLS: &str = "this port has no TLS: connect without it, or give the server a certificate";
 const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS with --ca FILE or \
@@ -96,7 +96,7 @@ impl Write for Socket {
 /// Replaces two misleading messages: the `corrupt message` of `rustls` for a port without TLS, and
 /// Linux's `Resource temporarily unavailable` for a timeout.
 fn clarify(error: io::Error) -> io::Error {
-    if tombolo_tls::is_plain_answer(&error) {
+    if tombolo_io::tls::is_plain_answer(&error) {
         return io::Error::new(error.kind(), NO_TLS);
     }
     let is_timeout = error.kind() == io::ErrorKind::WouldBlock;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
-use tombolo_tls::Trust;
+use tombolo_io::tls::Trust;
 
 use super::connection::{self, Socket};
 use super::{credentials, dial_address};

@@ -5,8 +5,8 @@
 //! All its commands only read, so they can be sent again after a lost connection.
 
 use anyhow::{Context as _, anyhow, bail};
+use tombolo_io::tls::Trust;
 use tombolo_redis::protocol::Args;
-use tombolo_tls::Trust;
 
 use super::key::{Dump, Key};
 use super::replies::{self, accepted};

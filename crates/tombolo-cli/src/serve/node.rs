@@ -6,7 +6,7 @@
 //! writes before it leaves the cluster.
 //!
 //! The node simulator runs this code too. So it must reach time, sockets and files only through
-//! `tombolo-platform`, which the lints below enforce.
+//! `tombolo-io`, which the lints below enforce.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::ffi::OsStr;
@@ -21,13 +21,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
+use tombolo_io::net::Listener;
+use tombolo_io::task::{self, TaskSet};
+use tombolo_io::tls::Tls;
 use tombolo_node::{Consistency, Node, StartError, StopReason};
-use tombolo_platform::net::Listener;
-use tombolo_platform::task::{self, TaskSet};
 use tombolo_server::http;
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::resp::{self, Address, SentinelPort};
-use tombolo_tls::Tls;
 use tracing::{info, warn};
 
 use super::resources::Connections;
@@ -322,9 +322,7 @@ struct Listeners {
 /// reach should not join a cluster.
 fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
     let open = |flag, address| {
-        tombolo_platform::current()
-            .listen(address)
-            .map_err(|error| cannot_listen(flag, address, &error))
+        tombolo_io::current().listen(address).map_err(|error| cannot_listen(flag, address, &error))
     };
     Ok(Listeners {
         resp: open("resp", config.resp)?,
@@ -401,7 +399,7 @@ fn report_start_to_systemd(node: Node) {
         }
     };
     report("READY=1\nSTATUS=Waiting for other nodes or their data: see `tombolo status`");
-    tombolo_platform::task::spawn(async move {
+    tombolo_io::task::spawn(async move {
         if node.wait_for_ready(Duration::MAX).await.is_ok() {
             report("STATUS=Serving");
         }

@@ -204,7 +204,7 @@ pub(super) fn warnings(status: &Status) -> Vec<String> {
         lines.push(format!("discovery: {error}{}", time.unwrap_or_default()));
     }
     lines.extend(
-        status.certificates.iter().filter_map(|shown| tombolo_tls::warning(shown, status.now)),
+        status.certificates.iter().filter_map(|shown| tombolo_io::tls::warning(shown, status.now)),
     );
     lines.extend(credential_changes(status));
     lines.extend(node_warnings(status));

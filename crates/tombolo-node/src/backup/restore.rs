@@ -25,7 +25,7 @@ use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};
 use std::collections::BTreeSet;
 use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::saved::Piece;
-use tombolo_platform::{current, timer};
+use tombolo_io::{current, timer};
 use tombolo_wire::BackupTable;
 
 /// Options for [`Node::restore`]. By default, a restore writes all tables of the backup, and

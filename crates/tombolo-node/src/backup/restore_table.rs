@@ -20,7 +20,7 @@ use std::time::Duration;
 use tombolo_core::{LeaseId, Policy};
 use tombolo_data::Value;
 use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
-use tombolo_platform::{current, timer};
+use tombolo_io::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The number of writes at which a transaction is committed. A transaction locks the table on every

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
 use tombolo_core::{EntryRef, Incarnation, NodeId, TableId, VersionVector};
-use tombolo_platform::task;
+use tombolo_io::task;
 
 /// Number of events that a listener may be behind before it misses the oldest.
 const EVENT_BACKLOG: usize = 1_024;

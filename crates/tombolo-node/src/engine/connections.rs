@@ -38,9 +38,9 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio_util::sync::DropGuard;
 use tombolo_core::{DialResult, Event, Incarnation, NodeId, NodeInfo};
-use tombolo_platform::net::{Listener, Stream};
-use tombolo_platform::random;
-use tombolo_platform::task::TaskSet;
+use tombolo_io::net::{Listener, Stream};
+use tombolo_io::random;
+use tombolo_io::task::TaskSet;
 use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 
 /// Largest number of connections that have not sent a byte yet: in total, and from one address.
@@ -350,7 +350,7 @@ fn time_ahead(error: &HandshakeError) -> Option<i64> {
 
 async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, HandshakeError> {
     let connected =
-        tokio::time::timeout(CONNECT_TIMEOUT, tombolo_platform::current().connect(address)).await;
+        tokio::time::timeout(CONNECT_TIMEOUT, tombolo_io::current().connect(address)).await;
     let late = |_| unreachable(format!("no reply within {} s", CONNECT_TIMEOUT.as_secs()));
     let stream = connected.map_err(late)?.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => HandshakeError::Closed(error),

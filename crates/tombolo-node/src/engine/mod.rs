@@ -60,7 +60,7 @@ use tombolo_core::{
     CreateTableError, Effect, Event, LivenessTimeouts, Millis, Node, NodeId, TableConfig,
     TableConfigMismatch, TableId, TableView,
 };
-use tombolo_platform::task::Runtime;
+use tombolo_io::task::Runtime;
 
 /// The runtime state of one node. Each field may use only the fields above it.
 pub(crate) struct Engine {

@@ -24,8 +24,8 @@ use crate::transport::heartbeat::HeartbeatThread;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tombolo_core::{Event, ResponseProgress, TICK};
-use tombolo_discovery::Discovery;
-use tombolo_platform::net::Listener;
+use tombolo_io::discovery::Discovery;
+use tombolo_io::net::Listener;
 
 /// The number of garbage collection passes after which the store's cache of free blocks is emptied.
 const CLEAR_CACHE_EVERY: u8 = 150;

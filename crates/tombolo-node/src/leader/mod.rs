@@ -56,7 +56,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tombolo_core::{ExecutedReply, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Transaction};
-use tombolo_platform::task;
+use tombolo_io::task;
 
 /// Size in bytes above which a queued call of a peer counts towards this node's memory budget for
 /// clients. Smaller calls are bounded by the requester's own budget, since each caller has only one

@@ -35,8 +35,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Event, NodeId};
-use tombolo_discovery::{Discovery, DiscoveryError, Found, Registration};
-use tombolo_platform::task::{self, Runtime};
+use tombolo_io::discovery::{Discovery, DiscoveryError, Found, Registration};
+use tombolo_io::task::{self, Runtime};
 use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
 use tombolo_wire::hello::Refusal;
 
@@ -520,7 +520,7 @@ async fn look_up(context: Arc<DiscoveryContext>, name: String, task: Arc<()>) {
 
 /// Returns every address of `HOST:PORT`, sorted.
 pub(crate) async fn addresses(name: &str) -> io::Result<Vec<SocketAddr>> {
-    let mut found = tombolo_platform::current().resolve(name).await?;
+    let mut found = tombolo_io::current().resolve(name).await?;
     // DNS servers rotate the order in every reply, which must not look like a change.
     found.sort_unstable();
     found.dedup();
@@ -531,7 +531,7 @@ pub(crate) async fn addresses(name: &str) -> io::Result<Vec<SocketAddr>> {
 mod tests {
     use super::*;
     use std::time::Instant;
-    use tombolo_discovery::Registration;
+    use tombolo_io::discovery::Registration;
 
     #[tokio::test]
     async fn a_name_that_comes_and_goes_is_looked_up_by_one_task() {
@@ -539,7 +539,7 @@ mod tests {
             state: Arc::default(),
             me: Registration { name: "n".into(), address: "n:1".into(), clusters: Vec::new() },
             tasks: Arc::default(),
-            runtime: tombolo_platform::task::Runtime::current(),
+            runtime: tombolo_io::task::Runtime::current(),
             running: Default::default(),
             report: Box::new(drop),
         });

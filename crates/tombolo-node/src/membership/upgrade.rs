@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
 use tombolo_core::{Incarnation, JoinState, MembershipList, NodeEntry};
-use tombolo_platform::disk;
+use tombolo_io::disk;
 use tombolo_wire::{Release, Releases};
 
 /// Name of this release.

@@ -13,7 +13,7 @@ use super::{CreateError, check_table};
 use crate::strict::Reservation;
 use crate::table::RawTable;
 use tombolo_core::TableConfig;
-use tombolo_platform::timer::timeout;
+use tombolo_io::timer::timeout;
 
 impl Admin<'_> {
     /// Returns the name of the strict table with this database number, if there is one.

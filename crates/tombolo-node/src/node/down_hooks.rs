@@ -15,7 +15,7 @@ use crate::timeouts::MEMBERSHIP_POLL_INTERVAL;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tombolo_core::{NodeId, PeerState};
-use tombolo_platform::timer::sleep;
+use tombolo_io::timer::sleep;
 
 /// Number of polls before the hook is called for a process that this node has never seen up. The
 /// process may be running, and merely not linked yet.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::NodeState;
-use tombolo_platform::timer;
+use tombolo_io::timer;
 use tombolo_status::{Freshness, NodeDown};
 use tracing::Instrument;
 

@@ -48,7 +48,7 @@ use tombolo_core::{
     CreateTableError, Kind, Millis, TableConfig, TableConfigError, TableConfigMismatch,
 };
 use tombolo_data::Transaction;
-use tombolo_platform::timer;
+use tombolo_io::timer;
 use tombolo_status::{MemoryStatus, Status};
 
 /// Default limit on a subscriber's unread messages, in bytes.
@@ -488,7 +488,7 @@ impl Node {
     /// Returns true if a client's request, which the server noticed at the time `received`, may
     /// have waited through a pause of the process. The server should then call
     /// [`Node::wait_while_behind`], and drop the request if its client has left. `received` and
-    /// `now` are readings of the monotonic clock of `tombolo-platform`. Takes no lock.
+    /// `now` are readings of the monotonic clock of `tombolo-io`. Takes no lock.
     #[inline]
     pub fn may_have_delayed(&self, received: Duration, now: Duration) -> bool {
         self.engine()

@@ -35,7 +35,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, PeerState, VersionVector};
 use tombolo_data::{Order, Records, Transaction};
-use tombolo_platform::timer::sleep;
+use tombolo_io::timer::sleep;
 use tombolo_store::OwnedRecord;
 
 /// Number of records that one step of a search scans.

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{AdminError, NodeId};
-use tombolo_platform::{disk, timer};
+use tombolo_io::{disk, timer};
 
 /// Name of the file that marks the data directory of a node that was removed.
 const REMOVED_MARKER: &str = "removed";

@@ -17,7 +17,7 @@ use crate::membership::upgrade::{self, RELEASE};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use tombolo_platform::disk::{self, disk};
+use tombolo_io::disk::{self, disk};
 use tombolo_wire::hello::{FIRST_UPGRADABLE_PROTOCOL, MOVE_DATA_BY_BACKUP};
 
 /// The names that 0.2.0 and 0.3.0 used in a data directory, apart from `level` and the snapshots.

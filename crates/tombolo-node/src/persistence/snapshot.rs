@@ -48,8 +48,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tombolo_core::{
     CreateTableError, Dropped, Message, Millis, ReplayStep, TableId, VersionVector, split_name,
 };
-use tombolo_platform::disk::{self, File, Kind, disk};
-use tombolo_platform::task;
+use tombolo_io::disk::{self, File, Kind, disk};
+use tombolo_io::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::SnapshotStream;
 

@@ -16,7 +16,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 use tombolo_core::{ConfigHistory, Message, NodeInfo, SyncBody, TableConfig, TableId};
-use tombolo_platform::disk::{NewFile, disk};
+use tombolo_io::disk::{NewFile, disk};
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::{Frame, MAX_FRAME};
 

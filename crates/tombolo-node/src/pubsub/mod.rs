@@ -48,7 +48,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tombolo_core::Incarnation;
-use tombolo_platform::timer;
+use tombolo_io::timer;
 use tombolo_wire::{Frame, LENGTH_BYTES, MAX_RECORD, Subscribers};
 
 /// Upper limit on the bytes of messages that wait for one peer. A node with little memory has a

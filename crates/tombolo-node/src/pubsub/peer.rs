@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use tombolo_platform::timer;
+use tombolo_io::timer;
 use tombolo_wire::Subscribers;
 
 /// Returns the frame that `encode` writes.

@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tombolo_platform::timer;
+use tombolo_io::timer;
 
 /// A stream of the messages that are published to the subscribed topics, on any node. Get one from
 /// [`Node::subscribe`](crate::Node::subscribe).

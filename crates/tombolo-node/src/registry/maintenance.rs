@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 use tombolo_core::{
     EntryRef, Evict, Resolution, ResolvableKey, Store, SweepScope, TableId, WalkCursor,
 };
-use tombolo_platform::task::Blocking;
+use tombolo_io::task::Blocking;
 use tombolo_status::{MemoryStatus, ProgressStatus};
 use tombolo_store::Compaction;
 

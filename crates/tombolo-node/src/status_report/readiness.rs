@@ -11,7 +11,7 @@ use crate::status_report;
 use crate::timeouts::{JOIN_FAILURE_TIMEOUT, JOIN_POLL_INTERVAL, JOIN_REFUSAL_TIMEOUT};
 use std::time::Duration;
 use tombolo_core::{TableId, TableView, UnreadyReason};
-use tombolo_platform::{current, timer};
+use tombolo_io::{current, timer};
 use tombolo_status::{ProgressStatus, Reach};
 
 /// Maximum number of reasons that are listed. A joining node may lack thousands of tables.

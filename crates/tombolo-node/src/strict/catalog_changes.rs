@@ -33,8 +33,8 @@ use tombolo_core::{
     ConfigHistory, CreateTableError, FIRST_STRICT_GENERATION, Reply, RequestId, TableConfig,
     TableConfigMismatch, full_name,
 };
-use tombolo_platform::random;
-use tombolo_platform::timer::{sleep, timeout};
+use tombolo_io::random;
+use tombolo_io::timer::{sleep, timeout};
 use tombolo_raft::Stage;
 
 /// A database number that no node assigns to another table while this value exists. Dropping it

@@ -23,7 +23,7 @@ pub(crate) struct Strict;
 /// Refuses a data directory that has a log, which this build cannot read.
 pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
     let file = dir.join("strict").join("identity");
-    if tombolo_platform::disk::exists(&file) {
+    if tombolo_io::disk::exists(&file) {
         return Err(StartError::Unreadable { file, reason: FEATURE_DISABLED.to_owned() });
     }
     Ok(())

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tombolo_core::{Millis, Refused, Reply, RequestId, TableId};
-use tombolo_platform::{random, task};
+use tombolo_io::{random, task};
 
 /// The size of a log entry from which its batch takes no further request.
 const MAX_ENTRY_BYTES: usize = 1 << 20;

@@ -39,7 +39,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Reply, RequestId};
 use tombolo_data::Call;
-use tombolo_platform::timer::{sleep, timeout};
+use tombolo_io::timer::{sleep, timeout};
 use tombolo_raft::Stage;
 use tombolo_status::StrictStatus;
 

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 use tombolo_data::{Meter, Supervisor};
-use tombolo_platform::task;
+use tombolo_io::task;
 use tombolo_store::allocated_by_thread;
 
 /// Maximum number of milliseconds for which a transaction waits until disconnected clients have

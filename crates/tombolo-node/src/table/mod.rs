@@ -267,7 +267,7 @@ impl RawTable {
     }
 
     /// Returns the runtime on which the node's tasks run.
-    pub fn runtime(&self) -> &tombolo_platform::task::Runtime {
+    pub fn runtime(&self) -> &tombolo_io::task::Runtime {
         self.engine().runtime()
     }
 

@@ -31,7 +31,7 @@ use tombolo_core::{
     fingerprint_of, part_of,
 };
 use tombolo_data::encoding::composite;
-use tombolo_platform::timer::{self, sleep};
+use tombolo_io::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
 use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
 

@@ -78,7 +78,7 @@ impl LockedState {
         gc_due.add();
         LockedState {
             table,
-            keyspace: Keyspace::new(rules).seeded(tombolo_platform::random()),
+            keyspace: Keyspace::new(rules).seeded(tombolo_io::random()),
             peers: PeerOutbox {
                 links: Vec::new(),
                 receivers: Vec::new(),

@@ -40,7 +40,7 @@ use tokio::sync::{Mutex as FairMutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Refused, TableId};
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
-use tombolo_platform::timer;
+use tombolo_io::timer;
 
 type Operation = Pin<Box<dyn Future<Output = Result<AtomicResult, WriteError>> + Send>>;
 

@@ -89,7 +89,7 @@ use tombolo_data::{
     AtomicOp, AtomicResult, Edit, MemoryPressure, Order, Procedure, ReadSet, ReadWriteSet, Refusal,
     TableRules, Transaction, TransactionContext,
 };
-use tombolo_platform::timer;
+use tombolo_io::timer;
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::MAX_RECORD;
 

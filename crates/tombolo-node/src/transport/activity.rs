@@ -21,7 +21,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{LinkSample, LivenessTimeouts, Millis, TICK};
-use tombolo_platform::timer::sleep_until;
+use tombolo_io::timer::sleep_until;
 
 /// Time for which [`SlowestReply`] remembers a reply.
 const SLOW_REPLY_MEMORY_MILLIS: u64 = 60_000;

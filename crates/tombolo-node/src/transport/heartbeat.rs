@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tombolo_core::{LivenessTimeouts, Millis};
-use tombolo_platform::task;
+use tombolo_io::task;
 
 /// The handle of the heartbeat thread. Dropping the handle ends the thread.
 pub(crate) struct HeartbeatThread {

@@ -46,7 +46,7 @@ use tombolo_core::{
     Incarnation, LinkFailure, LinkSample, LivenessTimeouts, Message, Millis, NodeId, SyncBody,
     TableId,
 };
-use tombolo_platform::net::Stream;
+use tombolo_io::net::Stream;
 use tombolo_wire::{DumpPart, DumpRequest};
 
 /// Bytes in the data queue above which a flush is due at once. That is about 700 small ops.

@@ -54,8 +54,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_core::{Incarnation, Millis, TableId};
-use tombolo_platform::net::{Keepalive, Stream};
-use tombolo_platform::timer;
+use tombolo_io::net::{Keepalive, Stream};
+use tombolo_io::timer;
 use tombolo_wire::OpsEncoder;
 use writer::FlushResult;
 

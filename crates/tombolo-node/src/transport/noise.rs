@@ -103,14 +103,14 @@ fn builder() -> Builder<'static> {
     Builder::with_resolver(PATTERN.parse().expect("the pattern is valid"), Box::new(resolver))
 }
 
-/// Makes `snow` take its random numbers from `tombolo-platform`, so that a simulation is
+/// Makes `snow` take its random numbers from `tombolo-io`, so that a simulation is
 /// reproducible. It provides no other primitive.
 struct PlatformRandom;
 
 impl Random for PlatformRandom {
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), snow::Error> {
         for word in bytes.chunks_mut(size_of::<u64>()) {
-            word.copy_from_slice(&tombolo_platform::random().to_le_bytes()[..word.len()]);
+            word.copy_from_slice(&tombolo_io::random().to_le_bytes()[..word.len()]);
         }
         Ok(())
     }

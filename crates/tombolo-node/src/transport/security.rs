@@ -13,7 +13,7 @@ use super::noise::{self, Cipher, Forged};
 use crate::timeouts::HANDSHAKE_TIMEOUT;
 use tokio::time::timeout;
 use tombolo_core::NodeInfo;
-use tombolo_platform::net::Stream;
+use tombolo_io::net::Stream;
 use tombolo_status::CertificateStatus;
 use tombolo_wire::hello::{ConnectionKind, Hello, Refusal};
 
@@ -28,14 +28,14 @@ pub(crate) type Connection = (Stream, Option<(Sealer, Opener)>);
 pub(crate) enum Sealer {
     Noise(noise::Sealer),
     #[cfg(feature = "tls")]
-    Tls(tombolo_tls::Sealer),
+    Tls(tombolo_io::tls::Sealer),
 }
 
 /// The decrypting direction of a connection.
 pub(crate) enum Opener {
     Noise(noise::Opener),
     #[cfg(feature = "tls")]
-    Tls(tombolo_tls::Opener),
+    Tls(tombolo_io::tls::Opener),
 }
 
 impl Sealer {
@@ -135,7 +135,7 @@ pub(crate) async fn accept(
 #[cfg(feature = "tls")]
 pub(crate) fn certificates(local: &HandshakeConfig) -> Vec<CertificateStatus> {
     let ends = local.certificate.iter().flat_map(|it| it.ends());
-    tombolo_tls::statuses("nodes", ends.collect())
+    tombolo_io::tls::statuses("nodes", ends.collect())
 }
 
 #[cfg(not(feature = "tls"))]
@@ -171,6 +171,6 @@ fn by_certificate(
     stream: tokio_rustls::TlsStream<Stream>,
     peer: AuthenticatedPeer,
 ) -> (Connection, AuthenticatedPeer) {
-    let (stream, sealer, opener) = tombolo_tls::split(stream);
+    let (stream, sealer, opener) = tombolo_io::tls::split(stream);
     ((stream, Some((Sealer::Tls(sealer), Opener::Tls(opener)))), peer)
 }

@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tombolo_core::TableId;
-use tombolo_platform::net::Stream;
+use tombolo_io::net::Stream;
 
 /// Unsent bytes that the socket of the data connection may buffer (`TCP_NOTSENT_LOWAT`).
 const MAX_UNSENT: u32 = 64 * 1024;

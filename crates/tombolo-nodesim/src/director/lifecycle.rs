@@ -13,7 +13,7 @@ use crate::report::{Action, Promise, Situation};
 use crate::story::{cover, fail};
 use std::path::Path;
 use tokio::time::sleep;
-use tombolo_platform::disk::Drive;
+use tombolo_io::disk::Drive;
 use tombolo_world::chance::{self, one_of, percent};
 use tombolo_world::now;
 

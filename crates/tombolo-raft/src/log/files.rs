@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tombolo_platform::disk::{Disk, File};
-use tombolo_platform::random;
+use tombolo_io::disk::{Disk, File};
+use tombolo_io::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::contents::{Batch, Contents, EntryLocation, EntrySource, SECTOR};

@@ -27,7 +27,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tombolo_platform::{current, task};
+use tombolo_io::{current, task};
 
 use crate::timeouts::{DISK_HANG_TIMEOUT, IDLE_FRAME_DELAY};
 use crate::types::{Entry, LogId, TypeConfig, Vote};

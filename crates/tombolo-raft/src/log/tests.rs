@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;
-use tombolo_platform::disk::{Drive, Operation};
+use tombolo_io::disk::{Drive, Operation};
 
 use super::contents::{Contents, LogMetadata, MAX_CACHE_WEIGHT};
 use super::files::{Files, LogDirectory};
@@ -120,7 +120,7 @@ async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
         let mut bytes = fs::read(dir.path().join("log-00000000")).unwrap();
         change(&mut bytes);
         fs::write(copy.path().join("log-00000000"), bytes).unwrap();
-        let disk = tombolo_platform::disk::disk();
+        let disk = tombolo_io::disk::disk();
         super::Files::open(super::LogDirectory { disk, path: copy.path().to_owned() })
     };
     let damage = |bytes: &mut [u8]| {

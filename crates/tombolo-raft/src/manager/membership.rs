@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures_util::future::BoxFuture;
 use openraft::{ChangeMembers, ServerState};
 use tokio::time::{Instant, sleep, timeout};
-use tombolo_platform::task;
+use tombolo_io::task;
 
 use super::{Manager, lag};
 use crate::group::{Group, Leader};

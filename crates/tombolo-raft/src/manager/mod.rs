@@ -35,7 +35,7 @@ use openraft::storage::RaftLogStorage;
 use openraft::{Instant as _, ServerState, TokioInstant};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
-use tombolo_platform::{random, task};
+use tombolo_io::{random, task};
 use tombolo_status::{StrictNode, StrictStatus};
 
 use crate::bootstrap::{self, BootstrapError, ClusterId, LinkedNodes, NodeState};

@@ -22,9 +22,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::Instant;
 use tombolo_data::CollectionType;
+use tombolo_io::current;
+use tombolo_io::net::Stream;
 use tombolo_node::{Node, RawTable, Status};
-use tombolo_platform::current;
-use tombolo_platform::net::Stream;
 use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 

@@ -17,11 +17,11 @@ use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tokio::sync::watch;
+use tombolo_io::task;
 use tombolo_node::Node;
 use tombolo_node::backup::{
     BackupError, Restore, RestoreError, RestoreOptions, Restored, RestoredTable,
 };
-use tombolo_platform::task;
 use tombolo_redis::DATABASES;
 
 use super::access::Caller;

@@ -31,10 +31,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tombolo_io::net::{Listener, Stream};
+use tombolo_io::task;
+use tombolo_io::tls::Tls;
 use tombolo_node::Node;
-use tombolo_platform::net::{Listener, Stream};
-use tombolo_platform::task;
-use tombolo_tls::Tls;
 use tracing::debug;
 
 use super::access::ClientAddress;

@@ -13,12 +13,12 @@ use std::time::SystemTime;
 use axum::body::Bytes;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use tombolo_io::task;
 use tombolo_node::status::{
     CertificateStatus, ClockStatus, ClusterState, Freshness, Latencies, LinkStatus, MemoryStatus,
     NodeState, SiteStatus, StrictStatus, TableStatus,
 };
 use tombolo_node::{Node, Status};
-use tombolo_platform::task;
 
 use super::view::{ClientsSample, Sample};
 use crate::lock::lock;

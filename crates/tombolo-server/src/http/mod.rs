@@ -42,9 +42,9 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
 use axum::routing::{self, MethodRouter};
 use tokio_util::sync::CancellationToken;
+use tombolo_io::net::Listener;
+use tombolo_io::task;
 use tombolo_node::Node;
-use tombolo_platform::net::Listener;
-use tombolo_platform::task;
 
 use crate::resp::commands::TABLE;
 use access::RouteAccess::{self, Everything, Login, Nothing};

@@ -10,8 +10,8 @@ use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::json;
+use tombolo_io::task;
 use tombolo_node::{Ack, Choice, Digest, Policy, RawTable};
-use tombolo_platform::task;
 
 use super::access::Caller;
 use super::records::written;

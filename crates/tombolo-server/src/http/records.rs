@@ -15,8 +15,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 use tombolo_data::{Aspect, CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+use tombolo_io::task;
 use tombolo_node::{Ack, AtomicOp, Edit, Expiry, Kind, RawRecord, RawTable, Receipt};
-use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::access::Caller;

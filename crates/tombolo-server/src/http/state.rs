@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tombolo_io::tls::Tls;
 use tombolo_node::{Node, Status};
-use tombolo_tls::Tls;
 
 use super::metrics::{History, MetricsCache};
 use super::response::ApiError;
@@ -89,7 +89,7 @@ impl ApiState {
     pub(super) fn status(&self) -> Status {
         let mut status = crate::databases::status(&self.node);
         if let Some(tls) = &self.settings.tls {
-            status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
+            status.certificates.extend(tombolo_io::tls::statuses("clients", tls.ends()));
         }
         status.risks.extend(crate::databases::hidden_databases(&self.node));
         status.risks.extend(risky_uses::risks(&self.node));

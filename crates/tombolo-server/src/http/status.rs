@@ -14,9 +14,9 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tombolo_io::task;
 use tombolo_node::status::TableStatus;
 use tombolo_node::{Ack, Node};
-use tombolo_platform::task;
 
 use super::access::Caller;
 use super::metrics::{self, Sampler, changes};

@@ -10,8 +10,8 @@ use serde::Serialize;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout};
 use tombolo_data::Aspect;
+use tombolo_io::task;
 use tombolo_node::{Cursor, Filter, RawTable, Watch, WatchEvent};
-use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::access::Caller;

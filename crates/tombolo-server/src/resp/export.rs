@@ -17,11 +17,11 @@ use std::io::{self, Write};
 use tokio::sync::mpsc;
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
+use tombolo_io::task;
 use tombolo_node::backup::BackupError;
 use tombolo_node::{
     ExportLosses, ExportedValue, RawTable, TableExport, TableSnapshotReader, cluster_time,
 };
-use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 use tombolo_redis::protocol::Failure;

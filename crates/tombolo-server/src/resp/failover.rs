@@ -39,8 +39,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tombolo_io::net::Listener;
 use tombolo_node::{LocalTopics, Node, Subscriber};
-use tombolo_platform::net::Listener;
 
 use super::clients::ClientRegistry;
 use crate::lock::lock;

@@ -76,9 +76,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tombolo_io::net::{Keepalive, Listener, Stream};
+use tombolo_io::task::{self, TaskSet};
 use tombolo_node::{CreateError, Node, RawTable};
-use tombolo_platform::net::{Keepalive, Listener, Stream};
-use tombolo_platform::task::{self, TaskSet};
 use tombolo_redis::{ChunkedRemoval, PROCEDURE, WaitQueueUpdate, WaitQueues};
 
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};

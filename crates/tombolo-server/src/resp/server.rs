@@ -552,7 +552,7 @@ impl RunInfo {
             started: Instant::now(),
             start_time: unix_millis() / 1000,
             run_id: random_id(),
-            node_number: tombolo_platform::random(),
+            node_number: tombolo_io::random(),
         }
     }
 
@@ -579,7 +579,7 @@ impl RunInfo {
 
 /// Returns 40 random hexadecimal digits.
 pub(crate) fn random_id() -> String {
-    let [a, b, c] = [(); 3].map(|()| tombolo_platform::random());
+    let [a, b, c] = [(); 3].map(|()| tombolo_io::random());
     format!("{a:016x}{b:016x}{:08x}", c >> 32)
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tombolo_io::tls::Tls;
 use tombolo_node::{Ack, Consistency, Evict};
-use tombolo_tls::Tls;
 
 use super::acl::{AclFile, AclLog};
 use super::server::ServerMetrics;

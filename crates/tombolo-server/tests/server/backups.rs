@@ -6,10 +6,10 @@ use crate::support::web::request;
 use crate::support::{Client, Server, server, until};
 use serde_json::{Value, json};
 use std::time::Duration;
+use tombolo_io::task::{block_on, sleep};
 use tombolo_node::backup::{RestoreOptions, RestoredTable};
 use tombolo_node::status::TableStatus;
 use tombolo_node::{FUNCTION_TEXTS, Policy, TableConfig};
-use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
 
 pub fn backup(server: &Server, only: Option<&str>) -> Vec<u8> {

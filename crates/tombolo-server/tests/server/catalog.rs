@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tombolo_io::task;
 use tombolo_node::{Node, StartError, StopReason};
-use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;

@@ -97,7 +97,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     let (servers, mut clients) = declared("policy newest");
     cut(&servers);
     clients[0].ask("set k first", "+OK|");
-    tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
+    tombolo_io::task::sleep(std::time::Duration::from_millis(5));
     clients[1].ask("set k second", "+OK|");
     heal(&servers);
     whole(&servers);

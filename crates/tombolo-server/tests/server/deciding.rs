@@ -6,8 +6,8 @@ use crate::support::{Client, cut, heal, server, typed, until, web, whole};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tombolo::{Definition, Table};
+use tombolo_io::task::block_on;
 use tombolo_node::{Ack, WriteError};
-use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
 /// Joins the letters of all values. Fails at a `!`, and deletes at a `-`.
@@ -114,7 +114,7 @@ fn a_worker_learns_of_each_of_many_conflicts_or_loses_its_connection() {
     }
     heal(&servers);
     whole(&servers);
-    tombolo_platform::task::sleep(Duration::from_secs(20));
+    tombolo_io::task::sleep(Duration::from_secs(20));
     if clients[0].call("publish marks end") != 0 {
         let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
         assert_eq!(keys.take_while(|key| key != "end").count(), 5_000);

@@ -2,8 +2,8 @@
 
 use crate::support::{Client, Server, cut, heal, pair, trio, until, whole};
 use std::time::Duration;
+use tombolo_io::task;
 use tombolo_node::Evict;
-use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

@@ -493,7 +493,7 @@ fn an_export_names_lost_owners_expiries_and_siblings() {
     // A daemon has no Rust resolver, so it exports the newest value and says so.
     let resolve =
         |it| tombolo_node::TableConfig { policy: tombolo_node::Policy::Resolve("r".into()), ..it };
-    tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
+    tombolo_io::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
     assert_eq!(export(&mut servers[0].connect()).left_out, content.left_out);
 }
 

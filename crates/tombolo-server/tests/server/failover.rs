@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tombolo_io::task::sleep;
 use tombolo_node::{FailoverScope, Node};
-use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

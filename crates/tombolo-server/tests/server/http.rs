@@ -126,7 +126,7 @@ fn conflict(policy: &str) -> [Server; 2] {
     declare(&servers, &json!({ "name": "t", "policy": policy }));
     cut(&servers);
     put(&servers[0], "t", b"k\xff", b"one\xff");
-    tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
+    tombolo_io::task::sleep(std::time::Duration::from_millis(5));
     put(&servers[1], "t", b"k\xff", b"two");
     heal(&servers);
     whole(&servers);

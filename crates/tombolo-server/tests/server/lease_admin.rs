@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tombolo::{Definition, Table};
+use tombolo_io::task::{block_on, sleep};
 use tombolo_node::OwnerDown;
-use tombolo_platform::task::{block_on, sleep};
 use tombolo_server::resp::{Settings, acl::AclFile};
 use tombolo_world::{apply, simulated};
 

@@ -5,8 +5,8 @@ use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, Server, server, until};
 use serde_json::{Value, json};
 use std::time::Duration;
+use tombolo_io::task::sleep;
 use tombolo_node::status::TableStatus;
-use tombolo_platform::task::sleep;
 use tombolo_world::{apply, simulated};
 
 /// The term of the leases, in milliseconds.

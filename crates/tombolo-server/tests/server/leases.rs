@@ -6,7 +6,7 @@ use crate::support::{Client, Server, cut, heal, server, until, whole};
 use serde_json::{Value, json};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
-use tombolo_platform::task::sleep;
+use tombolo_io::task::sleep;
 use tombolo_world::{apply, simulated};
 
 const HIDES: &str = "owner_down hide";

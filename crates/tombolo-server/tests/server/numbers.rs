@@ -4,8 +4,8 @@ use std::io::Read;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tombolo_io::task;
 use tombolo_node::{Ack, Consistency};
-use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

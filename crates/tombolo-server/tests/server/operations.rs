@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo::{Definition, Table};
+use tombolo_io::task::{block_on, sleep};
 use tombolo_node::backup::RestoreOptions;
 use tombolo_node::status::TableStatus;
-use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
 
 const ALL_NODES: &str = "n1 n2 n3";

@@ -43,7 +43,7 @@ fn a_user_that_two_sides_created_is_turned_off_by_the_latest_change() {
     one.ask("acl setuser app on >old", "+OK|");
     two.ask("acl setuser app on >old +get", "+OK|");
     // Writes within one millisecond on two sides of a partition have no defined order.
-    tombolo_platform::task::sleep(std::time::Duration::from_millis(20));
+    tombolo_io::task::sleep(std::time::Duration::from_millis(20));
     one.ask("acl setuser app off", "+OK|");
     heal(&servers);
     until("both have the same users", || one.call("acl list") == two.call("acl list"));

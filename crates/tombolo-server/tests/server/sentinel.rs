@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tombolo_io::task::sleep;
 use tombolo_node::Node;
-use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

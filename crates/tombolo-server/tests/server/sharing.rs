@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use tombolo::{Bag, Database, Definition, Table};
+use tombolo_io::task::block_on;
 use tombolo_node::Policy;
-use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
 use crate::support::{server, typed};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tombolo_io::task::sleep;
 use tombolo_node::Node;
-use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
@@ -69,7 +69,7 @@ fn a_site_behind_an_unresponsive_proxy_is_ready_and_refuses_only_its_strict_tabl
     insist(&mut fleet.database("n1", 1), "set k v");
     let far = ["n2", "n3"].map(|name| fleet[name].node.status().address.parse().unwrap());
     fleet.stop("n1 n2 n3");
-    let _proxies = far.map(|address| tombolo_platform::current().listen(address).unwrap());
+    let _proxies = far.map(|address| tombolo_io::current().listen(address).unwrap());
     fleet.bootstrap_timeout = Some(BOOTSTRAP_TIMEOUT);
     fleet.start("n1@eu");
     let mut client = fleet.database("n1", 1);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
+use tombolo_io::task::sleep;
 use tombolo_node::{FailoverScope, Node};
-use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 

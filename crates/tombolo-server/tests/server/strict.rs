@@ -177,12 +177,12 @@ fn keys_of_all_types_expire_without_requests_and_then_the_log_rests() {
     let applied = || servers[0].node.status().strict.unwrap().applied;
     until("the log rests", || {
         let before = applied();
-        tombolo_platform::task::sleep(Duration::from_millis(1_500));
+        tombolo_io::task::sleep(Duration::from_millis(1_500));
         applied() == before
     });
     // The table's time has stood still meanwhile, and must not shorten this time to live.
     let before =
-        tombolo_platform::wall().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
+        tombolo_io::wall().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
     let set = json!({ "table": "default", "key": "k", "value": "v", "ttl_ms": 60_000 });
     assert_eq!(post(servers[2].http, "/api/v1/records/set", set).0, 200);
     assert!(writer.call("pexpiretime k").as_u64().unwrap() > before + 59_000);

@@ -247,10 +247,10 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
         write.replace('K', &format!("k{at}")).split(';').for_each(|line| _ = client.call(line));
     }
     while looker.call("exists a0") == 1 {
-        tombolo_platform::task::sleep(Duration::from_millis(1));
+        tombolo_io::task::sleep(Duration::from_millis(1));
     }
     client.call("exec");
-    tombolo_platform::task::sleep(Duration::from_secs(4));
+    tombolo_io::task::sleep(Duration::from_secs(4));
     client.call("publish __keyspace@0__:k end");
     let told: Vec<_> =
         std::iter::repeat_with(|| subscriber.reply()).take_while(|it| it[3] != "end").collect();
@@ -274,10 +274,10 @@ fn fields_that_expire_together_are_one_event_however_much_they_hold() {
     let mut subscriber = server.connect();
     subscriber.call("subscribe __keyspace@0__:k");
     while client.call("exists k") == 1 {
-        tombolo_platform::task::sleep(Duration::from_millis(5));
+        tombolo_io::task::sleep(Duration::from_millis(5));
     }
     client.ask("set k 1", "+OK|");
-    tombolo_platform::task::sleep(Duration::from_secs(4));
+    tombolo_io::task::sleep(Duration::from_secs(4));
     client.call("publish __keyspace@0__:k end");
     ["hexpired", "del", "set", "end"].iter().for_each(|it| assert_eq!(subscriber.reply()[2], *it));
 }
@@ -292,7 +292,7 @@ fn a_hash_whose_last_field_has_expired_does_not_expire_once_more() {
     client.ask("pexpire k 1400", "+QUEUED|");
     subscriber.call("subscribe __keyspace@0__:k");
     client.call("exec");
-    tombolo_platform::task::sleep(Duration::from_secs(10));
+    tombolo_io::task::sleep(Duration::from_secs(10));
     client.ask("set k 1 px 100", "+OK|");
     for event in "hset hexpire expire hexpired del set expire expired".split(' ') {
         assert_eq!(subscriber.reply()[2], event);
@@ -305,11 +305,11 @@ fn a_value_whose_time_is_over_when_it_is_written_does_not_expire_later() {
     client.ask("config set notify-keyspace-events Ex", "+OK|");
     let mut subscriber = server.connect();
     subscriber.call("subscribe __keyevent@0__:expired");
-    tombolo_platform::task::sleep(Duration::from_secs(1));
+    tombolo_io::task::sleep(Duration::from_secs(1));
     for line in ["set old 1", "set old 2 pxat 1", "set new 1 pxat 1", "msetex 1 stored 1 pxat 1"] {
         client.call(line);
     }
-    tombolo_platform::task::sleep(Duration::from_secs(10));
+    tombolo_io::task::sleep(Duration::from_secs(10));
     client.call("publish __keyevent@0__:expired end");
     ["stored", "end"].iter().for_each(|key| assert_eq!(subscriber.reply()[2], *key));
 }

@@ -3,8 +3,8 @@
 use crate::conflicts::declared;
 use crate::support::{Client, Server, cut, heal, until, whole};
 use std::collections::BTreeSet;
+use tombolo_io::task::block_on;
 use tombolo_node::{Policy, TableConfig};
-use tombolo_platform::task::block_on;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Command, split_inline};
 use tombolo_redis::spec::{Run, WRITE};

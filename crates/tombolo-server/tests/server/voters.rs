@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use tombolo_io::task::{block_on, sleep};
 use tombolo_node::{Node, StopReason};
-use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};

@@ -15,11 +15,11 @@ use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order,
     StringValue,
 };
+use tombolo_io::timer::{sleep, timeout};
 use tombolo_node::WriteError::{self, Lost};
 use tombolo_node::encoding::error::KeyForm;
 use tombolo_node::encoding::error::decode_error;
 use tombolo_node::{Ack, RawTable, ReadError};
-use tombolo_platform::timer::{sleep, timeout};
 
 /// Delay before a blocking call tries again after its strict database had no majority.
 const NO_MAJORITY_RETRY_DELAY: Duration = Duration::from_millis(50);

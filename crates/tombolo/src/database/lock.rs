@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_io::timer::sleep;
 use tombolo_node::{Ack, WriteError, debug_as};
-use tombolo_platform::timer::sleep;
 use tracing::Instrument;
 
 /// First and longest delay between two attempts to acquire a lock. The delay doubles each time.

@@ -21,9 +21,9 @@ use tokio::time::Instant;
 use tombolo_core::LeaseId;
 use tombolo_data as data;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order, TransactionError};
+use tombolo_io::timer::timeout;
 use tombolo_node::clock::{moment, now};
 use tombolo_node::{Ack, Acked, RawTable, WriteError, WriteRequest};
-use tombolo_platform::timer::timeout;
 use tracing::Span;
 
 /// Options of a write: acknowledgements, timeout, expiry and owner.
@@ -387,7 +387,7 @@ impl<T, E> Write<'_, T, E> {
     /// The same as when you await the write.
     pub fn wait(self) -> Result<T, E> {
         // In a task of Tokio, nothing would renew the task's budget while its thread is blocked.
-        tombolo_platform::task::block_on(tokio::task::coop::unconstrained(self))
+        tombolo_io::task::block_on(tokio::task::coop::unconstrained(self))
     }
 
     pub(crate) fn expiring(mut self, expiry: Expiry) -> Self {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Database, Node, NodeBuilder, Receipt, TableConfig, WriteError};
+use tombolo_io::net::Listener;
 use tombolo_node::{Order, RawTable, Transaction, TransactionError};
-use tombolo_platform::net::Listener;
 
 pub fn builder(name: &str) -> NodeBuilder {
     Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap())
@@ -137,7 +137,7 @@ pub async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
 
 /// Opens a port on the platform of the test. Nobody accepts its connections.
 pub fn silent_port() -> Listener {
-    tombolo_platform::current().listen("127.0.0.1:0".parse().unwrap()).unwrap()
+    tombolo_io::current().listen("127.0.0.1:0".parse().unwrap()).unwrap()
 }
 
 /// Returns an address at which nobody listens.

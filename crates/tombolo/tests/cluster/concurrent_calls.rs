@@ -19,8 +19,8 @@ use tombolo::testing::Cluster;
 use tombolo::{
     Ack, Acked, Consistency, Database, Node, Refused, Table, TableConfig, WatchEvent, WriteError,
 };
+use tombolo_io::task::block_on;
 use tombolo_node::{AtomicOp, AtomicResult, Call, Edit, Expect, Filter, RawTable};
-use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
 type Texts = Table<String, String>;

@@ -280,8 +280,8 @@ async fn a_plain_table_has_the_bytes_of_redis_clients() {
 
 #[test]
 fn a_write_has_a_span_with_its_call_and_its_table() {
-    let cluster = tombolo_platform::task::block_on(Cluster::start(1));
-    let table: Online = tombolo_platform::task::block_on(cluster[0].open("ages")).unwrap();
+    let cluster = tombolo_io::task::block_on(Cluster::start(1));
+    let table: Online = tombolo_io::task::block_on(cluster[0].open("ages")).unwrap();
     let log = tempfile::NamedTempFile::new().unwrap();
     let spans = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::DEBUG)

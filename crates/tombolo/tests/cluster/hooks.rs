@@ -17,7 +17,7 @@ struct Gate(Arc<AtomicBool>);
 impl Gate {
     fn wait(&self) {
         while !self.0.load(SeqCst) {
-            tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
+            tombolo_io::task::sleep(std::time::Duration::from_millis(5));
         }
     }
 }

@@ -128,7 +128,7 @@ struct Stuck;
 
 impl tombolo::discovery::Discovery for Stuck {
     fn nodes(&mut self) -> Result<tombolo::discovery::Found, tombolo::discovery::DiscoveryError> {
-        tombolo_platform::task::sleep(Duration::from_secs(3));
+        tombolo_io::task::sleep(Duration::from_secs(3));
         Ok(tombolo::discovery::Found::default())
     }
 }
@@ -164,7 +164,7 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
     let address = first.status().address;
     let start = |after| builder("n2").join([address.clone()]).started_after(after).start();
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
-    let ahead = start(tombolo_platform::wall() + ten_days).await.unwrap();
+    let ahead = start(tombolo_io::wall() + ten_days).await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     ahead.leave().await;
     let next = match start(UNIX_EPOCH).await {
@@ -181,7 +181,7 @@ async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     let first = start("n1", &[]).await;
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
     let ahead = builder("n2").join([first.status().address]);
-    let ahead = ahead.started_after(tombolo_platform::wall() + ten_days).start().await.unwrap();
+    let ahead = ahead.started_after(tombolo_io::wall() + ten_days).start().await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     drop(ahead);
     let other = start("n3", &[]).await;

@@ -4,7 +4,7 @@ use crate::common::{builder, content, equal, tables, until, whole};
 use std::path::Path;
 use tombolo::admin::AdminError;
 use tombolo::{Node, NodeBuilder};
-use tombolo_platform::disk;
+use tombolo_io::disk;
 use tombolo_world::{apply, simulated};
 
 /// The protocol version of this release, and that of the simulated next release.

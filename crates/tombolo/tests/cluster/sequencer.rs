@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo::status::ClusterState;
 use tombolo::{Ack, Consistency, Node, Refused, TableConfig, WriteError};
+use tombolo_io::task::block_on;
 use tombolo_node::{Call, RawTable, Transaction};
-use tombolo_platform::task::block_on;
 
 /// Makes two tests of each function, which gets a cluster.
 macro_rules! on_both {

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::io::AsyncReadExt;
-use tombolo_platform::net::Stream;
+use tombolo_io::net::Stream;
 use tombolo_wire::{
     DecodeError, DecodeProblem, Fragment, MAX_FRAME, PacketError, packet_size, split_packet,
 };

@@ -29,7 +29,7 @@ use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{AtomicMessage, Event, Message, OpArrival, OpRef, SyncBody, TableId};
-use tombolo_platform::task::{self, TaskSet};
+use tombolo_io::task::{self, TaskSet};
 use tombolo_store::ConcurrentStore;
 use tombolo_wire::{
     Frame, FrameOrdering, LENGTH_BYTES, OpsBuffer, OpsFrame, decode_frame, decode_ops,

@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use tombolo_core::KeyChange;
-use tombolo_platform::task::Runtime;
-use tombolo_platform::timer;
+use tombolo_io::task::Runtime;
+use tombolo_io::timer;
 
 /// Maximum number of changes in an inbox.
 const MAX_INBOX_CHANGES: usize = 1_024;

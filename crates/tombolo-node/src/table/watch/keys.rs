@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_data::{ReadSet, Records, WatchedKeys};
-use tombolo_platform::timer;
+use tombolo_io::timer;
 
 /// Some keys of a table, watched for changes as with WATCH in Redis. Returned by
 /// [`RawTable::watch_keys`].
@@ -78,7 +78,7 @@ impl KeyWatch {
     #[must_use]
     pub fn in_queue(mut self, name: Option<&[u8]>) -> KeyWatch {
         assert!(self.waiter.is_none(), "the watch is in a line already");
-        self.queue = name.map_or_else(tombolo_platform::random, queue_id);
+        self.queue = name.map_or_else(tombolo_io::random, queue_id);
         self
     }
 

@@ -56,7 +56,7 @@ use tombolo_core::{
 };
 use tombolo_data::encoding::composite;
 use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, stored};
-use tombolo_platform::timer::{self, sleep};
+use tombolo_io::timer::{self, sleep};
 use tombolo_store::OwnedRecord;
 
 /// Milliseconds by which each check for expired collections reaches back before the previous check.

@@ -78,7 +78,7 @@ pub(crate) struct HandshakeConfig {
     pub(crate) secrets: Vec<Secret>,
     /// Certificate of this node for other nodes.
     #[cfg(feature = "tls")]
-    pub(crate) certificate: Option<tombolo_tls::MutualTls>,
+    pub(crate) certificate: Option<tombolo_io::tls::MutualTls>,
     /// True if this node wants its links encrypted. A link is encrypted if either side wants it.
     pub(crate) encrypts: bool,
     /// Largest allowed difference between this node's clock and a peer's, in milliseconds.
@@ -255,7 +255,7 @@ impl HandshakeError {
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> HandshakeError {
         #[cfg(feature = "tls")]
-        if let Some(why) = tombolo_tls::describe(&error) {
+        if let Some(why) = tombolo_io::tls::describe(&error) {
             return HandshakeError::Tls(why);
         }
         HandshakeError::Io(error)

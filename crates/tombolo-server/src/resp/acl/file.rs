@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use tombolo_platform::disk;
+use tombolo_io::disk;
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{User, has_spaces};
 

@@ -371,7 +371,7 @@ impl Users {
 
     /// Writes the users to the ACL file, without the password from the configuration. Blocks.
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
-        let _saving = tombolo_platform::task::block_on(self.saving.lock());
+        let _saving = tombolo_io::task::block_on(self.saving.lock());
         self.refresh();
         let mut users = self.stored(&lock(&self.cache));
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);

@@ -24,8 +24,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
+use tombolo_io::net::Stream;
 use tombolo_node::{Account, Node};
-use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Protocol, Reply};
 
@@ -534,7 +534,7 @@ impl MonitorReceiver {
 
 /// Formats a command as Redis does for `MONITOR`.
 fn line(database: Option<u8>, client: &dyn Display, args: &[Vec<u8>]) -> String {
-    let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = tombolo_io::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
     let database = database.map_or(-1, i32::from);
     let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use tombolo_io::task;
 use tombolo_node::RawTable;
-use tombolo_platform::task;
 
 use crate::lock::lock;
 

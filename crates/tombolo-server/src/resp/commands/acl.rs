@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo_platform::task;
+use tombolo_io::task;
 use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Spec, WHILE_JOINING};
@@ -140,7 +140,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult 
     // Each hexadecimal digit holds four bits.
     let digits = (bits as usize).div_ceil(4);
     // 256 is a multiple of 16, so every digit is equally likely.
-    let digit = |_| format!("{:x}", tombolo_platform::random() % 16);
+    let digit = |_| format!("{:x}", tombolo_io::random() % 16);
     let password: String = (0..digits).map(digit).collect();
     reply.text(&password);
     Ok(())

@@ -8,9 +8,9 @@ use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tombolo_io::disk;
 use tombolo_node::status::StrictStatus;
 use tombolo_node::{Kind, RawTable};
-use tombolo_platform::disk;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
 use tombolo_redis::spec::{Category, CommandResult, Group, Spec, WHILE_JOINING};

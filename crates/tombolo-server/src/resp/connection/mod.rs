@@ -36,8 +36,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tombolo_io::current;
 use tombolo_node::{block_in_place, has_stayed_busy};
-use tombolo_platform::current;
 use tombolo_redis::CallResponse;
 use tombolo_redis::protocol::{
     Args, Command, Failure, Limits, ParseOutcome, ParseStep, Parser, Protocol, Reply, RequestBatch,

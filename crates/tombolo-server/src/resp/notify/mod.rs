@@ -29,8 +29,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
 use tombolo_data::{Announcement, Aspect, Subject};
+use tombolo_io::task;
 use tombolo_node::{Filter, Node, RawTable, Receipt, Watch, WatchEvent, block_in_place};
-use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
 use super::clients::ClientRegistry;

@@ -41,8 +41,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use tombolo_io::task;
 use tombolo_node::{Account, RawTable, Receipt, SubscribeError, WriteError};
-use tombolo_platform::task;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
 use tombolo_redis::spec::{
@@ -415,7 +415,7 @@ impl Session {
         WaitTicket {
             rank: None,
             node: self.server.run_info().node_number(),
-            id: tombolo_platform::random(),
+            id: tombolo_io::random(),
         }
     }
 

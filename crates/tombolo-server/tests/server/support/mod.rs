@@ -19,10 +19,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo::Node as TypedNode;
+use tombolo_io::net::Listener;
+use tombolo_io::task::{self, Runtime};
 use tombolo_node::status::ClusterState;
 use tombolo_node::{Consistency, Node, NodeBuilder};
-use tombolo_platform::net::Listener;
-use tombolo_platform::task::{self, Runtime};
 use tombolo_server::{
     http,
     resp::{self, Address, SentinelPort, Settings},
@@ -147,7 +147,7 @@ pub fn any_port() -> SocketAddr {
 }
 
 fn listen() -> Listener {
-    tombolo_platform::current().listen(any_port()).unwrap()
+    tombolo_io::current().listen(any_port()).unwrap()
 }
 
 fn sentinel_port(data: SocketAddr, named_after_loss: Duration) -> SentinelPort {

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadBuf};
-use tombolo_platform::current;
-use tombolo_platform::net::{Keepalive, Stream};
-use tombolo_platform::task::{Runtime, block_for, block_on};
+use tombolo_io::current;
+use tombolo_io::net::{Keepalive, Stream};
+use tombolo_io::task::{Runtime, block_for, block_on};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 

@@ -1,0 +1,78 @@
+//! TLS for Tombolo: between nodes, for their clients, and for the command line.
+//!
+//! A node has its certificates in files, which are reloaded while it runs ([`Certificate`]). There
+//! is one type for each side of a connection:
+//!
+//! | type | side |
+//! |---|---|
+//! | [`Tls`] | a node, towards its clients |
+//! | [`MutualTls`] | a node, towards other nodes, in both directions |
+//! | [`Trust`] | a client, towards a node |
+//!
+//! After the handshake, [`split`] lets a caller do the socket I/O of a connection by itself.
+#![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+
+mod certificate;
+mod client;
+mod mutual;
+mod records;
+
+pub use certificate::{Certificate, End, TlsError, statuses, warning};
+pub use client::{Secured, Trust, is_plain_answer};
+pub use mutual::{MutualTls, describe};
+pub use records::{Opener, Sealer, split};
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::{self, ServerConfig};
+use tokio_rustls::server::TlsStream;
+
+use crate::net::Stream;
+use certificate::ParsedFiles;
+
+/// First byte that a TLS client sends. No message of a Redis client, an HTTP client or a node
+/// without TLS begins with it.
+pub const FIRST_BYTE: u8 = 0x16;
+
+fn provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "it builds in seconds, and post-quantum keys are no need yet")]
+    let provider = ring::default_provider();
+    Arc::new(provider)
+}
+
+/// The certificate that a node presents to clients. Clones share their state.
+pub type Tls = Certificate<TlsAcceptor>;
+
+impl Tls {
+    /// Loads the node's certificate chain (its own certificate first) and its private key, both in
+    /// the PEM format.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read, or the two do not fit together.
+    pub fn open(certificate: &Path, key: &Path) -> Result<Tls, TlsError> {
+        Tls::load(certificate, key, None, configure)
+    }
+
+    /// Does the TLS handshake of a connection that a client opened.
+    ///
+    /// # Errors
+    ///
+    /// If the connection breaks, or the client does not trust the certificate.
+    pub async fn accept(&self, stream: Stream) -> io::Result<TlsStream<Stream>> {
+        self.configuration().accept(stream).await
+    }
+}
+
+fn configure(content: ParsedFiles) -> Result<TlsAcceptor, rustls::Error> {
+    let config = ServerConfig::builder_with_provider(provider())
+        // Unlike nodes, clients may know only TLS 1.2.
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(content.chain, content.key)?;
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
