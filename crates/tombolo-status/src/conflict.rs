@@ -2,7 +2,7 @@
 
 use crate::json;
 use serde::{Deserialize, Serialize};
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::Outcome;
 
 /// An entry of the conflict log: a merge that discarded a value, or that left a conflict
@@ -37,6 +37,11 @@ pub struct Conflict {
     pub settled: Option<SystemTime>,
 }
 
+default!(Conflict {
+    at: UNIX_EPOCH, outcome: Outcome::Unresolved;
+    id, table, key, key_text, policy, kept, lost, settled
+});
+
 /// A key with an unresolved conflict. It keeps all conflicting values until a client or an operator
 /// resolves it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,6 +62,11 @@ pub struct Unresolved {
     /// The conflicting values of the key, newest last.
     pub siblings: Vec<KeyEvent>,
 }
+
+default!(Unresolved {
+    since: UNIX_EPOCH;
+    table, key, key_text, cause, siblings
+});
 
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -80,3 +90,8 @@ pub struct KeyEvent {
     /// True if this write was itself made to resolve a conflict.
     pub outcome: bool,
 }
+
+default!(KeyEvent {
+    written: UNIX_EPOCH;
+    dot, value_text, value, expires, outcome
+});

@@ -34,6 +34,11 @@ pub struct DiscoveredStatus {
     pub reach: Reach,
 }
 
+default!(DiscoveredStatus {
+    reach: Reach::Unknown;
+    address, resolved
+});
+
 impl DiscoveredStatus {
     /// Returns true if no Tombolo node is at the address: another program answers, or nothing does.
     pub fn is_without_tombolo(&self) -> bool {
@@ -84,6 +89,11 @@ pub struct BackendStatus {
     /// The addresses in the backend's last reply.
     pub addresses: Vec<String>,
 }
+
+default!(BackendStatus {
+    phase: DiscoveryPhase::StartUp;
+    name, answered, asked, error, failing_since, addresses
+});
 
 /// Phase of a discovery backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

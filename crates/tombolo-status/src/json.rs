@@ -1,6 +1,5 @@
 //! JSON representations of some values, for `#[serde(with = "…")]`.
 
-use crate::offset::ClockOffset;
 use base64ct::{Base64, Encoding};
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -123,19 +122,6 @@ pub(super) mod maybe_time {
         from: D,
     ) -> Result<Option<SystemTime>, D::Error> {
         Ok(Option::deserialize(from)?.map(Millis).map(moment))
-    }
-}
-
-/// The offset of a clock in whole milliseconds; negative if the clock is behind.
-pub(super) mod offset {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(offset: &ClockOffset, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_i64(offset.as_millis())
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ClockOffset, D::Error> {
-        i64::deserialize(from).map(ClockOffset::from_millis)
     }
 }
 

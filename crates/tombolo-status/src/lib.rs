@@ -11,34 +11,37 @@
 //! `..Default::default()`.
 #![deny(missing_docs, missing_debug_implementations)]
 
+/// Implements `Default` for a struct that cannot derive it, usually because it has a `SystemTime`.
+/// The fields after the semicolon get the defaults of their types.
+macro_rules! default {
+    ($name:ident { $($given:ident: $value:expr),+; $($other:ident),+ }) => {
+        impl Default for $name {
+            fn default() -> $name {
+                $name { $($given: $value,)+ $($other: Default::default(),)+ }
+            }
+        }
+    };
+}
+
 // Clients depend on the JSON, so its fields are renamed or reshaped only by serde attributes.
 mod conflict;
-mod defaults;
 mod discovery;
-mod failover_scope;
 mod freshness;
 mod json;
 mod latencies;
-mod memory;
 mod node;
-mod offset;
-mod risk;
 mod strict;
 mod table;
 
 pub use conflict::{Conflict, KeyEvent, Unresolved};
 pub use discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reach};
-pub use failover_scope::FailoverScope;
 pub use freshness::{Freshness, NodeFreshness};
 pub use latencies::Latencies;
-pub use memory::MemoryStatus;
 pub use node::{
-    CertificateStatus, ClockStatus, ClusterState, DownReason, FaultStatus, LinkStatus, LongTask,
-    NodeDown, NodeStatus, PathStatus, PeerTables, Refusal, SiteStatus, SnapshotStatus, Status,
-    TableSnapshot,
+    CertificateStatus, ClockOffset, ClockStatus, ClusterState, DownReason, FailoverScope,
+    FaultStatus, LinkStatus, LongTask, MemoryStatus, NodeDown, NodeStatus, PathStatus, PeerTables,
+    Refusal, Risk, SiteStatus, SnapshotStatus, Status, TableSnapshot,
 };
-pub use offset::ClockOffset;
-pub use risk::Risk;
 pub use strict::{StrictNode, StrictStatus};
 pub use table::{
     ConflictLogStatus, Convergence, MissingMemory, NodeConvergence, PauseStatus, PendingMerge,

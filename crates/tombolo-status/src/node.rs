@@ -1,19 +1,16 @@
 //! The status of a node: the cluster, its nodes and their links, as this node sees them.
 
 use crate::discovery::DiscoveryStatus;
-use crate::failover_scope::FailoverScope;
 use crate::freshness::Freshness;
-use crate::json;
-use crate::memory::MemoryStatus;
-use crate::offset::ClockOffset;
+use crate::json::{self, whole_millis};
 use crate::table::TableStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime};
-use tombolo_core::{Evidence, NodeState};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tombolo_core::{Evidence, NodeState, UnknownWord};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
@@ -110,8 +107,16 @@ pub struct Status {
     pub certificates: Vec<CertificateStatus>,
     /// Settings that work now, but can lose data or availability later. The HTTP API adds the risks
     /// that arise from the commands that clients use.
-    pub risks: Vec<crate::Risk>,
+    pub risks: Vec<Risk>,
 }
+
+default!(Status {
+    started: UNIX_EPOCH, now: UNIX_EPOCH;
+    name, cluster, cluster_names, secrets, version, address, cluster_state, summary, ready, missing,
+    nodes, sites, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
+    unavailable, joined, peer_tables, strict, freshness, paths, downs, long_tasks, faults,
+    snapshots, memory, certificates, protocol_version, not_serving, failover_scope, risks
+});
 
 /// The state of the cluster, as one node sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -198,6 +203,11 @@ pub struct NodeStatus {
     pub protocol_max: Option<u16>,
 }
 
+default!(NodeStatus {
+    state: NodeState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
+    name, address, linked_to, is_self, release, protocol_min, protocol_max
+});
+
 /// An open connection to another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LinkStatus {
@@ -241,6 +251,12 @@ pub struct LinkStatus {
     pub memory_limit: Option<u64>,
 }
 
+default!(LinkStatus {
+    since: UNIX_EPOCH, last_seen: UNIX_EPOCH;
+    peer, old_secret, old_cluster_name, encrypted, lag_ops, lag_bytes, round_trip, bytes_in,
+    bytes_out, ops_in, ops_out, overflows, memory_used, memory_limit
+});
+
 /// A TLS certificate that a node presents, or the certificate of the CA against which it verifies
 /// others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -257,6 +273,11 @@ pub struct CertificateStatus {
     pub expires: SystemTime,
 }
 
+default!(CertificateStatus {
+    expires: UNIX_EPOCH;
+    shown_to, file, is_ca
+});
+
 /// A connection between two nodes that one of them rejected.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Refusal {
@@ -269,13 +290,18 @@ pub struct Refusal {
     pub reason: String,
 }
 
+default!(Refusal {
+    at: UNIX_EPOCH;
+    peer, reason
+});
+
 /// The clock of a node's machine, compared with the time that the cluster agrees on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClockStatus {
     /// Name of the node.
     pub node: String,
     /// Offset of the node's clock from the cluster time.
-    #[serde(rename = "ahead_ms", with = "json::offset")]
+    #[serde(rename = "ahead_ms", with = "offset_millis")]
     pub offset: ClockOffset,
     /// True if the clock is off by more than `max_drift`.
     pub wrong: bool,
@@ -319,6 +345,11 @@ pub struct NodeDown {
     #[serde(rename = "up_ms", with = "json::millis")]
     pub up_for: Duration,
 }
+
+default!(NodeDown {
+    at: UNIX_EPOCH, reason: DownReason::Left;
+    node, up_for
+});
 
 /// Reason why a node went down.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -395,6 +426,11 @@ pub struct FaultStatus {
     pub count: u64,
 }
 
+default!(FaultStatus {
+    first: UNIX_EPOCH, last: UNIX_EPOCH;
+    what, table, cause, count
+});
+
 /// Snapshots that a node keeps on disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SnapshotStatus {
@@ -425,6 +461,143 @@ pub struct TableSnapshot {
     pub bytes: u64,
 }
 
+default!(TableSnapshot {
+    at: UNIX_EPOCH;
+    bytes
+});
+
+/// Difference between the clock of a machine and the cluster time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClockOffset {
+    /// The clock shows a later time. A clock that is exactly right is ahead by zero.
+    Ahead(Duration),
+    /// The clock shows an earlier time.
+    Behind(Duration),
+}
+
+impl Default for ClockOffset {
+    fn default() -> ClockOffset {
+        ClockOffset::Ahead(Duration::ZERO)
+    }
+}
+
+impl ClockOffset {
+    /// Returns the offset in seconds, to the millisecond; negative if the clock is behind.
+    pub fn as_secs_f64(self) -> f64 {
+        self.as_millis() as f64 / 1e3
+    }
+
+    /// Makes an offset from milliseconds, which are negative if the clock is behind.
+    pub fn from_millis(ahead: i64) -> ClockOffset {
+        let size = Duration::from_millis(ahead.unsigned_abs());
+        if ahead < 0 { ClockOffset::Behind(size) } else { ClockOffset::Ahead(size) }
+    }
+
+    pub(crate) fn as_millis(self) -> i64 {
+        match self {
+            ClockOffset::Ahead(size) => 0_i64.saturating_add_unsigned(whole_millis(size)),
+            ClockOffset::Behind(size) => 0_i64.saturating_sub_unsigned(whole_millis(size)),
+        }
+    }
+}
+
+/// The offset of a clock in whole milliseconds; negative if the clock is behind.
+mod offset_millis {
+    use super::ClockOffset;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(offset: &ClockOffset, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_i64(offset.as_millis())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ClockOffset, D::Error> {
+        i64::deserialize(from).map(ClockOffset::from_millis)
+    }
+}
+
+/// Memory of a node, and its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MemoryStatus {
+    /// The bytes that count towards the limit: the records of all tables. If the global allocator
+    /// is `CountedSystem`, this also includes the rest of the process's memory, except `clients`.
+    pub used: u64,
+    /// Memory limit in bytes, at which writes that need more memory are refused. `None` without a
+    /// limit.
+    pub limit: Option<u64>,
+    /// Number of records that this node has evicted.
+    pub evicted: u64,
+    /// The bytes in use for clients: their requests, replies, transactions and subscriptions.
+    pub clients: u64,
+    /// The bytes that clients may use even when the data has reached the limit. `None` if there is
+    /// no limit.
+    pub reserved_for_clients: Option<u64>,
+    /// The number of clients that were refused or disconnected, because they used too much memory.
+    pub evicted_clients: u64,
+}
+
+impl MemoryStatus {
+    /// Returns the percentage of the limit that is in use. `None` without a limit.
+    pub fn percent(&self) -> Option<u64> {
+        // A limit of 0 is allowed, so avoid dividing by zero.
+        let limit = u128::from(self.limit?.max(1));
+        Some((u128::from(self.used) * 100 / limit) as u64)
+    }
+}
+
+/// A set-up that works now, but can lose data or availability later, such as a cluster without data
+/// directories.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Risk {
+    /// Name of the kind of risk, for programs: `no_data_dir`, for example.
+    pub name: String,
+    /// A description of the risk, and of what it can lose.
+    pub danger: String,
+    /// A description of how to remove the risk. It names the flags of `tombolo serve`. An embedded
+    /// node has methods of `NodeBuilder` instead, such as `data_dir` for `--data-dir`.
+    pub remedy: String,
+}
+
+/// The group of nodes within which a majority is counted, and within which one master is chosen for
+/// clients that want a single address.
+///
+/// The scope affects `Node::lacks_majority`, the HTTP routes `/ready?majority` and `/ready?master`,
+/// and the replies to Sentinel commands. Use the same scope on all nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailoverScope {
+    /// The cluster has one master. At most one side of a network partition keeps its clients.
+    #[default]
+    Cluster,
+    /// Each site has its own master, and keeps its clients while it cannot reach the other sites.
+    /// Two sites can then grant the same lock, unless the lock is in a strict table.
+    Site,
+}
+
+impl fmt::Display for FailoverScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            FailoverScope::Cluster => "cluster",
+            FailoverScope::Site => "site",
+        })
+    }
+}
+
+impl FromStr for FailoverScope {
+    type Err = UnknownWord;
+
+    fn from_str(word: &str) -> Result<FailoverScope, UnknownWord> {
+        match word {
+            "cluster" => Ok(FailoverScope::Cluster),
+            "site" => Ok(FailoverScope::Site),
+            _ => Err(UnknownWord {
+                word: word.to_owned(),
+                what: "failover scope",
+                known: "cluster or site".to_owned(),
+            }),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -435,5 +608,13 @@ mod tests {
         for reason in [DownReason::Left, DownReason::Superseded, silent] {
             assert_eq!(reason.to_string().parse(), Ok(reason));
         }
+    }
+
+    #[test]
+    fn every_offset_in_milliseconds_round_trips() {
+        for ahead in [i64::MIN, -300, 0, 1, i64::MAX] {
+            assert_eq!(ClockOffset::from_millis(ahead).as_millis(), ahead);
+        }
+        assert_eq!(ClockOffset::from_millis(-3), ClockOffset::Behind(Duration::from_millis(3)));
     }
 }

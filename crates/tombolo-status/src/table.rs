@@ -3,7 +3,7 @@
 use crate::json;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig};
 
 /// The configuration and state of one table.
@@ -115,6 +115,11 @@ pub struct PauseStatus {
     pub guards: usize,
 }
 
+default!(PauseStatus {
+    since: UNIX_EPOCH;
+    guards
+});
+
 /// The progress of the syncs in which the table is receiving records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProgressStatus {
@@ -131,6 +136,11 @@ pub struct ProgressStatus {
     /// Names of the peers that are sending.
     pub from: Vec<String>,
 }
+
+default!(ProgressStatus {
+    since: UNIX_EPOCH;
+    expected, received, remaining, from
+});
 
 /// Result of the last sync of a table with one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -149,6 +159,11 @@ pub struct SyncStatus {
     pub conflicts: u64,
 }
 
+default!(SyncStatus {
+    at: UNIX_EPOCH;
+    peer, brought, removed, conflicts
+});
+
 /// A connected node with which a table is not merged yet, because both sides of a network partition
 /// may have written to it, or because there is not enough memory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -166,6 +181,11 @@ pub struct PendingMerge {
     /// Set if the merge is waiting for free memory. It starts automatically once there is enough.
     pub missing_memory: Option<MissingMemory>,
 }
+
+default!(PendingMerge {
+    since: UNIX_EPOCH;
+    peer, blocked, preview, missing_memory
+});
 
 /// The memory that a node lacks to merge a table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -196,6 +216,11 @@ pub struct PreviewStatus {
     #[serde(flatten, with = "json::preview_keys")]
     pub keys: [Vec<Vec<u8>>; 3],
 }
+
+default!(PreviewStatus {
+    looked: UNIX_EPOCH;
+    adds, updates, deletes, conflicts, keys
+});
 
 /// Size of a table's conflict log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
