@@ -35,6 +35,7 @@
 //! deterministically. To add a command, follow "Add a Redis command" in `CONTRIBUTING.md`.
 
 pub mod acl;
+pub mod client;
 mod command_table;
 mod commands;
 mod execute;

@@ -16,4 +16,5 @@ pub use api::{Api, ApiError, DEFAULT_HTTP, dial_address, percent_encoded};
 pub(crate) use connection::CONNECTION;
 pub use connection::{credentials, log_in_as, use_tls};
 pub use http::{HttpResponse, request};
-pub use resp::{Batch, Client, NodeAddress, Reply};
+pub use resp::{Client, NodeAddress};
+pub use tombolo_redis::client::{Batch, Reply};

@@ -13,15 +13,11 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::Args;
 use tombolo_io::tls::Trust;
+use tombolo_redis::client::{Batch, Reply, connection_closed, invalid_reply, read_line};
 
 use super::connection::{self, Socket};
 use super::{credentials, dial_address};
 use crate::misuse::Misuse;
-
-/// Longest line that is accepted, because any program may listen at an address.
-const MAX_LINE_BYTES: u64 = 1 << 20;
-/// Deepest nesting of arrays that is accepted.
-const MAX_DEPTH: usize = 32;
 
 /// Option of every subcommand that uses a node as Redis clients do.
 #[derive(Args, Clone, Debug)]
@@ -30,172 +26,6 @@ pub struct NodeAddress {
     #[arg(help_heading = crate::client::connection::CONNECTION)]
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
     pub resp: String,
-}
-
-/// A reply of the Redis protocol, version 2.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// A status reply, such as `+OK`.
-    Simple(String),
-    /// An error reply, such as `-ERR ...`.
-    Error(String),
-    /// An integer reply, such as `:1`.
-    Integer(i64),
-    /// A bulk string in UTF-8, or `None` for null.
-    Bulk(Option<String>),
-    /// Any other bulk string.
-    Bytes(Vec<u8>),
-    /// An array of replies.
-    Array(Vec<Reply>),
-}
-
-impl Reply {
-    /// Reads the next reply, or the next command that a primary sends to its replica.
-    ///
-    /// # Errors
-    ///
-    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if the input is
-    /// not a reply.
-    pub fn read(input: &mut impl BufRead) -> io::Result<Reply> {
-        Reply::read_within(input, MAX_DEPTH)
-    }
-
-    fn read_within(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
-        let line = line(input)?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_reply(&line))?;
-        let number = || rest.parse::<i64>().map_err(|_| invalid_reply(&line));
-        match kind {
-            "+" => Ok(Reply::Simple(rest.to_owned())),
-            "-" => Ok(Reply::Error(rest.to_owned())),
-            ":" => Ok(Reply::Integer(number()?)),
-            "_" => Ok(Reply::Bulk(None)),
-            "$" => bulk(input, number()?),
-            // A null array has the length -1, and is taken for an empty one.
-            "*" if depth > 0 => (0..number()?)
-                .map(|_| Reply::read_within(input, depth - 1))
-                .collect::<io::Result<_>>()
-                .map(Reply::Array),
-            _ => Err(invalid_reply(&line)),
-        }
-    }
-
-    /// The content of a bulk string that is not null.
-    pub fn bytes(&self) -> Option<&[u8]> {
-        match self {
-            Reply::Bulk(text) => text.as_deref().map(str::as_bytes),
-            Reply::Bytes(bytes) => Some(bytes),
-            _ => None,
-        }
-    }
-
-    /// The elements of an array. Other replies have none.
-    pub fn elements(&self) -> &[Reply] {
-        if let Reply::Array(elements) = self { elements } else { &[] }
-    }
-
-    /// The first error in this reply, at any depth.
-    pub fn error(&self) -> Option<&str> {
-        match self {
-            Reply::Error(error) => Some(error),
-            _ => self.elements().iter().find_map(Reply::error),
-        }
-    }
-}
-
-fn invalid_reply(line: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("not a Redis reply: {line:.80}"))
-}
-
-/// Reads a line. Skips empty lines, which a primary sends as keep-alives while it prepares a
-/// snapshot.
-fn line(input: &mut impl BufRead) -> io::Result<String> {
-    let mut line = b"\n".to_vec();
-    while line == b"\n" {
-        line.clear();
-        input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
-    }
-    let line = line.strip_suffix(b"\r\n").ok_or_else(closed)?;
-    Ok(String::from_utf8_lossy(line).into_owned())
-}
-
-fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")
-}
-
-fn bulk(input: &mut impl BufRead, length: i64) -> io::Result<Reply> {
-    // The null bulk string has the length -1.
-    let Ok(length) = u64::try_from(length) else {
-        return Ok(Reply::Bulk(None));
-    };
-    // Do not trust the announced length: a faulty server could make us allocate any amount.
-    let mut bytes = Vec::with_capacity(length.min(MAX_LINE_BYTES) as usize);
-    input.by_ref().take(length).read_to_end(&mut bytes)?;
-    // Read the final CRLF. This also fails if the input ended inside the string.
-    input.read_exact(&mut [0; 2])?;
-    let text = String::from_utf8(bytes);
-    Ok(text.map_or_else(|error| Reply::Bytes(error.into_bytes()), |text| Reply::Bulk(Some(text))))
-}
-
-/// Encoded commands that are sent as one pipeline.
-#[derive(Debug, Default)]
-pub struct Batch {
-    bytes: Vec<u8>,
-    count: usize,
-}
-
-impl Batch {
-    /// Makes a batch of one command.
-    pub fn of<W: AsRef<[u8]>>(arguments: impl IntoIterator<Item = W, IntoIter: Clone>) -> Batch {
-        let mut batch = Batch::default();
-        batch.push(arguments);
-        batch
-    }
-
-    /// Appends a command.
-    pub fn push<W: AsRef<[u8]>>(
-        &mut self,
-        arguments: impl IntoIterator<Item = W, IntoIter: Clone>,
-    ) {
-        let arguments = arguments.into_iter();
-        self.push_length(b'*', arguments.clone().count());
-        for argument in arguments {
-            self.push_length(b'$', argument.as_ref().len());
-            self.bytes.extend_from_slice(argument.as_ref());
-            self.bytes.extend_from_slice(b"\r\n");
-        }
-        self.count += 1;
-    }
-
-    /// Appends the line that begins an array or a bulk string.
-    fn push_length(&mut self, kind: u8, length: usize) {
-        self.bytes.push(kind);
-        self.bytes.extend_from_slice(itoa::Buffer::new().format(length).as_bytes());
-        self.bytes.extend_from_slice(b"\r\n");
-    }
-
-    /// Puts the commands between MULTI and EXEC.
-    pub fn into_transaction(self) -> Batch {
-        let mut transaction = Batch::of(["MULTI"]);
-        transaction.bytes.extend(self.bytes);
-        transaction.count += self.count;
-        transaction.push(["EXEC"]);
-        transaction
-    }
-
-    /// Number of commands.
-    pub fn count(&self) -> usize {
-        self.count
-    }
-
-    /// The commands as they are sent.
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
-    /// Number of bytes.
-    pub fn size(&self) -> usize {
-        self.bytes.len()
-    }
 }
 
 /// A connection to the Redis port of a server. Its `Read` implementation returns the raw bytes
@@ -263,7 +93,7 @@ impl Client {
 
     /// Sends commands. The caller must [read their replies](Client::replies) next.
     pub(crate) fn write(&mut self, batch: &Batch) -> io::Result<()> {
-        self.stream.get_mut().write_all(&batch.bytes)?;
+        self.stream.get_mut().write_all(batch.bytes())?;
         self.stream.get_mut().flush()
     }
 
@@ -305,7 +135,7 @@ impl Client {
 
     /// Waits for the replies to commands that were sent.
     pub(crate) fn replies(&mut self, batch: &Batch) -> io::Result<Vec<Reply>> {
-        (0..batch.count).map(|_| Reply::read(&mut self.stream)).collect()
+        (0..batch.count()).map(|_| Reply::read(&mut self.stream)).collect()
     }
 
     /// Waits for the RDB file that follows SYNC or PSYNC. Reading it fails if it is cut short.
@@ -314,7 +144,7 @@ impl Client {
     ///
     /// If the connection breaks, or the server refuses.
     pub fn snapshot(&mut self) -> anyhow::Result<impl Read + '_> {
-        let line = line(&mut self.stream)?;
+        let line = read_line(&mut self.stream)?;
         if let Some(error) = line.strip_prefix('-') {
             bail!("{error}");
         }
@@ -350,7 +180,7 @@ impl<R: BufRead> Read for RdbStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             RdbStream::Counted(input) => match input.read(buffer)? {
-                0 if input.limit() > 0 && !buffer.is_empty() => Err(closed()),
+                0 if input.limit() > 0 && !buffer.is_empty() => Err(connection_closed()),
                 count => Ok(count),
             },
             RdbStream::Delimited { input, eof_mark, buffered } => {
@@ -360,7 +190,7 @@ impl<R: BufRead> Read for RdbStream<R> {
                     let more = input.fill_buf()?;
                     let count = more.len();
                     if count == 0 {
-                        return Err(closed());
+                        return Err(connection_closed());
                     }
                     buffered.extend_from_slice(more);
                     input.consume(count);

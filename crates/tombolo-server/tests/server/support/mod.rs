@@ -23,6 +23,7 @@ use tombolo_io::net::Listener;
 use tombolo_io::task::{self, Runtime};
 use tombolo_node::status::ClusterState;
 use tombolo_node::{Consistency, Node, NodeBuilder};
+use tombolo_redis::client::{Batch, Reply};
 use tombolo_server::{
     http,
     resp::{self, Address, SentinelPort, Settings},
@@ -171,7 +172,8 @@ impl Drop for Server {
     }
 }
 
-/// A client connection.
+/// A client connection, with assertions on the bytes that it receives. Commands are encoded and
+/// replies are parsed by [`tombolo_redis::client`].
 pub struct Client {
     pub stream: Wire,
 }
@@ -236,32 +238,7 @@ impl Client {
 
     /// Reads the next reply as JSON. An error becomes a map with the key `error`.
     pub fn reply(&mut self) -> Value {
-        let line = self.line();
-        let (kind, rest) = line.split_at(1);
-        match (kind, rest) {
-            ("+", text) => text.into(),
-            ("-", text) => serde_json::json!({ "error": text }),
-            (":", number) => number.parse::<i64>().unwrap().into(),
-            ("_", _) | ("$", "-1") => Value::Null,
-            ("#", word) => (word == "t").into(),
-            (",", number) => number.parse::<f64>().unwrap().into(),
-            ("$" | "=", length) => {
-                let mut content = vec![0; length.parse::<usize>().unwrap() + 2];
-                self.stream.read_exact(&mut content).unwrap();
-                String::from_utf8_lossy(&content[..content.len() - 2]).into()
-            }
-            ("*" | "~" | ">", count) => {
-                (0..count.parse().unwrap()).map(|_| self.reply()).collect::<Vec<_>>().into()
-            }
-            ("%", count) => {
-                let pair = |_| {
-                    let name = self.reply();
-                    (name.as_str().expect("a name").to_owned(), self.reply())
-                };
-                (0..count.parse().unwrap()).map(pair).collect::<Map<_, _>>().into()
-            }
-            _ => panic!("{line:?}"),
-        }
+        to_json(Reply::read_resp3(&mut self.stream).unwrap())
     }
 
     /// Sends an array of bulk strings.
@@ -304,13 +281,26 @@ impl Client {
 }
 
 pub fn encode(words: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        bytes.extend_from_slice(word);
-        bytes.extend_from_slice(b"\r\n");
+    Batch::of(words).bytes().to_vec()
+}
+
+fn to_json(reply: Reply) -> Value {
+    match reply {
+        Reply::Simple(text) | Reply::Bulk(Some(text)) => text.into(),
+        Reply::Error(text) => serde_json::json!({ "error": text }),
+        Reply::Integer(number) => number.into(),
+        Reply::Bulk(None) => Value::Null,
+        Reply::Bytes(bytes) => String::from_utf8_lossy(&bytes).into(),
+        Reply::Array(elements) => elements.into_iter().map(to_json).collect(),
+        Reply::Boolean(is_true) => is_true.into(),
+        Reply::Double(number) => number.parse::<f64>().unwrap().into(),
+        Reply::Map(entries) => {
+            let entry = |(name, value)| {
+                (to_json(name).as_str().expect("a name").to_owned(), to_json(value))
+            };
+            entries.into_iter().map(entry).collect::<Map<_, _>>().into()
+        }
     }
-    bytes
 }
 
 /// Bytes as text for a failure message. Long ones are cut.
