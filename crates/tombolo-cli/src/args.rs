@@ -11,11 +11,11 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::{Api, CONNECTION, DEFAULT_HTTP, NodeAddress};
+use crate::client::{Api, CONNECTION_HEADING, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
-use crate::laws::TryFunctionArgs;
 use crate::leases::{LeasesArgs, RevokeArgs};
+use crate::try_function::TryFunctionArgs;
 use crate::upgrade::UpgradeArgs;
 
 /// The release, and the versions of the protocol that it speaks.
@@ -34,7 +34,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 pub struct Cli {
     /// ACL user to log in as [default: default].
     #[arg(long, global = true, value_name = "NAME", env = "TOMBOLO_USER")]
-    #[arg(help_heading = CONNECTION)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub user: Option<String>,
     /// The subcommand.
     #[command(subcommand)]
@@ -48,12 +48,13 @@ pub struct Cli {
 #[derive(Args, Clone, Debug)]
 pub struct TlsArgs {
     /// Uses TLS, and verifies the node with the system's CAs.
-    #[arg(long, global = true, help_heading = CONNECTION)]
+    #[arg(long, global = true, help_heading = CONNECTION_HEADING)]
     pub tls: bool,
     /// Uses TLS, and verifies the node with this CA certificate.
     ///
     /// For example, certs/ca.pem from `tombolo certs init`.
-    #[arg(long, global = true, value_name = "FILE", env = "TOMBOLO_CA", help_heading = CONNECTION)]
+    #[arg(long, global = true, value_name = "FILE", env = "TOMBOLO_CA")]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub ca: Option<PathBuf>,
 }
 
@@ -301,7 +302,7 @@ impl<T: Args> AtNode<T> {
 pub struct NodeArgs {
     /// HTTP address of the node.
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_HTTP", default_value = DEFAULT_HTTP)]
-    #[arg(help_heading = CONNECTION)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub http: String,
 }
 
@@ -468,7 +469,7 @@ pub struct VerifyArgs {
         default_value = DEFAULT_HTTP,
         value_delimiter = ','
     )]
-    #[arg(help_heading = CONNECTION)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub http: Vec<String>,
     /// Compares only this table.
     #[arg(long, value_name = "TABLE")]
@@ -502,7 +503,7 @@ pub struct TableArgs {
 pub struct NodeNameArgs {
     /// Name of the node, as `tombolo status` shows it.
     #[arg(value_name = "NODE")]
-    pub member: String,
+    pub name: String,
 }
 
 /// Options of `tombolo remove`.
@@ -530,10 +531,10 @@ pub struct CreateArgs {
     /// Name of the table.
     pub table: String,
     /// set, ordered_set (sorted keys) or bag (several values per key) [default: set].
-    #[arg(long, value_parser = validated_word::<tombolo_node::Kind>)]
+    #[arg(long, value_parser = validated_text::<tombolo_node::Kind>)]
     pub kind: Option<String>,
     /// bytes, or typed for a table of Rust values [default: bytes].
-    #[arg(long, value_parser = validated_word::<tombolo_node::Encoding>)]
+    #[arg(long, value_parser = validated_text::<tombolo_node::Encoding>)]
     pub encoding: Option<String>,
     /// Database number for SELECT, from 1 to 15.
     ///
@@ -599,13 +600,13 @@ pub struct TableConfigArgs {
     ///
     /// One of last_writer_wins, newest, merge_only, last_version(/FIELD), last_modified, lua(NAME),
     /// resolve(NAME), ignore or larger_side_wins.
-    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo_node::Policy>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_text::<tombolo_node::Policy>)]
     pub policy: Option<String>,
     /// Whether to hide a record while its node or lease is down.
-    #[arg(long, value_name = "keep|hide", value_parser = validated_word::<tombolo_node::OwnerDown>)]
+    #[arg(long, value_name = "keep|hide", value_parser = validated_text::<tombolo_node::OwnerDown>)]
     pub owner_down: Option<String>,
     /// After a network partition: merge at once, or wait for `tombolo approve`.
-    #[arg(long, value_name = "auto|manual", value_parser = validated_word::<tombolo_node::Merge>)]
+    #[arg(long, value_name = "auto|manual", value_parser = validated_text::<tombolo_node::Merge>)]
     pub merge: Option<String>,
     /// Default time to live, for keys written without an expiry.
     ///
@@ -618,7 +619,7 @@ pub struct TableConfigArgs {
     /// In `eventual`, every node executes writes itself. In `ordered`, one leader executes every
     /// write. In `zonal`, each site has a leader. In `strict`, a majority of the voters stores
     /// every write on disk. Only a new table can be strict.
-    #[arg(long, value_name = "MODE", value_parser = validated_word::<tombolo_node::Consistency>)]
+    #[arg(long, value_name = "MODE", value_parser = validated_text::<tombolo_node::Consistency>)]
     pub consistency: Option<String>,
     /// Memory limit of the table on each node, such as 100MB or 2GiB.
     #[arg(long, value_name = "SIZE|none", value_parser = max_memory)]
@@ -627,12 +628,12 @@ pub struct TableConfigArgs {
     ///
     /// One of noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu,
     /// volatile-random or volatile-ttl.
-    #[arg(long, value_name = "POLICY", value_parser = validated_word::<tombolo_node::Evict>)]
+    #[arg(long, value_name = "POLICY", value_parser = validated_text::<tombolo_node::Evict>)]
     pub evict: Option<String>,
 }
 
 /// Checks that `text` parses as a `T`, and returns the text unchanged, to be sent to the node.
-fn validated_word<T: std::str::FromStr<Err: std::fmt::Display>>(
+fn validated_text<T: std::str::FromStr<Err: std::fmt::Display>>(
     text: &str,
 ) -> Result<String, String> {
     text.parse::<T>().map(|_| text.to_owned()).map_err(|error| error.to_string())

@@ -36,7 +36,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
                 &path,
                 &mut ProgressWriter {
                     out: &mut *out,
-                    tally: Some(BackupRecordCounter::default()),
+                    record_counter: Some(BackupRecordCounter::default()),
                     progress,
                 },
             )
@@ -54,12 +54,12 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
         Ok(downloaded?)
     })?;
     print_line(format!("wrote {} to {}", bytes(count), args.file.display()));
-    let mut has_all_texts = true;
+    let mut has_all_sources = true;
     for table in saved_tables(api, args).unwrap_or_default() {
-        has_all_texts &= !warn_of_missing_text(&table);
+        has_all_sources &= !warn_of_missing_source(&table);
         warn_of_unresolved_keys(&table);
     }
-    Ok(status_of(has_all_texts))
+    Ok(status_of(has_all_sources))
 }
 
 /// Returns the status of each table in the backup, or `None` if the node's status is unavailable.
@@ -76,7 +76,7 @@ fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
 
 /// Warns if the node lacks the source of the table's Lua conflict function, so that the backup
 /// lacks it too. Returns true if it has warned.
-fn warn_of_missing_text(table: &TableStatus) -> bool {
+fn warn_of_missing_source(table: &TableStatus) -> bool {
     let (Policy::Lua(_), Some(alarm)) = (&table.config.policy, &table.missing_function) else {
         return false;
     };
@@ -112,16 +112,20 @@ struct ProgressWriter<W> {
     out: W,
     /// Counts the records. It becomes `None` if this release cannot decode the backup, which is
     /// still saved.
-    tally: Option<BackupRecordCounter>,
+    record_counter: Option<BackupRecordCounter>,
     progress: Progress,
 }
 
 impl<W: Write> Write for ProgressWriter<W> {
     fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
         let written = self.out.write(piece)?;
-        match self.tally.as_mut().map(|tally| tally.feed(&piece[..written])) {
+        match self
+            .record_counter
+            .as_mut()
+            .map(|record_counter| record_counter.feed(&piece[..written]))
+        {
             Some(Ok(count)) => self.progress.advance(count),
-            _ => self.tally = None,
+            _ => self.record_counter = None,
         }
         Ok(written)
     }

@@ -15,7 +15,7 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use tombolo_io::disk::{self, NewFile};
-use tombolo_io::tls::End;
+use tombolo_io::tls::CertificateExpiry;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
 use crate::exit::Exit;
@@ -104,9 +104,9 @@ fn issue(dir: &Path, args: &IssueArgs) -> anyhow::Result<String> {
 /// Returns the validity of a new certificate, in days. The certificate must not outlive its CA:
 /// clients would reject it from then on, without a warning in advance.
 fn valid_days(ca: &Path) -> anyhow::Result<u64> {
-    let Some(end) = End::of_authority(ca)? else { return Ok(NODE_VALID_DAYS) };
+    let Some(expiry) = CertificateExpiry::of_ca_file(ca)? else { return Ok(NODE_VALID_DAYS) };
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let days = end.expires.saturating_sub(now) / SECONDS_PER_DAY;
+    let days = expiry.expires.saturating_sub(now) / SECONDS_PER_DAY;
     anyhow::ensure!(
         days > 0,
         "the CA in {} has expired, or expires within a day. Create a new CA with `tombolo certs \

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use serde::Deserialize;
-use tombolo_io::tls::{MutualTls, Tls};
+use tombolo_io::tls::{MutualTls, ServerTls};
 use tombolo_node::status::{ClusterState, Risk, StrictStatus};
 use tombolo_server::resp::acl::AclFile;
 
@@ -24,8 +24,8 @@ use crate::args::ServeArgs;
 use crate::client::{Api, ApiError};
 use crate::config::{Config, Sources};
 use crate::exit::{Exit, status_of};
-use crate::misuse::Misuse;
 use crate::terminal::print_line;
+use crate::usage_error::UsageError;
 
 /// Length below which a secret counts as guessable. Passwords may be shorter, because they can only
 /// be guessed over the network.
@@ -42,17 +42,17 @@ pub fn run(args: &ServeArgs) -> Exit {
     if let Some(address) = running_node.filter(|_| args.config.is_none()) {
         return Ok(print_result(&check_cluster(&Api::new(address))?));
     }
-    let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
-    let packaged = Some(Path::new(PACKAGED_CONFIG)).filter(|file| is_bare && file.exists());
+    let has_no_settings = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
+    let packaged = Some(Path::new(PACKAGED_CONFIG)).filter(|file| has_no_settings && file.exists());
     if packaged.is_some() {
         print_line(format!("checking the configuration of the service, {PACKAGED_CONFIG}:"));
     }
     let file = args.config.as_deref().or(packaged);
     let sources = Sources::of_process(file, &args.settings)?;
     let config = Config::new(&sources)?;
-    sources.overruled(&config).iter().for_each(print_line);
+    sources.ignored_values(&config).iter().for_each(print_line);
     port_access(&config).iter().for_each(print_line);
-    let mut weak = weaknesses(&config);
+    let mut warnings = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty()
         || config.password.is_some()
         || config.discovery.iter().any(|source| has_password(source));
@@ -63,21 +63,21 @@ pub fn run(args: &ServeArgs) -> Exit {
         config.link_key.as_deref(),
         config.acl_file.as_deref(),
     ];
-    weak.extend(private.into_iter().flatten().filter_map(readable_by_others));
+    warnings.extend(private.into_iter().flatten().filter_map(readable_by_others));
     // A node would not start with these files.
-    let unusable = |error| Misuse(format!("{error:#}"));
+    let unusable = |error| UsageError(format!("{error:#}"));
     if let Some(dir) = &config.data_dir {
-        tombolo_node::check_data_dir(dir).map_err(|error| Misuse(error.to_string()))?;
+        tombolo_node::check_data_dir(dir).map_err(|error| UsageError(error.to_string()))?;
     }
-    weak.extend(expiring_certificates(&config).map_err(unusable)?);
+    warnings.extend(expiring_certificates(&config).map_err(unusable)?);
     if let Some(users) = users(&config).map_err(unusable)? {
         users.summary().for_each(print_line);
-        weak.extend(short_password(&users));
+        warnings.extend(short_password(&users));
     }
-    for weakness in &weak {
+    for weakness in &warnings {
         print_line(format!("warning: {weakness}"));
     }
-    let mut problems = Vec::from_iter(count_of(weak.len(), "security warning"));
+    let mut problems = Vec::from_iter(count_of(warnings.len(), "security warning"));
     // It is no error if the node is not running, because settings are often checked before the
     // first start.
     match check_cluster(&Api::new(&config.http.to_string())) {
@@ -133,7 +133,7 @@ struct TableSummary {
 fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
     let report: StatusSummary = api.get("status")?;
     let StatusSummary { name, cluster, cluster_state, strict, risks, tables } = report;
-    let blind_spot = match cluster_state {
+    let incomplete_reason = match cluster_state {
         ClusterState::Joining => Some("has not joined its cluster; check again when it has joined"),
         ClusterState::Degraded | ClusterState::Split => {
             Some("cannot reach every node; check again when all nodes are up")
@@ -156,12 +156,13 @@ fn check_cluster(api: &Api) -> Result<Vec<String>, ApiError> {
     faults.iter().for_each(print_line);
     let found = count_of(risks.len(), "risk");
     // A node that sees only a part of the cluster cannot tell that there is no risk.
-    if found.is_some() || blind_spot.is_none() {
+    if found.is_some() || incomplete_reason.is_none() {
         let found = found.as_deref().unwrap_or("no known risk");
         print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
     }
     risks.iter().for_each(print_risk);
-    let incomplete = blind_spot.map(|why| format!("the check is incomplete, because {name} {why}"));
+    let incomplete =
+        incomplete_reason.map(|why| format!("the check is incomplete, because {name} {why}"));
     Ok(count_of(faults.len(), "fault").into_iter().chain(found).chain(incomplete).collect())
 }
 
@@ -266,8 +267,8 @@ pub fn port_access(config: &Config) -> Vec<String> {
 
 /// Lists the settings that give or could give unauthorised access, each with its remedy.
 pub fn weaknesses(config: &Config) -> Vec<String> {
-    let mut weak = Vec::new();
-    let mut note = |is_so: bool, text: &str| weak.extend(is_so.then(|| text.to_owned()));
+    let mut warnings = Vec::new();
+    let mut note = |applies: bool, text: &str| warnings.extend(applies.then(|| text.to_owned()));
     // Addresses on the loopback interface can only be reached from this machine.
     let is_outside = |address: SocketAddr| !address.ip().is_loopback();
     let clients = is_outside(config.resp)
@@ -327,7 +328,7 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
         "--fault-injection: whoever has the password can cut this node's links. Remove this flag \
          in production",
     );
-    weak
+    warnings
 }
 
 /// Returns true if a secret is shorter than `length`, or repeats a few characters.
@@ -362,18 +363,19 @@ fn readable_by_others(file: &Path) -> Option<String> {
 /// Lists the certificates that expire soon. Fails if one is unusable.
 fn expiring_certificates(config: &Config) -> anyhow::Result<Vec<String>> {
     let clients = config.tls_cert.as_deref().zip(config.tls_key.as_deref());
-    let clients = clients.map(|(file, key)| ("clients", Tls::open(file, key).map(|it| it.ends())));
+    let clients =
+        clients.map(|(file, key)| ("clients", ServerTls::open(file, key).map(|it| it.expiries())));
     let nodes = config.link_cert.as_deref().zip(config.link_key.as_deref());
-    let nodes = nodes.zip(config.link_ca.as_deref()).map(|((file, key), authority)| {
-        ("nodes", MutualTls::open(file, key, authority).map(|it| it.ends()))
-    });
+    let nodes = nodes
+        .zip(config.link_ca.as_deref())
+        .map(|((file, key), ca)| ("nodes", MutualTls::open(file, key, ca).map(|it| it.expiries())));
     let now = SystemTime::now();
-    let mut weak = Vec::new();
-    for (whom, opened) in clients.into_iter().chain(nodes) {
-        let all = tombolo_io::tls::statuses(whom, opened?);
-        weak.extend(all.iter().filter_map(|it| tombolo_io::tls::warning(it, now)));
+    let mut warnings = Vec::new();
+    for (shown_to, opened) in clients.into_iter().chain(nodes) {
+        let all = tombolo_io::tls::certificate_statuses(shown_to, opened?);
+        warnings.extend(all.iter().filter_map(|it| tombolo_io::tls::expiry_warning(it, now)));
     }
-    Ok(weak)
+    Ok(warnings)
 }
 
 #[cfg(test)]
@@ -386,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_for_this_machine_alone_has_no_weakness() {
+    fn a_node_on_the_loopback_interface_has_no_weakness() {
         assert_eq!(weaknesses(&config([])), [""; 0]);
     }
 
@@ -399,11 +401,11 @@ mod tests {
             ("secret", "hunter2"),
             ("plain-links", "true"),
         ];
-        let weak = weaknesses(&config(outside)).join("\n");
+        let warnings = weaknesses(&config(outside)).join("\n");
         for word in ["tombolo secret", "password has", "--plain-links", "--tls-cert"] {
-            assert!(weak.contains(word), "{word}: {weak}");
+            assert!(warnings.contains(word), "{word}: {warnings}");
         }
-        assert!(!weak.contains("hunter2"));
+        assert!(!warnings.contains("hunter2"));
         let [redis, http, nodes] = <[String; 3]>::try_from(port_access(&config(outside))).unwrap();
         assert!(redis.ends_with("full access with the password"), "{redis}");
         assert!(http.ends_with("full access, only from this machine"), "{http}");

@@ -14,15 +14,15 @@ use std::time::SystemTime;
 use anyhow::bail;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use tombolo_node::status::{Conflict, KeyEvent, Outcome, Unresolved};
+use tombolo_node::status::{Conflict, KeyVersion, Outcome, Unresolved};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, ResolveArgs, UndoArgs};
 use crate::client::{Api, ApiError, percent_encoded};
 use crate::exit::Exit;
-use crate::misuse::Misuse;
 use crate::terminal::{Page, Tone, print_error, print_json, print_line, wants_colours};
 use crate::text::{Grid, age, bytes, grouped, shell_word, shortened};
+use crate::usage_error::UsageError;
 
 /// Longest part of a key or value that is shown.
 const MAX_SHOWN_CHARS: usize = 32;
@@ -43,7 +43,7 @@ pub fn list(api: &Api, args: &ConflictsArgs) -> Exit {
 
 /// Runs `tombolo resolve`.
 pub fn resolve(api: &Api, args: &ResolveArgs) -> Exit {
-    let body = resolve_body(args).map_err(Misuse)?;
+    let body = resolve_body(args).map_err(UsageError)?;
     let became = match &args.choice {
         ChoiceArgs { take: Some(dot), .. } => format!("now has the value of the write {dot}"),
         ChoiceArgs { value: Some(_), .. } => "now has the given value".to_owned(),
@@ -102,8 +102,8 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
     let mut page = Page::new(colours);
     let (tone, headline) = headline(view);
     page.toned(tone, headline);
-    for waiting in &view.unresolved {
-        page.gap().add("", &unresolved(waiting, now, hint, colours));
+    for unresolved_key in &view.unresolved {
+        page.gap().add("", &unresolved(unresolved_key, now, hint, colours));
     }
     if view.unresolved_left_out > 0 {
         page.gap()
@@ -135,43 +135,44 @@ pub fn render(view: &ConflictsView, now: SystemTime, hint: &str, colours: bool) 
 }
 
 fn headline(view: &ConflictsView) -> (Tone, String) {
-    let waiting: usize = view.unresolved.len() + view.unresolved_left_out;
-    let noted = view.conflicts.len() + view.conflicts_left_out;
-    match (waiting, noted) {
+    let unresolved: usize = view.unresolved.len() + view.unresolved_left_out;
+    let logged = view.conflicts.len() + view.conflicts_left_out;
+    match (unresolved, logged) {
         (0, 0) => {
             (Tone::Plain, "no unresolved conflicts, and the conflict log is empty".to_owned())
         }
         (0, _) => (Tone::Plain, "no unresolved conflicts".to_owned()),
         (1, _) => (Tone::Bad, "1 key has an unresolved conflict".to_owned()),
-        _ => (Tone::Bad, format!("{waiting} keys have unresolved conflicts")),
+        _ => (Tone::Bad, format!("{unresolved} keys have unresolved conflicts")),
     }
 }
 
 /// Renders one unresolved key with its values, and the command to resolve it.
-fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) -> Page {
+fn unresolved(unresolved_key: &Unresolved, now: SystemTime, hint: &str, colours: bool) -> Page {
     let mut page = Page::new(colours);
     page.line(format!(
         "table {}, key {}, unresolved for {}: {}",
-        waiting.table,
-        shortened(&waiting.key_text, MAX_SHOWN_CHARS),
-        age(waiting.since, now),
-        waiting.cause
+        unresolved_key.table,
+        shortened(&unresolved_key.key_text, MAX_SHOWN_CHARS),
+        age(unresolved_key.since, now),
+        unresolved_key.cause
     ));
     // Siblings are sorted by their HLC timestamps, so the newest is the last.
-    let dot = waiting.siblings.last().map_or("NODE:SEQ@PROCESS", |sibling| sibling.dot.as_str());
-    let read = |sibling: &KeyEvent| {
+    let dot =
+        unresolved_key.siblings.last().map_or("NODE:SEQ@PROCESS", |sibling| sibling.dot.as_str());
+    let read = |sibling: &KeyVersion| {
         if sibling.dot == dot { "  (newest; readers see this value)" } else { "" }
     };
-    let grid = Grid::of(&waiting.siblings)
+    let grid = Grid::of(&unresolved_key.siblings)
         .column("WRITE", |sibling| &sibling.dot)
         .column(">WRITTEN", |sibling| age(sibling.written, now) + " ago")
         .column("VALUE", |sibling| value(sibling) + read(sibling));
     page.add("", &grid.render("  ", colours));
-    let (key, flag) = key_argument(waiting);
+    let (key, flag) = key_argument(unresolved_key);
     // Suggests the newest value, which readers see already.
     let command = format!(
         "tombolo resolve {} {key} --take {}{flag}{hint}",
-        shell_word(&waiting.table),
+        shell_word(&unresolved_key.table),
         shell_word(dot)
     );
     page.line(format!("  to resolve: {command}"));
@@ -181,17 +182,17 @@ fn unresolved(waiting: &Unresolved, now: SystemTime, hint: &str, colours: bool) 
 
 /// Returns the key as a shell argument for `tombolo resolve`, and ` --base64` if the key had to be
 /// encoded.
-fn key_argument(waiting: &Unresolved) -> (String, &'static str) {
-    let typed = str::from_utf8(&waiting.key).ok().filter(|key| {
+fn key_argument(unresolved_key: &Unresolved) -> (String, &'static str) {
+    let key_text = str::from_utf8(&unresolved_key.key).ok().filter(|key| {
         // clap would read a key that begins with a dash as an option.
-        !key.contains(crate::terminal::is_harmful) && !key.starts_with('-') && !key.is_empty()
+        !key.contains(crate::terminal::is_unprintable) && !key.starts_with('-') && !key.is_empty()
     });
     // In a typed table, the encoded bytes of a key may be valid text, but not the text that names
     // the key.
-    let typed = typed.filter(|key| *key == waiting.key_text);
-    match typed {
+    let key_text = key_text.filter(|key| *key == unresolved_key.key_text);
+    match key_text {
         Some(key) => (shell_word(key), ""),
-        None => (shell_word(&BASE64_STANDARD.encode(&waiting.key)), " --base64"),
+        None => (shell_word(&BASE64_STANDARD.encode(&unresolved_key.key)), " --base64"),
     }
 }
 
@@ -216,11 +217,11 @@ fn conflict_log(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
         .column("DISCARDED", |one| one.lost.iter().map(version).collect::<Vec<_>>().join(", "))
 }
 
-fn version(version: &KeyEvent) -> String {
+fn version(version: &KeyVersion) -> String {
     format!("{} ({})", value(version), version.dot)
 }
 
-fn value(version: &KeyEvent) -> String {
+fn value(version: &KeyVersion) -> String {
     match &version.value_text {
         Some(value) => shortened(value, MAX_SHOWN_CHARS),
         None => "a delete".to_owned(),
@@ -230,14 +231,14 @@ fn value(version: &KeyEvent) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use tombolo_node::status::{Conflict, ConflictLogStatus, KeyEvent, Outcome, Unresolved};
+    use tombolo_node::status::{Conflict, ConflictLogStatus, KeyVersion, Outcome, Unresolved};
 
     use super::*;
     use crate::args::{Cli, Command};
     use crate::fixtures::at;
 
-    fn version(dot: &str, value: Option<&str>) -> KeyEvent {
-        KeyEvent {
+    fn version(dot: &str, value: Option<&str>) -> KeyVersion {
+        KeyVersion {
             dot: dot.into(),
             written: at(90_000),
             value_text: value.map(str::to_owned),
@@ -262,7 +263,7 @@ mod tests {
     }
 
     fn view() -> ConflictsView {
-        let waiting = Unresolved {
+        let unresolved_key = Unresolved {
             table: "carts".into(),
             key: b"it's".to_vec(),
             key_text: "it's".into(),
@@ -275,7 +276,7 @@ mod tests {
             ConflictLogStatus { dropped: 1_200, limit: 1 << 20, ..Default::default() };
         ConflictsView {
             conflicts: vec![conflict("00000000000000aa", Outcome::Discarded), open],
-            unresolved: vec![waiting],
+            unresolved: vec![unresolved_key],
             conflict_logs: [("carts".to_owned(), conflict_log)].into(),
             conflicts_left_out: 3,
             unresolved_left_out: 0,
@@ -327,7 +328,7 @@ the conflict log of table carts dropped its 1,200 oldest entries to stay within 
     }
 
     #[test]
-    fn an_empty_list_is_stated() {
+    fn the_absence_of_conflicts_is_reported() {
         let text = render(&ConflictsView::default(), at(0), "", false);
         assert_eq!(&*text, "no unresolved conflicts, and the conflict log is empty\n");
     }
@@ -341,7 +342,7 @@ the conflict log of table carts dropped its 1,200 oldest entries to stay within 
     }
 
     #[test]
-    fn one_choice_is_sent_and_no_other_number_is_taken() {
+    fn resolve_takes_exactly_one_choice() {
         let body = |arguments: &[&str]| resolve_body(&resolve_args(arguments).unwrap()).unwrap();
         assert_eq!(
             body(&["--take", "n1:7"]),

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use crate::client::ApiError;
-use crate::misuse::Misuse;
 use crate::terminal::print_error;
+use crate::usage_error::UsageError;
 
 /// Result of a command: its exit status, or an error that [`report`] prints.
 pub type Exit = anyhow::Result<ExitCode>;
@@ -21,10 +21,10 @@ pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))
 }
 
-/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`Misuse`] or an unreachable
+/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`UsageError`] or an unreachable
 /// node, otherwise 1.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     print_error(format!("{error:#}"));
     let is_unreachable = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));
-    if is_unreachable || error.is::<Misuse>() { NOT_STARTED.into() } else { ExitCode::FAILURE }
+    if is_unreachable || error.is::<UsageError>() { NOT_STARTED.into() } else { ExitCode::FAILURE }
 }

@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory, Subcommand};
 
 use crate::args::{self, Cli};
-use crate::misuse::Misuse;
+use crate::usage_error::UsageError;
 
 /// The headings of `tombolo --help`, each with the names of its commands.
 const GROUPS: [(&str, &str); 9] = [
@@ -150,7 +150,7 @@ fn with_examples(command: Command, parent: &str) -> Command {
 
 /// Returns an error that names the replacement, if clap rejected the command line of this process
 /// because of a removed subcommand.
-pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<Misuse> {
+pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<UsageError> {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return None;
     }
@@ -159,7 +159,8 @@ pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<Misuse> 
     // clap reports `tombolo certs ping` in the same way, but `certs` never had that subcommand.
     let mut preceding = std::env::args_os().skip(1).take_while(|word| word != name);
     let is_nested = preceding.any(|word| word.to_str().is_some_and(args::Command::has_subcommand));
-    (!is_nested).then(|| Misuse(format!("the subcommand `{name}` was removed in 0.4.0. {advice}")))
+    (!is_nested)
+        .then(|| UsageError(format!("the subcommand `{name}` was removed in 0.4.0. {advice}")))
 }
 
 #[cfg(test)]

@@ -28,11 +28,9 @@ mod fixtures;
 mod help;
 pub mod import;
 mod interrupt;
-pub mod laws;
 pub mod leases;
 pub mod manual;
 pub mod merge;
-pub mod misuse;
 pub mod nodes;
 mod progress;
 pub mod recover;
@@ -45,7 +43,9 @@ mod text;
 mod timeouts;
 pub mod top;
 mod transfer;
+pub mod try_function;
 pub mod upgrade;
+pub mod usage_error;
 pub mod verify;
 
 use std::process::ExitCode;
@@ -55,7 +55,7 @@ use clap::{CommandFactory, FromArgMatches};
 use args::{Cli, Command};
 use client::Api;
 use exit::Exit;
-use misuse::Misuse;
+use usage_error::UsageError;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
@@ -72,7 +72,7 @@ pub fn main() -> ExitCode {
 fn run(cli: Cli) -> Exit {
     // The TLS and user options apply to every subcommand.
     if cli.tls.tls || cli.tls.ca.is_some() {
-        client::use_tls(cli.tls.ca.as_deref()).map_err(|error| Misuse(error.to_string()))?;
+        client::use_tls(cli.tls.ca.as_deref()).map_err(|error| UsageError(error.to_string()))?;
     }
     client::log_in_as(cli.user);
     match cli.command {
@@ -96,7 +96,7 @@ fn run(cli: Cli) -> Exit {
         Command::Undo(command) => command.run(conflicts::undo),
         Command::Leases(command) => command.run(leases::list),
         Command::Revoke(command) => command.run(leases::revoke),
-        Command::TryFunction(args) => laws::run(&args),
+        Command::TryFunction(args) => try_function::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Preview(command) => command.run(merge::preview),
         Command::Approve(command) => command.run(merge::approve),

@@ -14,7 +14,7 @@ use crate::text::suggestion;
 
 /// Runs `tombolo forget`.
 pub fn forget(api: &Api, args: &NodeNameArgs) -> Exit {
-    let name = &args.member;
+    let name = &args.name;
     if let Err(error) = api.post("nodes/forget", &json!({ "name": name })) {
         return Err(unknown_node(api, name, &error).unwrap_or_else(|| error.into()));
     }
@@ -26,7 +26,7 @@ pub fn forget(api: &Api, args: &NodeNameArgs) -> Exit {
 
 /// Runs `tombolo remove`.
 pub fn remove(api: &Api, args: &RemoveArgs) -> Exit {
-    let name = &args.node.member;
+    let name = &args.node.name;
     let Err(error) = api.post("nodes/remove", &json!({ "name": name })) else {
         print_line(format!(
             "removed {name}. Next, delete its address from `join` and lower `expect` in the \

@@ -1,7 +1,7 @@
 //! Progress bars at the bottom of a terminal, which `indicatif` draws.
 //!
 //! If stdout is a pipe or a file, nothing is drawn. While a bar is visible, print other lines with
-//! [`say`], so that they do not mix with the bar.
+//! [`print_note`], so that they do not mix with the bar.
 
 use std::fmt::{self, Display};
 use std::io::{self, Read};
@@ -30,7 +30,7 @@ pub(crate) fn is_shown() -> bool {
 
 /// Prints a permanent line above the progress bars. A line that equals the previous one is skipped,
 /// so that retries do not flood the output.
-pub(crate) fn say(line: impl Display) {
+pub(crate) fn print_note(line: impl Display) {
     static LAST: Mutex<String> = Mutex::new(String::new());
     let text = line.to_string();
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,7 +71,7 @@ impl LiveLine {
     }
 
     /// Sets the length of the bar.
-    pub(crate) fn fill(&self, percent: u64) {
+    pub(crate) fn set_percent(&self, percent: u64) {
         self.0.set_position(percent);
     }
 }
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_is_only_told_while_it_is_known() {
+    fn the_time_left_is_shown_only_while_it_is_known() {
         let text = |done, total| Unit::Keys.describe(done, total, 50, Duration::from_secs(30));
         assert_eq!(text(0, Some(2_000)), "0 % of 2,000 keys");
         assert_eq!(text(500, Some(2_000)), "25 % of 2,000 keys, 50 keys/s, 30 s left");

@@ -10,8 +10,8 @@ use tombolo_server::http::view::RecoveredView;
 use crate::args::RecoverArgs;
 use crate::client::Api;
 use crate::exit::Exit;
-use crate::misuse::Misuse;
 use crate::terminal::print_line;
+use crate::usage_error::UsageError;
 
 const WARNING: &str = "nothing was done, because a recovery can lose acknowledged writes.\nIt \
                        restarts all strict tables from this node's log. Writes that only the other \
@@ -23,7 +23,7 @@ const WARNING: &str = "nothing was done, because a recovery can lose acknowledge
 
 /// Runs `tombolo recover`.
 pub fn run(api: &Api, args: &RecoverArgs) -> Exit {
-    ensure!(args.yes, Misuse(WARNING.to_owned()));
+    ensure!(args.yes, UsageError(WARNING.to_owned()));
     let response = api.post("strict/recover", &json!({ "accept_loss": true }))?;
     print_line(api.parsed::<RecoveredView>(&response)?.recovered);
     Ok(ExitCode::SUCCESS)

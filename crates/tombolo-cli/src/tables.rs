@@ -9,9 +9,9 @@ use tombolo_node::status::TableStatus;
 use crate::args::{AlterArgs, CreateArgs, TableArgs, TableConfigArgs};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::Exit;
-use crate::misuse::Misuse;
 use crate::terminal::print_line;
 use crate::text::suggestion;
+use crate::usage_error::UsageError;
 
 /// Runs `tombolo create`.
 pub fn create(api: &Api, args: &CreateArgs) -> Exit {
@@ -32,7 +32,7 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
 pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
     let nothing = "nothing to alter. Give at least one of --policy, --owner-down, --merge, --ttl, \
                    --consistency, --max-memory or --evict";
-    ensure!(args.config != TableConfigArgs::default(), Misuse(nothing.to_owned()));
+    ensure!(args.config != TableConfigArgs::default(), UsageError(nothing.to_owned()));
     post_config(api, "tables/alter", &args.table, json!(args.config))
 }
 

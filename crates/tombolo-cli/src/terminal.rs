@@ -13,13 +13,13 @@ use std::io::{self, IsTerminal, Write as _};
 use std::ops::Deref;
 
 /// True for a control character, or one that changes the direction of text.
-pub fn is_harmful(letter: char) -> bool {
+pub fn is_unprintable(letter: char) -> bool {
     letter.is_control() || matches!(letter, '\u{2028}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Replaces each harmful character by `?`.
 pub fn printable(text: impl Display) -> String {
-    text.to_string().replace(is_harmful, "?")
+    text.to_string().replace(is_unprintable, "?")
 }
 
 /// Ignores a closed pipe (`tombolo status | head -1`), on which `print!` panics.
@@ -41,7 +41,7 @@ pub fn print_fields(fields: &[&dyn Display]) {
 pub fn print_json(json: &str) {
     let mut text = String::new();
     for letter in json.trim_end().chars() {
-        let _ = match is_harmful(letter) && letter != '\n' {
+        let _ = match is_unprintable(letter) && letter != '\n' {
             true => write!(text, "\\u{:04x}", u32::from(letter)),
             false => text.write_char(letter),
         };
@@ -55,9 +55,9 @@ pub fn print_value(value: &[u8]) {
 }
 
 fn for_output(value: &[u8], is_terminal: bool) -> Vec<u8> {
-    let is_harmful = |letter: char| is_harmful(letter) && !"\n\t".contains(letter);
+    let is_unprintable = |letter: char| is_unprintable(letter) && !"\n\t".contains(letter);
     match is_terminal {
-        true => String::from_utf8_lossy(value).replace(is_harmful, "?").into_bytes(),
+        true => String::from_utf8_lossy(value).replace(is_unprintable, "?").into_bytes(),
         false => value.to_vec(),
     }
 }

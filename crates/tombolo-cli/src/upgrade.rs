@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::client::{Api, CONNECTION, DEFAULT_HTTP};
+use crate::client::{Api, CONNECTION_HEADING, DEFAULT_HTTP};
 use crate::exit::Exit;
 use crate::terminal::print_line;
 
@@ -16,7 +16,7 @@ pub struct UpgradeArgs {
     #[command(subcommand)]
     pub command: UpgradeCommand,
     /// HTTP address of the node.
-    #[arg(long, global = true, value_name = "HOST:PORT", help_heading = CONNECTION)]
+    #[arg(long, global = true, value_name = "HOST:PORT", help_heading = CONNECTION_HEADING)]
     #[arg(env = "TOMBOLO_HTTP", default_value = DEFAULT_HTTP)]
     pub http: String,
 }

@@ -54,10 +54,10 @@ pub trait Platform: Sync {
 
     /// Returns a monotonic time since 1970: the machine's clock at the start of the process, plus
     /// the time since.
-    fn steady(&self) -> Duration;
+    fn monotonic(&self) -> Duration;
 
     /// Returns the cell with the process's clock correction: the milliseconds to add to
-    /// [`steady`](Platform::steady) to get the cluster time. It is 0 at first.
+    /// [`monotonic`](Platform::steady) to get the cluster time. It is 0 at first.
     fn correction(&self) -> &AtomicI64;
 
     /// Returns 64 random bits, which are cryptographically secure outside a simulator.
@@ -99,7 +99,7 @@ pub trait Platform: Sync {
 
     /// Given the bytes that the allocator counts for all records, returns the part that belongs to
     /// this process. That is all of them, except in a simulator, whose nodes share one allocator.
-    fn own_records(&self, allocated: usize) -> usize;
+    fn own_record_bytes(&self, allocated: usize) -> usize;
 }
 
 thread_local! {

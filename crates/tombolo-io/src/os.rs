@@ -30,7 +30,7 @@ impl Platform for Os {
         SystemTime::now()
     }
 
-    fn steady(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         static START: OnceLock<(Duration, Instant)> = OnceLock::new();
         // A clock that shows a time before 1970 is wrong, but must not stop the node.
         let since_epoch = || self.wall().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -92,7 +92,7 @@ impl Platform for Os {
         if let Some(timers) = TIMERS.get() {
             return Ok(timers);
         }
-        let _alone = STARTING.lock();
+        let _starting = STARTING.lock();
         if let Some(timers) = TIMERS.get() {
             return Ok(timers);
         }
@@ -117,7 +117,7 @@ impl Platform for Os {
         Arc::new(FileSystem)
     }
 
-    fn own_records(&self, allocated: usize) -> usize {
+    fn own_record_bytes(&self, allocated: usize) -> usize {
         allocated
     }
 }

@@ -128,7 +128,7 @@ impl<T: 'static> Future for Blocking<T> {
     type Output = Result<T, JoinError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map_ok(typed)
+        Pin::new(&mut self.0).poll(context).map_ok(downcast_output)
     }
 }
 
@@ -173,7 +173,7 @@ impl<T: 'static> Future for TypedTask<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        self.0.as_mut().poll(context).map(typed)
+        self.0.as_mut().poll(context).map(downcast_output)
     }
 }
 
@@ -189,6 +189,6 @@ impl<T: Send + 'static> Future for ErasedTask<T> {
     }
 }
 
-fn typed<T: 'static>(output: Output) -> T {
+fn downcast_output<T: 'static>(output: Output) -> T {
     *output.downcast().expect("a platform passes the result on")
 }

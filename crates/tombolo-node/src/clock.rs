@@ -38,7 +38,7 @@ pub fn now() -> Millis {
 #[inline]
 pub(crate) fn now_and_nanos() -> (Millis, u64) {
     let platform = current();
-    let monotonic = platform.steady();
+    let monotonic = platform.monotonic();
     let now =
         (monotonic.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
     (Millis(now), monotonic.as_nanos() as u64)
@@ -76,12 +76,12 @@ pub fn millis(span: Duration) -> u64 {
 /// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
 /// and timeouts use it.
 pub(crate) fn monotonic() -> Millis {
-    Millis(current().steady().as_millis() as u64)
+    Millis(current().monotonic().as_millis() as u64)
 }
 
 /// Returns the time of [`monotonic`] in microseconds.
 pub(crate) fn monotonic_micros() -> u64 {
-    current().steady().as_micros() as u64
+    current().monotonic().as_micros() as u64
 }
 
 /// Returns the time of this machine's clock in microseconds.

@@ -23,7 +23,7 @@ pub(crate) async fn next(period: Duration, idle_period: Duration, work: impl Fut
 
 /// Waits until the monotonic time is the next multiple of `period`.
 async fn multiple_of(period: Duration) {
-    let begun = tombolo_io::current().steady().as_nanos() % period.as_nanos();
+    let begun = tombolo_io::current().monotonic().as_nanos() % period.as_nanos();
     tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
 }
 

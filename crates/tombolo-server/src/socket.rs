@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
 use tombolo_io::current;
 use tombolo_io::net::Stream;
-use tombolo_io::tls::Tls;
+use tombolo_io::tls::ServerTls;
 
 use crate::timeouts::{ACCEPT_LOG_INTERVAL, ACCEPT_RETRY_DELAY, TLS_HANDSHAKE_TIMEOUT};
 
@@ -37,7 +37,7 @@ impl Socket {
     /// must use TLS; those that do not are sent `refusal`. Clients on this machine may choose.
     pub(crate) async fn open(
         mut stream: Stream,
-        tls: Option<&Tls>,
+        tls: Option<&ServerTls>,
         refusal: &str,
     ) -> io::Result<Socket> {
         let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
@@ -158,7 +158,7 @@ impl AcceptBacklog {
                 self.nonempty_since = None;
             }
             polled.map(|accepted| {
-                (accepted, *self.nonempty_since.get_or_insert_with(|| current().steady()))
+                (accepted, *self.nonempty_since.get_or_insert_with(|| current().monotonic()))
             })
         })
         .await

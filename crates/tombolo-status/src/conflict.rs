@@ -25,12 +25,12 @@ pub struct Conflict {
     /// Policy of the table when the conflict was recorded.
     pub policy: String,
     /// How the conflict was resolved.
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     pub outcome: Outcome,
     /// The write that won. `None` if the key no longer exists, or if the conflict is unresolved.
-    pub kept: Option<KeyEvent>,
+    pub kept: Option<KeyVersion>,
     /// The writes that were discarded. If the conflict is unresolved, all conflicting writes.
-    pub lost: Vec<KeyEvent>,
+    pub lost: Vec<KeyVersion>,
     /// If the conflict was logged as unresolved and has been resolved since, the time of that
     /// resolution.
     #[serde(default, with = "json::maybe_time")]
@@ -60,7 +60,7 @@ pub struct Unresolved {
     /// Why the conflict policy did not pick a value.
     pub cause: String,
     /// The conflicting values of the key, newest last.
-    pub siblings: Vec<KeyEvent>,
+    pub siblings: Vec<KeyVersion>,
 }
 
 default!(Unresolved {
@@ -70,7 +70,7 @@ default!(Unresolved {
 
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KeyEvent {
+pub struct KeyVersion {
     /// The unique id of the write, as `NODE:SEQUENCE@PROCESS`. If the process that made the write
     /// is no longer known, it is `PROCESS:SEQUENCE`.
     pub dot: String,
@@ -91,7 +91,7 @@ pub struct KeyEvent {
     pub outcome: bool,
 }
 
-default!(KeyEvent {
+default!(KeyVersion {
     written: UNIX_EPOCH;
     dot, value_text, value, expires, outcome
 });

@@ -31,18 +31,18 @@ pub struct DiscoveredStatus {
     pub resolved: Option<String>,
     /// The result of connecting to a discovered address.
     #[serde(flatten)]
-    pub reach: Reach,
+    pub reach: Reachability,
 }
 
 default!(DiscoveredStatus {
-    reach: Reach::Unknown;
+    reach: Reachability::Unknown;
     address, resolved
 });
 
 impl DiscoveredStatus {
     /// Returns true if no Tombolo node is at the address: another program answers, or nothing does.
     pub fn is_without_tombolo(&self) -> bool {
-        matches!(self.reach, Reach::NotTombolo(_) | Reach::Nobody(_))
+        matches!(self.reach, Reachability::NotTombolo(_) | Reachability::Nobody(_))
     }
 }
 
@@ -50,7 +50,7 @@ impl DiscoveredStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "reach", content = "detail", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Reach {
+pub enum Reachability {
     /// No connection has been attempted yet.
     #[serde(with = "json::empty")]
     Unknown,
@@ -118,9 +118,9 @@ mod tests {
     fn the_result_of_dialling_is_two_fields_in_json() {
         let found = |reach| DiscoveredStatus { address: "a:1".to_owned(), resolved: None, reach };
         for (reach, word, detail) in [
-            (Reach::Unknown, "unknown", ""),
-            (Reach::Node("n2".to_owned()), "node", "n2"),
-            (Reach::NotTombolo("HTTP".to_owned()), "not_tombolo", "HTTP"),
+            (Reachability::Unknown, "unknown", ""),
+            (Reachability::Node("n2".to_owned()), "node", "n2"),
+            (Reachability::NotTombolo("HTTP".to_owned()), "not_tombolo", "HTTP"),
         ] {
             let found = found(reach);
             let json = serde_json::to_value(&found).unwrap();

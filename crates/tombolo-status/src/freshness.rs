@@ -39,17 +39,17 @@ pub struct NodeFreshness {
 impl Freshness {
     /// Returns the largest bound among all nodes, connected or not, or `None` if it is unknown.
     pub fn age(&self) -> Option<Duration> {
-        self.oldest(|_| true)
+        self.max_age(|_| true)
     }
 
     /// Returns the largest bound among the connected nodes, or `None` if it is unknown. This
     /// ignores writes on the other side of a network partition.
     pub fn reachable(&self) -> Option<Duration> {
-        self.oldest(|member| member.reachable)
+        self.max_age(|peer| peer.reachable)
     }
 
-    fn oldest(&self, counts: impl Fn(&NodeFreshness) -> bool) -> Option<Duration> {
-        let ages = self.nodes.iter().filter(|member| counts(member)).map(|member| member.age);
+    fn max_age(&self, is_included: impl Fn(&NodeFreshness) -> bool) -> Option<Duration> {
+        let ages = self.nodes.iter().filter(|peer| is_included(peer)).map(|peer| peer.age);
         // If the age for any node is unknown, so is the maximum.
         ages.collect::<Option<Vec<_>>>().map(|ages| ages.into_iter().max().unwrap_or_default())
     }
@@ -59,7 +59,7 @@ impl Serialize for Freshness {
     /// Serializes the bound of each node, plus a summary text and the bound for the reachable
     /// nodes.
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let reachable = self.reachable().map(json::whole_millis);
+        let reachable = self.reachable().map(json::saturating_millis);
         let mut fields = to.serialize_struct("Freshness", 3)?;
         fields.serialize_field("summary", &self.to_string())?;
         fields.serialize_field("reachable_ms", &reachable)?;
@@ -70,24 +70,24 @@ impl Serialize for Freshness {
 
 impl fmt::Display for Freshness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reachable = self.nodes.iter().filter(|member| member.reachable);
+        let reachable = self.nodes.iter().filter(|peer| peer.reachable);
         let mut parts = Vec::new();
         if reachable.clone().next().is_none() {
             parts.push("this node reaches no other node".to_owned());
         }
-        if let Some(age) = reachable.clone().filter_map(|member| member.age).max() {
+        if let Some(age) = reachable.clone().filter_map(|peer| peer.age).max() {
             parts.push(format!("the data from all reachable nodes is at most {} old", span(age)));
         }
-        let unsynced = reachable.filter(|member| member.age.is_none());
-        parts.extend(unsynced.map(|member| format!("still syncing with {}", member.node)));
-        let unreachable = self.nodes.iter().filter(|member| !member.reachable);
-        let describe = |member: &NodeFreshness| match member.age {
-            Some(age) => format!("the data from {} is {} old", member.node, span(age)),
-            None => format!("no data from {} yet", member.node),
+        let unsynced = reachable.filter(|peer| peer.age.is_none());
+        parts.extend(unsynced.map(|peer| format!("still syncing with {}", peer.node)));
+        let unreachable = self.nodes.iter().filter(|peer| !peer.reachable);
+        let describe = |peer: &NodeFreshness| match peer.age {
+            Some(age) => format!("the data from {} is {} old", peer.node, span(age)),
+            None => format!("no data from {} yet", peer.node),
         };
-        let silent: Vec<String> = unreachable.map(describe).collect();
-        if !silent.is_empty() {
-            parts.push(some_of(&silent));
+        let unreachable_texts: Vec<String> = unreachable.map(describe).collect();
+        if !unreachable_texts.is_empty() {
+            parts.push(some_of(&unreachable_texts));
         }
         f.write_str(&parts.join("; "))
     }
@@ -105,17 +105,17 @@ fn span(age: Duration) -> String {
 mod tests {
     use super::*;
 
-    fn member(node: &str, reachable: bool, age: Option<u64>) -> NodeFreshness {
+    fn peer(node: &str, reachable: bool, age: Option<u64>) -> NodeFreshness {
         let age = age.map(Duration::from_millis);
         NodeFreshness { node: node.to_owned(), reachable, age }
     }
 
     #[test]
-    fn freshness_reports_reachable_and_silent_members() {
+    fn freshness_reports_reachable_and_unreachable_nodes() {
         let nodes = vec![
-            member("n2", true, Some(40)),
-            member("n3", true, Some(12)),
-            member("n7", false, Some(12_300)),
+            peer("n2", true, Some(40)),
+            peer("n3", true, Some(12)),
+            peer("n7", false, Some(12_300)),
         ];
         let freshness = Freshness { nodes };
         let text = "the data from all reachable nodes is at most 40 ms old; the data from n7 is 12 \
@@ -126,8 +126,8 @@ mod tests {
     }
 
     #[test]
-    fn one_unknown_age_makes_the_whole_unknown() {
-        let nodes = vec![member("n2", true, Some(40)), member("n3", true, None)];
+    fn one_unknown_age_makes_the_maximum_unknown() {
+        let nodes = vec![peer("n2", true, Some(40)), peer("n3", true, None)];
         let freshness = Freshness { nodes };
         assert_eq!(
             freshness.to_string(),

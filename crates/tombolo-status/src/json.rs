@@ -11,12 +11,12 @@ use tombolo_core::Millis;
 use tombolo_data::time::{millis_at, moment};
 
 /// Converts a duration to milliseconds. `u64::MAX` if it is longer.
-pub(crate) fn whole_millis(span: Duration) -> u64 {
+pub(crate) fn saturating_millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A value as text: written with `Display`, read with `FromStr`.
-pub(super) mod word {
+pub(super) mod text {
     use super::*;
 
     pub(crate) fn serialize<T: Display, S: Serializer>(
@@ -55,7 +55,7 @@ pub(super) mod millis {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(span: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_u64(whole_millis(*span))
+        to.serialize_u64(saturating_millis(*span))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
@@ -84,7 +84,7 @@ pub(super) mod maybe_millis {
         span: &Option<Duration>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        span.map(whole_millis).serialize(to)
+        span.map(saturating_millis).serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
@@ -235,7 +235,7 @@ pub(super) mod preview_keys {
     use super::*;
 
     #[derive(Serialize, Deserialize)]
-    struct Lists {
+    struct PreviewKeys {
         added: Vec<Key>,
         deleted: Vec<Key>,
         conflicting: Vec<Key>,
@@ -247,13 +247,13 @@ pub(super) mod preview_keys {
     ) -> Result<S::Ok, S::Error> {
         let lists = keys.each_ref().map(|list| list.iter().map(|key| Key::new(key)).collect());
         let [added, deleted, conflicting] = lists;
-        Lists { added, deleted, conflicting }.serialize(to)
+        PreviewKeys { added, deleted, conflicting }.serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<[Vec<Vec<u8>>; 3], D::Error> {
-        let Lists { added, deleted, conflicting } = Lists::deserialize(from)?;
+        let PreviewKeys { added, deleted, conflicting } = PreviewKeys::deserialize(from)?;
         let bytes = |list: Vec<Key>| list.iter().map(Key::bytes).collect::<Result<_, D::Error>>();
         Ok([bytes(added)?, bytes(deleted)?, bytes(conflicting)?])
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Upper bounds of the buckets, in microseconds. They are dense in the usual range of round trips,
 /// from loopback to a distant data centre.
-const LIMITS: [u64; 14] = [
+const BUCKET_BOUNDS_MICROS: [u64; 14] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000,
     5_000_000,
 ];
@@ -14,7 +14,7 @@ const LIMITS: [u64; 14] = [
 #[derive(Debug, Default)]
 pub struct Latencies {
     /// Number of samples in each bucket. The last bucket has no upper bound.
-    counts: [AtomicU64; LIMITS.len() + 1],
+    counts: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
     sum_micros: AtomicU64,
 }
 
@@ -22,7 +22,7 @@ impl Latencies {
     /// Counts a duration.
     pub fn add(&self, time: Duration) {
         let micros = time.as_micros() as u64;
-        let bucket = LIMITS.partition_point(|limit| *limit < micros);
+        let bucket = BUCKET_BOUNDS_MICROS.partition_point(|limit| *limit < micros);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
         self.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
@@ -31,7 +31,8 @@ impl Latencies {
     /// samples in seconds. The last bound is infinite.
     pub fn cumulated(&self) -> (Vec<(f64, u64)>, f64) {
         let mut total = 0;
-        let limits = LIMITS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
+        let limits =
+            BUCKET_BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
         let buckets = limits.zip(&self.counts).map(|(limit, count)| {
             total += count.load(Ordering::Relaxed);
             (limit, total)

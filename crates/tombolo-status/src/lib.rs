@@ -33,8 +33,10 @@ mod node;
 mod strict;
 mod table;
 
-pub use conflict::{Conflict, KeyEvent, Unresolved};
-pub use discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reach};
+pub use conflict::{Conflict, KeyVersion, Unresolved};
+pub use discovery::{
+    BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reachability,
+};
 pub use freshness::{Freshness, NodeFreshness};
 pub use latencies::Latencies;
 pub use node::{

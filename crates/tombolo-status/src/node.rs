@@ -2,7 +2,7 @@
 
 use crate::discovery::DiscoveryStatus;
 use crate::freshness::Freshness;
-use crate::json::{self, whole_millis};
+use crate::json::{self, saturating_millis};
 use crate::table::TableStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -180,7 +180,7 @@ pub struct NodeStatus {
     /// Address that the node advertises.
     pub address: String,
     /// State of the node, as this node sees it.
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     pub state: NodeState,
     /// Time at which the node entered its current state.
     #[serde(with = "json::time")]
@@ -189,7 +189,7 @@ pub struct NodeStatus {
     #[serde(with = "json::time")]
     pub started: SystemTime,
     /// If the node is not connected, the evidence on whether its process is still running.
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     pub evidence: Evidence,
     /// The names of the nodes that the node reports being connected to.
     pub linked_to: Vec<String>,
@@ -339,7 +339,7 @@ pub struct NodeDown {
     #[serde(with = "json::time")]
     pub at: SystemTime,
     /// Reason why the node went down.
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     pub reason: DownReason,
     /// Time for which the node had been up.
     #[serde(rename = "up_ms", with = "json::millis")]
@@ -385,8 +385,8 @@ impl FromStr for DownReason {
     /// Parses the output of `Display`. Any other text becomes the `link` of
     /// [`DownReason::Unreachable`].
     fn from_str(text: &str) -> Result<DownReason, Self::Err> {
-        let silent = text.strip_prefix("it cannot be reached (");
-        let link = silent.and_then(|rest| rest.strip_suffix(')')).unwrap_or(text);
+        let unreachable = text.strip_prefix("it cannot be reached (");
+        let link = unreachable.and_then(|rest| rest.strip_suffix(')')).unwrap_or(text);
         Ok(match text {
             LEFT => DownReason::Left,
             SUPERSEDED => DownReason::Superseded,
@@ -495,8 +495,8 @@ impl ClockOffset {
 
     pub(crate) fn as_millis(self) -> i64 {
         match self {
-            ClockOffset::Ahead(size) => 0_i64.saturating_add_unsigned(whole_millis(size)),
-            ClockOffset::Behind(size) => 0_i64.saturating_sub_unsigned(whole_millis(size)),
+            ClockOffset::Ahead(size) => 0_i64.saturating_add_unsigned(saturating_millis(size)),
+            ClockOffset::Behind(size) => 0_i64.saturating_sub_unsigned(saturating_millis(size)),
         }
     }
 }
@@ -604,8 +604,8 @@ mod tests {
 
     #[test]
     fn a_down_reason_round_trips_through_text() {
-        let silent = DownReason::Unreachable { link: "closed (by n2)".to_owned() };
-        for reason in [DownReason::Left, DownReason::Superseded, silent] {
+        let unreachable = DownReason::Unreachable { link: "closed (by n2)".to_owned() };
+        for reason in [DownReason::Left, DownReason::Superseded, unreachable] {
             assert_eq!(reason.to_string().parse(), Ok(reason));
         }
     }

@@ -40,7 +40,7 @@ pub struct StrictStatus {
 impl StrictStatus {
     /// Returns the nodes that vote.
     pub fn voters(&self) -> impl Iterator<Item = &StrictNode> {
-        self.nodes.iter().filter(|member| member.votes)
+        self.nodes.iter().filter(|node| node.votes)
     }
 
     /// Returns true if this node refuses requests to strict tables, or has an alarm.

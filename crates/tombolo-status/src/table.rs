@@ -16,7 +16,7 @@ pub struct TableStatus {
     /// status that a Rust application gets from its own node always has `None`.
     pub database: Option<u8>,
     /// The table's configuration. In JSON, its fields are flattened into the table's status.
-    #[serde(flatten, with = "DeclarationFields")]
+    #[serde(flatten, with = "TableConfigFields")]
     pub config: TableConfig,
     /// How often the configuration has been altered.
     pub config_version: u8,
@@ -85,23 +85,23 @@ pub struct TableStatus {
 /// The fields of a table's configuration in JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "TableConfig")]
-struct DeclarationFields {
-    #[serde(with = "json::word")]
+struct TableConfigFields {
+    #[serde(with = "json::text")]
     kind: Kind,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     policy: Policy,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     owner_down: OwnerDown,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     merge: Merge,
     #[serde(rename = "ttl_ms", with = "json::maybe_millis")]
     ttl: Option<Duration>,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     consistency: Consistency,
     max_memory: Option<u64>,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     evict: Evict,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     encoding: Encoding,
 }
 

@@ -46,10 +46,10 @@ fn is_session(record: &Record) -> bool {
     SystemTime::from(record.expiry_date) != SystemTime::UNIX_EPOCH
 }
 
-/// Returns the outcome of a write. It is `made` also if a slow node has not acknowledged it.
-fn outcome<T>(written: std::result::Result<T, WriteError>, made: T) -> Result<T> {
+/// Returns the outcome of a write. It is `if_applied` also if a slow node has not acknowledged it.
+fn to_store_result<T>(written: std::result::Result<T, WriteError>, if_applied: T) -> Result<T> {
     match written {
-        Err(WriteError::Timeout(timeout)) if !timeout.ended => Ok(made),
+        Err(WriteError::Timeout(timeout)) if !timeout.ended => Ok(if_applied),
         Err(WriteError::Encode(error)) => Err(Error::Encode(error.to_string())),
         written => written.map_err(|error| Error::Backend(error.to_string())),
     }
@@ -60,7 +60,7 @@ impl SessionStore for Store {
     async fn create(&self, record: &mut Record) -> Result<()> {
         loop {
             let create = self.0.insert_new(&record.id, record).until(record.expiry_date.into());
-            if outcome(create.await, true)? {
+            if to_store_result(create.await, true)? {
                 return Ok(());
             }
             record.id = Id::default();
@@ -69,7 +69,7 @@ impl SessionStore for Store {
 
     async fn save(&self, record: &Record) -> Result<()> {
         let save = self.0.replace_if(&record.id, record, is_session);
-        outcome(save.until(record.expiry_date.into()).await.map(drop), ())
+        to_store_result(save.until(record.expiry_date.into()).await.map(drop), ())
     }
 
     async fn load(&self, id: &Id) -> Result<Option<Record>> {
@@ -85,6 +85,6 @@ impl SessionStore for Store {
             Err(WriteError::MemoryFull) => self.0.remove(id).await,
             written => written,
         };
-        outcome(written.map(drop), ())
+        to_store_result(written.map(drop), ())
     }
 }

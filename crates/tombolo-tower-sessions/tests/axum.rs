@@ -28,7 +28,7 @@ async fn serve(node: &Node) -> SocketAddr {
     address
 }
 
-async fn ask(address: SocketAddr, path: &str, cookie: &str) -> String {
+async fn request_page(address: SocketAddr, path: &str, cookie: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.0\r\ncookie: {cookie}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -41,17 +41,17 @@ async fn ask(address: SocketAddr, path: &str, cookie: &str) -> String {
 async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
     let mut cluster = Cluster::start(3).await;
     let [a, b, c] = [serve(&cluster[0]).await, serve(&cluster[1]).await, serve(&cluster[2]).await];
-    let first = ask(a, "/", "").await;
+    let first = request_page(a, "/", "").await;
     let cookie = first.split("set-cookie: ").nth(1).unwrap().split(';').next().unwrap();
     cluster.crash(0).await;
-    assert!(ask(b, "/", cookie).await.ends_with("visit 2"));
+    assert!(request_page(b, "/", cookie).await.ends_with("visit 2"));
     cluster.split(&[1]).await;
-    assert!(ask(c, "/", cookie).await.ends_with("visit 3"));
+    assert!(request_page(c, "/", cookie).await.ends_with("visit 3"));
     // The later write counts, and the clocks of two nodes agree only within milliseconds.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    ask(b, "/logout", cookie).await;
+    request_page(b, "/logout", cookie).await;
     cluster.heal().await;
-    assert!(ask(c, "/", cookie).await.ends_with("visit 1"));
+    assert!(request_page(c, "/", cookie).await.ends_with("visit 1"));
 }
 
 #[tokio::test]

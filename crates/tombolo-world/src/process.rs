@@ -152,7 +152,7 @@ impl Platform for Process {
         UNIX_EPOCH + self.machine.wall()
     }
 
-    fn steady(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         self.booted().wall + self.booted().at.elapsed()
     }
 
@@ -212,7 +212,7 @@ impl Platform for Process {
         Arc::clone(&self.booted().disk)
     }
 
-    fn own_records(&self, allocated: usize) -> usize {
+    fn own_record_bytes(&self, allocated: usize) -> usize {
         // Records are freed some time after their removal, perhaps while another process runs. The
         // share of that process can then be negative, which must not look like full memory.
         usize::try_from(allocated.wrapping_sub(self.records.load(Relaxed)).cast_signed())

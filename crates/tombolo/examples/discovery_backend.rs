@@ -6,7 +6,7 @@
 //! ```
 
 use tombolo::Node;
-use tombolo::discovery::{Discovery, DiscoveryError, Found, Problem};
+use tombolo::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Problem};
 
 /// Reads space-separated `HOST:PORT` addresses from an environment variable, on every request.
 pub struct Environment(pub String);
@@ -16,11 +16,11 @@ impl Discovery for Environment {
         format!("the variable {}", self.0)
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         // After an error, the node keeps the previous addresses, and shows the error in its status.
         let unread = |error| DiscoveryError::Other(format!("{}: {error}", self.name()).into());
         let words = std::env::var(&self.0).map_err(unread)?;
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         for word in words.split_whitespace() {
             if let Err(error) = found.add(word) {
                 found.problems.push(Problem::Other(error.to_string()));

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_takes_any_name() {
+    fn special_characters_of_a_query_are_percent_encoded() {
         assert_eq!(percent_encoded("a-b.c"), "a-b.c");
         assert_eq!(percent_encoded("a&b=ü "), "a%26b%3D%C3%BC%20");
     }
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_answer_is_reported_with_advice() {
+    fn a_node_that_does_not_respond_is_reported_with_advice() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);

@@ -11,17 +11,17 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use tombolo_io::tls::{Secured, TlsError, Trust};
+use tombolo_io::tls::{ClientTls, ClientTlsStream, TlsError};
 
 const NO_TLS: &str = "this port has no TLS: connect without it, or give the server a certificate";
 const URL_WITH_TLS: &str = "write HOST:PORT without https://, and turn on TLS with --ca FILE or \
                             --tls";
 
 /// The trusted CAs, if this process uses TLS.
-static TRUST: OnceLock<Trust> = OnceLock::new();
+static CLIENT_TLS: OnceLock<ClientTls> = OnceLock::new();
 
 /// Heading in `--help` of the flags that select a node and log in to it.
-pub(crate) const CONNECTION: &str = "Connecting to a node";
+pub(crate) const CONNECTION_HEADING: &str = "Connecting to a node";
 
 /// User name that this process sends with its requests.
 static USER: OnceLock<String> = OnceLock::new();
@@ -33,14 +33,14 @@ static USER: OnceLock<String> = OnceLock::new();
 ///
 /// If the CA's file cannot be read or is invalid.
 pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
-    let trust = Trust::open(ca)?;
-    TRUST.get_or_init(|| trust);
+    let client_tls = ClientTls::open(ca)?;
+    CLIENT_TLS.get_or_init(|| client_tls);
     Ok(())
 }
 
 /// Connection to a node.
 #[derive(Debug)]
-pub(super) struct Socket(Box<dyn Stream>);
+pub(super) struct Socket(Box<dyn Transport>);
 
 impl Socket {
     pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
@@ -54,19 +54,19 @@ impl Socket {
     }
 }
 
-trait Stream: Read + Write + Debug + Send + Sync {
+trait Transport: Read + Write + Debug + Send + Sync {
     fn tcp(&self) -> &TcpStream;
 
     fn drop_unsent(&mut self) {}
 }
 
-impl Stream for TcpStream {
+impl Transport for TcpStream {
     fn tcp(&self) -> &TcpStream {
         self
     }
 }
 
-impl Stream for Secured {
+impl Transport for ClientTlsStream {
     fn tcp(&self) -> &TcpStream {
         self.get_ref()
     }
@@ -96,7 +96,7 @@ impl Write for Socket {
 /// Replaces two misleading messages: the `corrupt message` of `rustls` for a port without TLS, and
 /// Linux's `Resource temporarily unavailable` for a timeout.
 fn clarify(error: io::Error) -> io::Error {
-    if tombolo_io::tls::is_plain_answer(&error) {
+    if tombolo_io::tls::is_plaintext_reply(&error) {
         return io::Error::new(error.kind(), NO_TLS);
     }
     let is_timeout = error.kind() == io::ErrorKind::WouldBlock;
@@ -136,14 +136,14 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
     if address.starts_with("https://") {
         return Err(io::Error::other(URL_WITH_TLS));
     }
-    connect_with(address, timeout, TRUST.get())
+    connect_with(address, timeout, CLIENT_TLS.get())
 }
 
-/// Tries each IP address that the name in `address` resolves to. Uses TLS if there is a `trust`.
+/// Tries each IP address that the name in `address` resolves to. Uses TLS if there is a `client_tls`.
 pub(super) fn connect_with(
     address: &str,
     timeout: Duration,
-    trust: Option<&Trust>,
+    client_tls: Option<&ClientTls>,
 ) -> io::Result<Socket> {
     let mut last = None;
     for resolved in address.to_socket_addrs()? {
@@ -155,7 +155,7 @@ pub(super) fn connect_with(
                 stream.set_write_timeout(Some(timeout))?;
                 // Otherwise Nagle's algorithm may hold back the end of a request for some 40 ms.
                 stream.set_nodelay(true)?;
-                return wrap_in_tls(address, stream, trust);
+                return wrap_in_tls(address, stream, client_tls);
             }
             Err(error) => last = Some(error),
         }
@@ -163,12 +163,16 @@ pub(super) fn connect_with(
     Err(last.unwrap_or_else(|| io::Error::other("the host name resolves to no address")))
 }
 
-fn wrap_in_tls(address: &str, stream: TcpStream, trust: Option<&Trust>) -> io::Result<Socket> {
-    let Some(trust) = trust else { return Ok(Socket(Box::new(stream))) };
+fn wrap_in_tls(
+    address: &str,
+    stream: TcpStream,
+    client_tls: Option<&ClientTls>,
+) -> io::Result<Socket> {
+    let Some(client_tls) = client_tls else { return Ok(Socket(Box::new(stream))) };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     // A certificate names an IPv6 address without the brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let stream = trust.connect(host, stream).map_err(io::Error::other)?;
+    let stream = client_tls.connect(host, stream).map_err(io::Error::other)?;
     Ok(Socket(Box::new(stream)))
 }
 

@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_has_code_and_body() {
+    fn a_response_has_a_code_and_a_body() {
         let response =
             response_to(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 2\r\n\r\nno");
         assert_eq!(response.unwrap(), HttpResponse { code: 503, body: "no".into() });
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_in_the_middle_of_an_upload_is_the_answer() {
+    fn a_refusal_in_the_middle_of_an_upload_is_returned() {
         let address = serve_once(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 2\r\n\r\nno");
         let request =
             Request { address: &address, method: "POST", path: "/".into(), timeout: TIMEOUT };
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_server_is_given_up() {
+    fn a_request_to_an_unresponsive_server_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let error = request(&address, "GET", "/", Duration::from_millis(100)).unwrap_err();

@@ -13,7 +13,7 @@ mod resp;
 
 pub use crate::timeouts::STATUS_TIMEOUT;
 pub use api::{Api, ApiError, DEFAULT_HTTP, dial_address, percent_encoded};
-pub(crate) use connection::CONNECTION;
+pub(crate) use connection::CONNECTION_HEADING;
 pub use connection::{credentials, log_in_as, use_tls};
 pub use http::{HttpResponse, request};
 pub use resp::{Client, NodeAddress};

@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
-use tombolo_io::tls::Trust;
+use tombolo_io::tls::ClientTls;
 use tombolo_redis::client::{Batch, Reply, connection_closed, invalid_reply, read_line};
 
 use super::connection::{self, Socket};
 use super::{credentials, dial_address};
-use crate::misuse::Misuse;
+use crate::usage_error::UsageError;
 
 /// Option of every subcommand that uses a node as Redis clients do.
 #[derive(Args, Clone, Debug)]
 pub struct NodeAddress {
     /// Redis address of the node.
-    #[arg(help_heading = crate::client::connection::CONNECTION)]
+    #[arg(help_heading = crate::client::connection::CONNECTION_HEADING)]
     #[arg(long, value_name = "HOST:PORT", env = "TOMBOLO_RESP", default_value = "127.0.0.1:7379")]
     pub resp: String,
 }
@@ -48,9 +48,9 @@ impl Client {
     pub(crate) fn connect_with(
         address: &str,
         timeout: Duration,
-        trust: Option<&Trust>,
+        client_tls: Option<&ClientTls>,
     ) -> io::Result<Self> {
-        Ok(Self { stream: BufReader::new(connection::connect_with(address, timeout, trust)?) })
+        Ok(Self { stream: BufReader::new(connection::connect_with(address, timeout, client_tls)?) })
     }
 
     /// Connects to a node, and logs in as the user of this process.
@@ -60,7 +60,7 @@ impl Client {
     /// If no node replies at `address`, or the node rejects the login.
     pub fn to_node(address: &str, timeout: Duration) -> anyhow::Result<Self> {
         let cannot_reach =
-            |error| Misuse(connection::connection_failure(address, "--resp", &error));
+            |error| UsageError(connection::connection_failure(address, "--resp", &error));
         let mut client = Client::connect(&dial_address(address), timeout).map_err(cannot_reach)?;
         let reply = match credentials() {
             Some((user, password)) => client.call(&["AUTH", user, &password]),
@@ -69,7 +69,7 @@ impl Client {
         match reply.map_err(cannot_reach)? {
             // `NOPERM` only means that the user may not run this command, so the connection is
             // usable.
-            Reply::Error(error) if !error.starts_with("NOPERM") => bail!(Misuse(format!(
+            Reply::Error(error) if !error.starts_with("NOPERM") => bail!(UsageError(format!(
                 "{address} replied: {error}\nSet the password in the environment variable \
                  TOMBOLO_PASSWORD, and the user with --user"
             ))),

@@ -32,7 +32,7 @@ use std::time::Duration;
 use tombolo_node::{Consistency, Evict, TableConfig};
 use tombolo_server::TableSpec;
 
-use crate::misuse::Misuse;
+use crate::usage_error::UsageError;
 use value::{DURATION, byte_count, duration};
 
 const TABLE_OPTIONS: &str =
@@ -48,17 +48,17 @@ impl Config {
     /// # Errors
     ///
     /// Describes the first value or combination of values that is invalid.
-    pub fn new(sources: &Sources) -> Result<Self, Misuse> {
+    pub fn new(sources: &Sources) -> Result<Self, UsageError> {
         let config = Self::read_each(sources)?;
         config.check_combinations(sources)?;
         Ok(config)
     }
 
     /// Refuses to serve other machines without credentials, unless the operator asks for it.
-    fn check_credentials(&self) -> Result<(), Misuse> {
+    fn check_credentials(&self) -> Result<(), UsageError> {
         let is_open = |address: SocketAddr| !self.insecure && !address.ip().is_loopback();
         let open = |flag, address, effect, credential| {
-            Err(Misuse(format!(
+            Err(UsageError(format!(
                 "--{flag}: anyone who reaches {address} could {effect}. Set --{credential}, or add \
                  --insecure if only trusted machines can reach it"
             )))
@@ -71,7 +71,7 @@ impl Config {
             return open("listen", self.listen, "join as a node", "secret");
         }
         if is_open(self.listen) && self.accept_no_secret {
-            return Err(Misuse(format!(
+            return Err(UsageError(format!(
                 "--accept-no-secret: anyone who reaches {} could join as a node. Add --insecure \
                  until every node has a secret",
                 self.listen
@@ -88,8 +88,8 @@ impl Config {
 
     /// Refuses entries of the setting `tables` that are invalid, or that this node could never
     /// serve.
-    fn check_tables(&self, sources: &Sources) -> Result<(), Misuse> {
-        let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("tables")));
+    fn check_tables(&self, sources: &Sources) -> Result<(), UsageError> {
+        let wrong = |reason| UsageError(format!("{}: {reason}", sources.origin("tables")));
         let specs = self.table_specs().map_err(wrong)?;
         match specs.iter().find(|spec| spec.config().is_strict()) {
             Some(spec) if !self.may_serve_strict() => Err(wrong(format!(
@@ -101,19 +101,19 @@ impl Config {
     }
 
     /// Refuses strict databases that this node could never serve.
-    fn check_strict(&self, sources: &Sources) -> Result<(), Misuse> {
+    fn check_strict(&self, sources: &Sources) -> Result<(), UsageError> {
         let is_default = self.consistency == Consistency::Strict;
         if !is_default && self.strict_databases.is_empty() {
             return Ok(());
         }
         let origin = sources.origin(if is_default { "consistency" } else { "strict-databases" });
         if !self.may_serve_strict() {
-            return Err(Misuse(format!(
+            return Err(UsageError(format!(
                 "{origin}: strict databases keep every write on disk. Add --data-dir DIR"
             )));
         }
         if is_default && self.maxmemory_policy.is_some_and(|evict| evict != Evict::default()) {
-            return Err(Misuse(format!(
+            return Err(UsageError(format!(
                 "{origin}: strict databases do not evict. Leave out --maxmemory-policy, and give \
                  the cache a table of its own with `tombolo create TABLE --evict POLICY`"
             )));
@@ -123,7 +123,7 @@ impl Config {
 
     /// Refuses a Sentinel that other machines can reach, but that would give them a loopback
     /// address for this node.
-    fn check_sentinel(&self) -> Result<(), Misuse> {
+    fn check_sentinel(&self) -> Result<(), UsageError> {
         let Some(sentinel) = self.sentinel.filter(|address| !address.ip().is_loopback()) else {
             return Ok(());
         };
@@ -131,7 +131,7 @@ impl Config {
         let announces_loopback = resp.is_loopback()
             || resp.is_unspecified() && self.advertise.is_none() && self.listen.ip().is_loopback();
         if announces_loopback && self.advertise_resp.is_none() {
-            return Err(Misuse(format!(
+            return Err(UsageError(format!(
                 "--sentinel: the clients of {sentinel} would be sent to a loopback address. Give \
                  --resp an address that they can reach, or add --advertise-resp HOST:PORT"
             )));
@@ -140,27 +140,27 @@ impl Config {
     }
 
     /// Checks values that are valid alone, but may contradict each other.
-    fn check_combinations(&self, sources: &Sources) -> Result<(), Misuse> {
+    fn check_combinations(&self, sources: &Sources) -> Result<(), UsageError> {
         self.check_credentials()?;
         self.check_strict(sources)?;
         self.check_tables(sources)?;
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
-            let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));
+            let wrong = |reason| UsageError(format!("{}: {reason}", sources.origin("discovery")));
             tombolo_node::discovery::parse(description).map_err(wrong)?;
         }
         if self.tls_cert.is_some() != self.tls_key.is_some() {
             let half = "--tls-cert and --tls-key belong together: give both, or neither";
-            return Err(Misuse(half.to_owned()));
+            return Err(UsageError(half.to_owned()));
         }
         let files = [&self.link_cert, &self.link_key, &self.link_ca];
         if files.iter().any(|file| file.is_some()) && files.iter().any(|file| file.is_none()) {
             let part =
                 "--link-cert, --link-key and --link-ca belong together: give all three, or none";
-            return Err(Misuse(part.to_owned()));
+            return Err(UsageError(part.to_owned()));
         }
         if self.listen.ip().is_unspecified() && self.advertise.is_none() {
-            return Err(Misuse(format!(
+            return Err(UsageError(format!(
                 "{}: {} is every address of this machine, so other nodes need to know which \
                  address to connect to. Add --advertise HOST:PORT",
                 sources.origin("listen"),
@@ -176,7 +176,7 @@ impl Config {
                 if one == other && one.port() != 0 {
                     let same =
                         format!("--{first} and --{second} are both {one}. Give each its own port");
-                    return Err(Misuse(same));
+                    return Err(UsageError(same));
                 }
             }
         }
@@ -192,12 +192,12 @@ impl Config {
     pub fn table_specs(&self) -> Result<Vec<TableSpec>, String> {
         let mut specs: Vec<TableSpec> = Vec::new();
         for text in self.tables.iter().flat_map(|texts| texts.split(';')) {
-            let mut words = text.split_whitespace();
-            let Some(name) = words.next() else { continue };
+            let mut tokens = text.split_whitespace();
+            let Some(name) = tokens.next() else { continue };
             if name.contains('=') {
                 return Err(format!("`{name}` is not a table name. {TABLE_SYNTAX}"));
             }
-            let spec = parse_table(name, words)
+            let spec = parse_table(name, tokens)
                 .and_then(|it| self.check_against(&it, &specs).map(|()| it));
             specs.push(spec.map_err(|reason| format!("table {name}: {reason}"))?);
         }
@@ -249,13 +249,13 @@ fn parse_table<'t>(
         let key = key.replace('-', "_");
         let wrong = |accepted: &str| format!("`{option}` is not valid. Expected {accepted}");
         match key.as_str() {
-            "kind" => config.kind = parse_word(value)?,
-            "policy" => config.policy = parse_word(value)?,
-            "owner_down" => config.owner_down = parse_word(value)?,
-            "merge" => config.merge = parse_word(value)?,
-            "consistency" => config.consistency = parse_word(value)?,
-            "evict" => config.evict = parse_word(value)?,
-            "encoding" => config.encoding = parse_word(value)?,
+            "kind" => config.kind = parse_option(value)?,
+            "policy" => config.policy = parse_option(value)?,
+            "owner_down" => config.owner_down = parse_option(value)?,
+            "merge" => config.merge = parse_option(value)?,
+            "consistency" => config.consistency = parse_option(value)?,
+            "evict" => config.evict = parse_option(value)?,
+            "encoding" => config.encoding = parse_option(value)?,
             "ttl" => config.ttl = Some(duration(value).ok_or_else(|| wrong(DURATION.accepted))?),
             "max_memory" => {
                 let bytes = byte_count(value).ok_or_else(|| wrong("a size, such as 100MB"))?;
@@ -273,7 +273,7 @@ fn parse_table<'t>(
     TableSpec::new(name, config, number)
 }
 
-fn parse_word<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+fn parse_option<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
 }
 

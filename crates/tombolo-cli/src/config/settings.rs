@@ -19,12 +19,12 @@ use tracing_subscriber::filter::Targets;
 
 use super::Sources;
 use super::value::{
-    ACK, ACL_FILE, BOOLEAN, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, DURATION_OR_NEVER,
-    EVICTION, FAILOVER_SCOPE, FILE, FILTER, FOLDER, HOST_PORT, HTTP_SOCKET, MEMORY, MaxMemory,
-    NAME, NAMES, NODES, PASSWORD, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET, SIZE, SOCKET,
-    TABLES, THREADS, ValueParser, ValueType, ZONE,
+    ACK, ACL_FILE, BOOLEAN, CONSISTENCY, COUNT, DATABASES, DIRECTORY, DISCOVERY, DURATION,
+    DURATION_OR_NEVER, EVICTION, FAILOVER_SCOPE, FILE, FILTER, HOST_PORT, HTTP_SOCKET, MEMORY,
+    MaxMemory, NAME, NAMES, NODES, PASSWORD, RATE, RESP_SOCKET, SECRETS, SEEDS, SENTINEL_SOCKET,
+    SIZE, SOCKET, TABLES, THREADS, ValueParser, ValueType, ZONE,
 };
-use crate::misuse::Misuse;
+use crate::usage_error::UsageError;
 
 /// Generates [`Config`] and [`SETTINGS`] from rows of the form `"key" field: Type = VALUE_TYPE,
 /// default "text";`.
@@ -53,7 +53,7 @@ macro_rules! settings {
         )+];
 
         impl Config {
-            pub(super) fn read_each(sources: &Sources) -> Result<Self, Misuse> {
+            pub(super) fn read_each(sources: &Sources) -> Result<Self, UsageError> {
                 Ok(Self {
                     $($field: settings!(@read sources, $name, $value $(, $default)?),)+
                 })
@@ -254,7 +254,7 @@ settings! {
 
     /// Directory for snapshots and strict tables [default: memory only]. The node loads its content
     /// at startup. Each node needs its own directory.
-    "data-dir" data_dir: Option<PathBuf> = FOLDER;
+    "data-dir" data_dir: Option<PathBuf> = DIRECTORY;
 
     /// Interval between snapshots of changed tables.
     "snapshot-every" snapshot_every: Duration = DURATION, default "60s";

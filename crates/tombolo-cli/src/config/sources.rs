@@ -18,8 +18,8 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use super::settings::{CONFIDENTIAL, alias, variable_of};
 use super::value::{ValueParser, ValueType};
 use super::{Config, SETTINGS, Setting};
-use crate::misuse::Misuse;
 use crate::text::suggestion;
+use crate::usage_error::UsageError;
 
 /// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
 /// values may contain any character, so no separator would be safe.
@@ -156,7 +156,7 @@ impl Sources {
         path: Option<&Path>,
         flags: &Flags,
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<Self, Misuse> {
+    ) -> Result<Self, UsageError> {
         // Many tools can only set a variable to the empty string, not unset it.
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let values = |setting| variables_of(setting).filter_map(|name| variable(&name)).collect();
@@ -190,13 +190,13 @@ impl Sources {
     /// # Errors
     ///
     /// As [`Sources::collect`].
-    pub fn of_process(path: Option<&Path>, flags: &Flags) -> Result<Self, Misuse> {
+    pub fn of_process(path: Option<&Path>, flags: &Flags) -> Result<Self, UsageError> {
         Self::collect(path, flags, |name| env::var(name).ok())
     }
 
     /// Returns a warning for each value that was given but has no effect. `config` must have been
     /// built from these sources.
-    pub fn overruled(&self, config: &Config) -> Vec<String> {
+    pub fn ignored_values(&self, config: &Config) -> Vec<String> {
         // A site that restarts from its snapshots waits for `bootstrap-timeout`, also with
         // `expect`.
         let may_restart_site = config.zone.is_some() && config.data_dir.is_some();
@@ -211,9 +211,10 @@ impl Sources {
                 "--expect overrides it",
             ),
         ];
-        let idle =
-            reasons.iter().filter(|(name, is_so, _)| *is_so && self.given.contains_key(name));
-        let lines = idle.map(|(name, _, why)| format!("{} is ignored: {why}", self.origin(name)));
+        let ignored =
+            reasons.iter().filter(|(name, applies, _)| *applies && self.given.contains_key(name));
+        let lines =
+            ignored.map(|(name, _, why)| format!("{} is ignored: {why}", self.origin(name)));
         self.replaced.iter().cloned().chain(lines).collect()
     }
 
@@ -237,7 +238,11 @@ impl Sources {
     }
 
     /// Parses the value of a setting, if one was given.
-    pub(super) fn read<T>(&self, name: &str, value: &ValueType<T>) -> Result<Option<T>, Misuse> {
+    pub(super) fn read<T>(
+        &self,
+        name: &str,
+        value: &ValueType<T>,
+    ) -> Result<Option<T>, UsageError> {
         self.given.get(name).map(|(texts, origin)| parse(name, texts, origin, value)).transpose()
     }
 
@@ -247,7 +252,7 @@ impl Sources {
         name: &str,
         value: &ValueType<T>,
         default: &str,
-    ) -> Result<T, Misuse> {
+    ) -> Result<T, UsageError> {
         match self.read(name, value)? {
             Some(given) => Ok(given),
             None => parse(name, &[default.to_owned()], &format!("default of `{name}`"), value),
@@ -260,7 +265,12 @@ fn in_file(name: &str, path: &Path) -> String {
     format!("`{name}` in {}", path.display())
 }
 
-fn parse<T>(name: &str, texts: &[String], origin: &str, value: &ValueType<T>) -> Result<T, Misuse> {
+fn parse<T>(
+    name: &str,
+    texts: &[String],
+    origin: &str,
+    value: &ValueType<T>,
+) -> Result<T, UsageError> {
     // A list is equivalent to one comma-separated text.
     let joined = texts.join(",");
     let parsed = match value.parse {
@@ -275,7 +285,7 @@ fn parse<T>(name: &str, texts: &[String], origin: &str, value: &ValueType<T>) ->
             CONFIDENTIAL.contains(&name) || joined.contains('@') || joined.contains("-----BEGIN");
         let shown =
             if may_be_secret { "the given value".to_owned() } else { format!("`{joined}`") };
-        Misuse(format!("{origin}: {shown} is not valid. Expected {}", value.accepted))
+        UsageError(format!("{origin}: {shown} is not valid. Expected {}", value.accepted))
     })
 }
 
@@ -292,8 +302,9 @@ pub(super) fn named(key: &str) -> Option<&'static str> {
     names.find(|known| *known == name || alias(known) == Some(name.as_str()))
 }
 
-fn read_file(path: &Path) -> Result<RawValues, Misuse> {
-    let unreadable = |error| Misuse(format!("--config: cannot read {}: {error}", path.display()));
+fn read_file(path: &Path) -> Result<RawValues, UsageError> {
+    let unreadable =
+        |error| UsageError(format!("--config: cannot read {}: {error}", path.display()));
     read_text(&std::fs::read_to_string(path).map_err(unreadable)?, path)
 }
 
@@ -307,13 +318,13 @@ const REDIS_KEYS: [(&str, &str); 6] = [
     ("save", "snapshot-every"),
 ];
 
-pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, Misuse> {
+pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, UsageError> {
     let table: toml::Table = text.parse().map_err(|source: toml::de::Error| {
         // The parser's full message quotes the file, which could reveal a secret.
         let start = source.span().map_or(0, |span| span.start);
         let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
         let reason = source.message();
-        Misuse(format!(
+        UsageError(format!(
             "--config: {} is not TOML: line {line}: {reason}. Write each setting like \
              max-memory = \"4GiB\"; the syntax of redis.conf is not supported",
             path.display()
@@ -329,22 +340,21 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, Misuse> {
                 .map(|ours| format!("Did you mean {ours}?"))
                 .or_else(|| suggestion(name, SETTINGS.iter().map(|setting| setting.name)))
                 .unwrap_or_else(|| "`tombolo serve --help` lists the settings".to_owned());
-            Misuse(format!("{}: there is no key `{name}`. {advice}", path.display()))
+            UsageError(format!("{}: there is no key `{name}`. {advice}", path.display()))
         })?;
         let origin = in_file(key, path);
         let shapes = "a string, a number, true, false, or a list of strings";
-        let wrong = || Misuse(format!("{origin}: the value must be {shapes}"));
+        let wrong = || UsageError(format!("{origin}: the value must be {shapes}"));
         let value = match value {
-            toml::Value::Table(tables) if key == "tables" => {
-                tables_as_texts(tables).map_err(|reason| Misuse(format!("{origin}: {reason}")))?
-            }
+            toml::Value::Table(tables) if key == "tables" => tables_as_texts(tables)
+                .map_err(|reason| UsageError(format!("{origin}: {reason}")))?,
             other => as_texts(other).ok_or_else(wrong)?,
         };
         // TOML treats `cluster-name` and `cluster_name` as different keys, but they are one
         // setting.
         if values.insert(key, value).is_some() {
             let twice = "is given twice, in two spellings. Keep one";
-            return Err(Misuse(format!("{origin} {twice}")));
+            return Err(UsageError(format!("{origin} {twice}")));
         }
     }
     Ok(values)

@@ -68,7 +68,7 @@ fn strict_databases_need_a_data_directory_somewhere_and_do_not_evict() {
 }
 
 #[test]
-fn secrets_are_not_printed_for_programmers() {
+fn debug_output_contains_no_secret() {
     let flags = Flags::from([("secret", "treasure"), ("password", "treasure")]);
     let sources = Sources::collect(None, &flags, |_| None).unwrap();
     let printed = format!("{flags:?} {sources:?} {:?}", Config::new(&sources).unwrap());
@@ -132,15 +132,15 @@ fn the_file_may_be_named_by_a_variable() {
 }
 
 #[test]
-fn an_error_names_the_place_of_the_value() {
-    let words = "`7379` is not valid. Expected IP:PORT, such as";
+fn an_error_names_the_source_of_the_value() {
+    let expected = "`7379` is not valid. Expected IP:PORT, such as";
     let error = |args, variables: &[_], file| config(args, variables, file).unwrap_err();
     let by_flag = error(Flags::from([("resp", "7379")]), &[], None);
-    assert!(by_flag.starts_with(&format!("--resp: {words}")), "{by_flag}");
+    assert!(by_flag.starts_with(&format!("--resp: {expected}")), "{by_flag}");
     let by_variable = error(Flags::default(), &[("TOMBOLO_RESP", "7379")], None);
-    assert!(by_variable.starts_with(&format!("TOMBOLO_RESP: {words}")), "{by_variable}");
+    assert!(by_variable.starts_with(&format!("TOMBOLO_RESP: {expected}")), "{by_variable}");
     let by_file = error(Flags::default(), &[], Some("resp = 7379"));
-    assert!(by_file.starts_with(&format!("`resp` in node.toml: {words}")), "{by_file}");
+    assert!(by_file.starts_with(&format!("`resp` in node.toml: {expected}")), "{by_file}");
 }
 
 #[test]
@@ -169,8 +169,8 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_LOG", "tombolo=loud", value::FILTER.accepted),
     ] {
         let error = config(Flags::default(), &[(variable, wrong)], None).unwrap_err();
-        let words = format!("{variable}: `{wrong}` is not valid. Expected {accepted}");
-        assert_eq!(error, words);
+        let expected = format!("{variable}: `{wrong}` is not valid. Expected {accepted}");
+        assert_eq!(error, expected);
     }
 }
 
@@ -292,15 +292,15 @@ fn every_setting_has_a_row_in_the_documentation() {
 }
 
 #[test]
-fn every_setting_that_another_source_overrules_is_named_without_its_value() {
+fn an_overridden_setting_is_reported_without_its_value() {
     let config = config(Flags::default(), &[], None).unwrap();
     for Setting { name, .. } in SETTINGS {
         let variable = settings::variable_of(name);
         let is_named = |flag| {
-            let value = |asked: &str| (asked == variable).then(|| "one".to_owned());
+            let value = |requested: &str| (requested == variable).then(|| "one".to_owned());
             let sources = Sources::collect(None, &[(*name, flag)].into(), value).unwrap();
             let line = format!("{variable} is ignored: --{name} overrides it");
-            sources.overruled(&config).contains(&line)
+            sources.ignored_values(&config).contains(&line)
         };
         assert!(is_named("two") && !is_named("one"), "{name}");
     }

@@ -234,21 +234,21 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
     (total > 0).then(|| Duration::from_millis(total))
 }
 
-pub(super) const FOLDER: ValueType<PathBuf> = ValueType {
+pub(super) const DIRECTORY: ValueType<PathBuf> = ValueType {
     placeholder: "DIR",
     accepted: "the path of a directory, which is created if it does not exist",
-    parse: ValueParser::One(folder),
+    parse: ValueParser::One(nonempty_path),
 };
 
 pub(super) const FILE: ValueType<PathBuf> = ValueType {
     placeholder: "FILE.pem",
     accepted: "the path of a file, not its content",
-    parse: ValueParser::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
+    parse: ValueParser::One(|text| nonempty_path(text).filter(|_| !text.contains("-----BEGIN"))),
 };
 
 pub(super) const ACL_FILE: ValueType<PathBuf> = ValueType { placeholder: "FILE", ..FILE };
 
-fn folder(text: &str) -> Option<PathBuf> {
+fn nonempty_path(text: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
@@ -262,7 +262,7 @@ pub(super) const SIZE: ValueType<usize> = ValueType {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MaxMemory {
     /// Percentage of the memory that the machine or container allows this process to use.
-    Share(u8),
+    Percent(u8),
     /// Number of bytes.
     Bytes(u64),
     /// No limit.
@@ -284,7 +284,7 @@ fn memory(text: &str) -> Option<MaxMemory> {
         return byte_count(text).map(MaxMemory::Bytes);
     };
     let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent));
-    percent.map(MaxMemory::Share)
+    percent.map(MaxMemory::Percent)
 }
 
 pub(super) const RATE: ValueType<u64> = ValueType {

@@ -93,8 +93,8 @@ impl Cluster {
         let started = Instant::now();
         loop {
             // Fail at once if a node has died: its log explains more than a timeout would.
-            if let Some(death) = self.new_deaths().into_iter().next() {
-                bail!(death);
+            if let Some(exit_message) = self.new_exits().into_iter().next() {
+                bail!(exit_message);
             }
             // An error is ignored here, because a node that is starting does not respond yet.
             let statuses = self.statuses();
@@ -150,12 +150,12 @@ impl Cluster {
     }
 
     /// Describes every node that ended since the last call, with its last log lines and advice.
-    pub(super) fn new_deaths(&mut self) -> Vec<String> {
-        let mut deaths = Vec::new();
+    pub(super) fn new_exits(&mut self) -> Vec<String> {
+        let mut exits = Vec::new();
         for node in &mut self.nodes {
             if let Some(how) = node.poll_exit() {
                 // Include the end of the log, so that the user need not look for the file.
-                deaths.push(format!(
+                exits.push(format!(
                     "{} stopped unexpectedly: {how}. Its last log lines:\n{}\nStart it again \
                      with\n  {}",
                     node.plan.name,
@@ -164,7 +164,7 @@ impl Cluster {
                 ));
             }
         }
-        deaths
+        exits
     }
 
     /// Stops all nodes. Kills those that take too long.

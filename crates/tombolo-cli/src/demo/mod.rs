@@ -136,8 +136,8 @@ fn suggest_commands(cluster: &Cluster) {
 fn watch(cluster: &mut Cluster) -> Exit {
     Page::new(false).gap().line("Ctrl-C stops all nodes").print();
     while !cluster.is_interrupted() {
-        for death in cluster.new_deaths() {
-            death.lines().fold(Page::new(false).gap(), Page::line).print();
+        for exit_message in cluster.new_exits() {
+            exit_message.lines().fold(Page::new(false).gap(), Page::line).print();
         }
         // Surviving nodes keep running, so that the user can watch how they cope.
         ensure!(cluster.nodes().iter().any(NodeProcess::is_running), "no node is left");

@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_whole_name_of_a_hello_chooses_the_delay() {
+    fn the_first_complete_name_in_a_hello_chooses_the_delay() {
         let remote = Duration::from_millis(40);
         let delays = vec![("eu1".to_owned(), Duration::ZERO), ("us1".to_owned(), remote)];
         let relay = Relay { listen: String::new(), target: String::new(), delays };

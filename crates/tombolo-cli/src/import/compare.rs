@@ -24,7 +24,7 @@ use super::replies::{self, accepted};
 use super::source::Source;
 use super::target::{MAX_BATCH_BYTES, Target};
 use crate::client::Batch;
-use crate::progress::{Progress, Unit, say};
+use crate::progress::{Progress, Unit, print_note};
 use crate::text::grouped;
 use crate::timeouts::COMPARE_RETRY_DELAYS_MS;
 use crate::transfer::keys_in;
@@ -84,25 +84,25 @@ impl KeyDigest {
         if is_gone { KeyDigest::default() } else { KeyDigest { fields, ..*self } }
     }
 
-    /// Compares this digest from the source with `own`, the digest from the cluster. Returns the
+    /// Compares this digest from the source with `on_target`, the digest from the cluster. Returns the
     /// kind of difference, if there is one.
-    fn difference(&self, own: &KeyDigest, now: u64) -> Option<&'static str> {
-        let [theirs, own] = [self, own].map(|digest| digest.at(now));
+    fn difference(&self, on_target: &KeyDigest, now: u64) -> Option<&'static str> {
+        let [on_source, on_target] = [self, on_target].map(|digest| digest.at(now));
         let is_near = |a: u64, b: u64| a.abs_diff(b) <= EXPIRY_TOLERANCE_MS;
-        let fields = || theirs.fields.iter().zip(&own.fields);
-        if theirs == own {
+        let fields = || on_source.fields.iter().zip(&on_target.fields);
+        if on_source == on_target {
             None
-        } else if own == KeyDigest::default() {
+        } else if on_target == KeyDigest::default() {
             Some("missing in Tombolo")
-        } else if theirs == KeyDigest::default() {
+        } else if on_source == KeyDigest::default() {
             Some("only in Tombolo")
-        } else if theirs.content != own.content
-            || theirs.fields.len() != own.fields.len()
+        } else if on_source.content != on_target.content
+            || on_source.fields.len() != on_target.fields.len()
             || fields().any(|(a, b)| a.0 != b.0)
         {
             Some("different value")
         } else {
-            let [a, b] = [theirs.expires, own.expires].map(|at| at.unwrap_or(u64::MAX));
+            let [a, b] = [on_source.expires, on_target.expires].map(|at| at.unwrap_or(u64::MAX));
             (!is_near(a, b) || fields().any(|(a, b)| !is_near(a.1, b.1)))
                 .then_some("different expiry")
         }
@@ -175,18 +175,18 @@ impl<'a> Comparison<'a> {
         }
         self.report_all(page)?;
         drop(reader);
-        self.each_unseen(|this, keys| {
+        self.for_each_extra_page(|this, keys| {
             this.report_all(keys.into_iter().map(|key| (key, KeyDigest::default())).collect())
         })?;
-        self.conclude(libraries)
+        self.finish(libraries)
     }
 
     /// Returns true if the cluster has the content of the server, apart from busy keys.
     pub(super) fn with_server(mut self, source: &mut Source) -> anyhow::Result<bool> {
-        let mut suspects = Vec::new();
+        let mut differing_keys = Vec::new();
         let mut compare_page = |this: &mut Self, source: &mut Source, keys: Vec<Key>| {
-            let theirs = source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump);
-            suspects.extend(this.differing(keys.into_iter().zip(theirs).collect())?);
+            let on_source = source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump);
+            differing_keys.extend(this.differing(keys.into_iter().zip(on_source).collect())?);
             anyhow::Ok(())
         };
         let keyspace = source.call(&["INFO", "keyspace"])?;
@@ -203,41 +203,45 @@ impl<'a> Comparison<'a> {
             }
         }
         drop(progress);
-        self.each_unseen(|this, keys| compare_page(this, source, keys))?;
-        self.recheck(source, suspects)?;
+        self.for_each_extra_page(|this, keys| compare_page(this, source, keys))?;
+        self.recheck(source, differing_keys)?;
         // Servers before Redis 7 have no functions.
         let libraries = match source.call(&["FUNCTION", "LIST", "WITHCODE"]) {
             Err(error) if error.to_string().contains("unknown command") => Vec::new(),
             list => replies::libraries(&list?),
         };
-        self.conclude(libraries)
+        self.finish(libraries)
     }
 
     /// Compares the differing keys again after pauses, so that a running import can deliver the
     /// writes in transit. Reports the keys that still differ.
-    fn recheck(&mut self, source: &mut Source, mut suspects: Vec<Differing>) -> anyhow::Result<()> {
+    fn recheck(
+        &mut self,
+        source: &mut Source,
+        mut differing_keys: Vec<DifferingKey>,
+    ) -> anyhow::Result<()> {
         let mut changed = HashSet::new();
         for pause in COMPARE_RETRY_DELAYS_MS {
-            if suspects.is_empty() {
+            if differing_keys.is_empty() {
                 break;
             }
             thread::sleep(Duration::from_millis(pause));
-            for page in std::mem::take(&mut suspects).chunks(KEYS_PER_PAGE) {
+            for page in std::mem::take(&mut differing_keys).chunks(KEYS_PER_PAGE) {
                 let keys: Vec<Key> = page.iter().map(|(key, ..)| key.clone()).collect();
-                let theirs: Vec<_> =
+                let on_source: Vec<_> =
                     source.dumps(&keys)?.into_iter().map(KeyDigest::of_dump).collect();
                 // A key counts as busy only if it has changed during one of the last two pauses.
-                for ((key, before, _), now) in page.iter().zip(&theirs) {
+                for ((key, before, _), now) in page.iter().zip(&on_source) {
                     if pause >= COMPARE_RETRY_DELAYS_MS[COMPARE_RETRY_DELAYS_MS.len() - 2]
                         && before.difference(now, 0).is_some()
                     {
                         changed.insert(key.clone());
                     }
                 }
-                suspects.extend(self.differing(keys.into_iter().zip(theirs).collect())?);
+                differing_keys.extend(self.differing(keys.into_iter().zip(on_source).collect())?);
             }
         }
-        for (key, _, difference) in suspects {
+        for (key, _, difference) in differing_keys {
             match changed.contains(&key) {
                 true => self.busy += 1,
                 false => self.report(format!("{key}: {difference}")),
@@ -247,25 +251,26 @@ impl<'a> Comparison<'a> {
     }
 
     /// Reads the keys from the cluster, and returns those that differ from their digests in
-    /// `theirs`.
-    fn differing(&mut self, theirs: Vec<(Key, KeyDigest)>) -> anyhow::Result<Vec<Differing>> {
-        let mut own = Vec::new();
-        for keys in theirs.chunk_by(|(a, _), (b, _)| a.database == b.database) {
+    /// `on_source`.
+    fn differing(&mut self, on_source: Vec<(Key, KeyDigest)>) -> anyhow::Result<Vec<DifferingKey>> {
+        let mut on_target = Vec::new();
+        for keys in on_source.chunk_by(|(a, _), (b, _)| a.database == b.database) {
             let database = keys[0].0.database;
             let mut batch = Batch::default();
             for (at, (key, _)) in keys.iter().enumerate() {
                 batch.push([&b"DUMP"[..], &key.name]);
                 batch.push([&b"PEXPIRETIME"[..], &key.name]);
                 if batch.size() >= MAX_BATCH_BYTES / 2 || at + 1 == keys.len() {
-                    own.extend(self.digests(database, &std::mem::take(&mut batch))?);
+                    on_target.extend(self.digests(database, &std::mem::take(&mut batch))?);
                 }
             }
         }
         let now = self.target.now()?;
-        let pairs = theirs.into_iter().zip(own).filter_map(|((key, theirs), own)| {
-            let difference = theirs.difference(&own, now)?;
-            Some((key, theirs, difference))
-        });
+        let pairs =
+            on_source.into_iter().zip(on_target).filter_map(|((key, on_source), on_target)| {
+                let difference = on_source.difference(&on_target, now)?;
+                Some((key, on_source, difference))
+            });
         Ok(pairs.collect())
     }
 
@@ -281,7 +286,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Visits the cluster's keys that were not seen on the source, in pages.
-    fn each_unseen(
+    fn for_each_extra_page(
         &mut self,
         mut visit: impl FnMut(&mut Self, Vec<Key>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
@@ -306,8 +311,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    fn report_all(&mut self, theirs: Vec<(Key, KeyDigest)>) -> anyhow::Result<()> {
-        for (key, _, difference) in self.differing(theirs)? {
+    fn report_all(&mut self, on_source: Vec<(Key, KeyDigest)>) -> anyhow::Result<()> {
+        for (key, _, difference) in self.differing(on_source)? {
             self.report(format!("{key}: {difference}"));
         }
         Ok(())
@@ -316,27 +321,27 @@ impl<'a> Comparison<'a> {
     fn report(&mut self, difference: impl std::fmt::Display) {
         self.differences += 1;
         if self.differences <= MAX_LISTED {
-            say(difference);
+            print_note(difference);
         }
     }
 
     /// Compares the libraries, and prints the result.
-    fn conclude(mut self, libraries: Vec<Vec<u8>>) -> anyhow::Result<bool> {
-        let theirs = BTreeSet::from_iter(libraries);
-        let own = BTreeSet::from_iter(self.target.libraries()?);
-        for source in theirs.difference(&own) {
+    fn finish(mut self, libraries: Vec<Vec<u8>>) -> anyhow::Result<bool> {
+        let on_source = BTreeSet::from_iter(libraries);
+        let on_target = BTreeSet::from_iter(self.target.libraries()?);
+        for source in on_source.difference(&on_target) {
             self.report(format!("{}: missing or different in Tombolo", library_title(source)));
         }
         let merges = self.merges;
-        for source in own.difference(&theirs).filter(|_| !merges) {
+        for source in on_target.difference(&on_source).filter(|_| !merges) {
             self.report(format!("{}: only in Tombolo, or different", library_title(source)));
         }
         if self.busy > 0 {
-            say(format!("{} keys change too often to be compared", grouped(self.busy)));
+            print_note(format!("{} keys change too often to be compared", grouped(self.busy)));
         }
         let keys = grouped(self.seen.len() as u64 - self.busy);
-        say(match self.differences {
-            0 => format!("equal: {keys} keys, {} libraries", theirs.len()),
+        print_note(match self.differences {
+            0 => format!("equal: {keys} keys, {} libraries", on_source.len()),
             count => format!("{} differences among {keys} keys", grouped(count)),
         });
         Ok(self.differences == 0)
@@ -344,4 +349,4 @@ impl<'a> Comparison<'a> {
 }
 
 /// A key, its content on the source, and the way in which it differs in the cluster.
-type Differing = (Key, KeyDigest, &'static str);
+type DifferingKey = (Key, KeyDigest, &'static str);

@@ -45,7 +45,7 @@ pub(super) struct ExpiryIndex {
     of_keys: HashMap<u64, u64>,
     of_fields: BTreeSet<(u64, u64)>,
     /// The number of entries that the last pruning has left.
-    kept: usize,
+    len_after_pruning: usize,
 }
 
 impl ExpiryIndex {
@@ -62,7 +62,7 @@ impl ExpiryIndex {
     }
 
     /// True if the key or one of its fields expires within the window.
-    pub(super) fn is_near(&self, key: &Key, window: ReplayWindow) -> bool {
+    pub(super) fn expires_within(&self, key: &Key, window: ReplayWindow) -> bool {
         let id = self.hasher.hash_one(key);
         let of_field = self.of_fields.range((id, window.earliest())..=(id, u64::MAX)).next();
         let mut both = of_field.map(|(_, at)| at).into_iter().chain(self.of_keys.get(&id));
@@ -72,7 +72,7 @@ impl ExpiryIndex {
     /// Records the expiry that a write gives to its keys. Returns false if the expiry is relative,
     /// and the write was replayed so late that the expiry is off by more than
     /// [`EXPIRY_TOLERANCE_MS`].
-    pub(super) fn note(
+    pub(super) fn record_write(
         &mut self,
         name: &str,
         args: Args<'_>,
@@ -89,13 +89,13 @@ impl ExpiryIndex {
         };
         let time = parse_i64(time).map_or(0, |time| time.max(0) as u64);
         let millis = if unit.starts_with('p') { time } else { time.saturating_mul(1000) };
-        let is_moment = unit.ends_with("at");
-        let at = if is_moment { millis } else { millis.saturating_add(window.from) };
+        let is_absolute = unit.ends_with("at");
+        let at = if is_absolute { millis } else { millis.saturating_add(window.from) };
         match name.starts_with('h') {
             true => self.add_field(key, at),
             false => self.set(key, Some(at)),
         }
-        is_moment || window.until.abs_diff(window.from) <= EXPIRY_TOLERANCE_MS
+        is_absolute || window.until.abs_diff(window.from) <= EXPIRY_TOLERANCE_MS
     }
 
     fn copy(&mut self, from: &Key, to: &Key) {
@@ -108,10 +108,10 @@ impl ExpiryIndex {
     /// Drops the expiries that lie before the window. To amortise the cost, this happens only when
     /// the number of entries has doubled.
     pub(super) fn prune(&mut self, window: ReplayWindow) {
-        if self.of_keys.len() + self.of_fields.len() > 2 * self.kept {
+        if self.of_keys.len() + self.of_fields.len() > 2 * self.len_after_pruning {
             self.of_keys.retain(|_, at| *at >= window.earliest());
             self.of_fields.retain(|(_, at)| *at >= window.earliest());
-            self.kept = self.of_keys.len() + self.of_fields.len();
+            self.len_after_pruning = self.of_keys.len() + self.of_fields.len();
         }
     }
 }

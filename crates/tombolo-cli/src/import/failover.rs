@@ -15,7 +15,7 @@ use std::thread;
 use super::replies;
 use super::source::Source;
 use crate::client::Reply;
-use crate::progress::say;
+use crate::progress::print_note;
 use crate::timeouts::FAILOVER_CHECK_INTERVAL;
 
 /// Counts the subscribers of the channel on which each Sentinel listens for the others.
@@ -109,9 +109,11 @@ impl FailoverProbe {
             let result = self.check_source();
             if result != last_reported {
                 match &result {
-                    Ok(()) => say("safe to move the clients: the source is the primary, and no \
-                                   Sentinel was detected"),
-                    Err(risk) => say(format!("warning: {risk}")),
+                    Ok(()) => print_note(
+                        "safe to move the clients: the source is the primary, and no \
+                                   Sentinel was detected",
+                    ),
+                    Err(risk) => print_note(format!("warning: {risk}")),
                 }
                 last_reported = result.clone();
                 // Without a receiver the import is ending.
@@ -163,7 +165,7 @@ impl FailoverProbe {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    say(format!(
+                    print_note(format!(
                         "warning: the replica {replica} has disconnected from the source, and \
                          cannot be reached. Make sure that it has not become the primary: {error}"
                     ));

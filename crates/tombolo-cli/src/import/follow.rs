@@ -29,13 +29,14 @@ use super::source::{Source, StreamPosition};
 use super::target::{MAX_BATCH_BYTES, Target};
 use crate::args::ImportArgs;
 use crate::interrupt::Interrupt;
-use crate::progress::{self, LiveLine, say};
+use crate::progress::{self, LiveLine, print_note};
 use crate::text::{bytes, grouped, measured};
 use crate::timeouts::{
     FINISH_STALL_TIMEOUT, IN_SYNC_LAG, POSITION_POLL_INTERVAL, STATUS_LINE_INTERVAL, STEP_WAIT,
 };
 
-const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
+const DO_NOT_MOVE_CLIENTS: &str =
+    "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
 type FullSyncs = Receiver<anyhow::Result<FullSync>>;
 
@@ -76,8 +77,10 @@ pub(super) fn run(
             // Do not handle SIGHUP, so that `nohup` works.
             None => Interrupt::listen(false).context("cannot listen to signals")?,
         };
-        say("following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
-             has all earlier writes");
+        print_note(
+            "following the source's writes. Press Ctrl-C to finish: the import ends once Tombolo \
+             has all earlier writes",
+        );
         let steps = replica::start_parser(writes, summary.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
         let replay = Replay::new(source, target, args.merge, expiries, summary.left_out, start);
@@ -94,32 +97,34 @@ pub(super) fn run(
             status_line,
         };
         let end = follower.run(&syncs, interrupt.insert(signals));
-        let losses = follower.replay.losses.len();
+        let unsupported_items = follower.replay.unsupported_items.len();
         let count = grouped(follower.writes);
         // This drops `offsets`, which tells the replica thread to abandon the stream.
         drop(follower);
-        let Some(next) = next_sync(end, losses, &count, args, &syncs)? else { return Ok(()) };
+        let Some(next) = next_sync(end, unsupported_items, &count, args, &syncs)? else {
+            return Ok(());
+        };
         sync = next;
         flushes = true;
     }
 }
 
 /// Decides what follows the end of a replication stream. Returns the full sync to start over with,
-/// or `None` if the import is done. `losses` counts the unsupported items, and `count` the writes.
+/// or `None` if the import is done. `unsupported_items` counts the unsupported items, and `count` the writes.
 fn next_sync(
     end: anyhow::Result<FollowEnd>,
-    losses: usize,
+    unsupported_items: usize,
     count: &str,
     args: &ImportArgs,
     syncs: &FullSyncs,
 ) -> anyhow::Result<Option<FullSync>> {
     let sync = match end {
-        Ok(FollowEnd::Finished) if losses == 0 || args.skip_unsupported => {
-            say(format!("done: Tombolo has the snapshot, and the {count} writes since"));
+        Ok(FollowEnd::Finished) if unsupported_items == 0 || args.skip_unsupported => {
+            print_note(format!("done: Tombolo has the snapshot, and the {count} writes since"));
             return Ok(None);
         }
         Ok(FollowEnd::Finished) => {
-            bail!("{losses} unsupported items were not imported, as listed above")
+            bail!("{unsupported_items} unsupported items were not imported, as listed above")
         }
         Ok(FollowEnd::Replaced(_)) if args.merge => {
             bail!(
@@ -129,17 +134,17 @@ fn next_sync(
         }
         Ok(FollowEnd::Replaced(next)) => next,
         Err(error) if error.is::<NeedsFullSync>() && !args.merge => {
-            say(error);
+            print_note(error);
             syncs.recv()??
         }
         Err(error) => return Err(error),
     };
     // Do not flush Tombolo for another server's data. Clients may have moved to Tombolo by now, and
     // a restarted source may be empty.
-    if sync.is_of_other_history {
+    if sync.has_new_replication_id {
         bail!("the source was restarted or replaced, and may have lost its data");
     }
-    say("replication from the source cannot be resumed, so all data is copied again");
+    print_note("replication from the source cannot be resumed, so all data is copied again");
     Ok(Some(sync))
 }
 
@@ -173,7 +178,7 @@ impl StatusLine {
         self.line.show(state);
         let phase = state.split([':', ';']).next().unwrap_or_default();
         if phase != self.phase && !progress::is_shown() {
-            say(state);
+            print_note(state);
         }
         self.phase = phase.to_owned();
     }
@@ -190,17 +195,19 @@ impl SourceFollower<'_> {
         // Use a new connection. After a failover, the old one may still lead to the former primary.
         let position = self.replay.source.new_connection().position();
         let goal = position.map_or(self.end(), |position| position.offset.max(self.end()));
-        say("finishing: waiting for the last writes. Press Ctrl-C again to exit without them");
-        let mut moved = Instant::now();
-        while self.replay.complete() < goal {
+        print_note(
+            "finishing: waiting for the last writes. Press Ctrl-C again to exit without them",
+        );
+        let mut last_progress = Instant::now();
+        while self.replay.complete_offset() < goal {
             if let Ok(next) = syncs.try_recv() {
                 return next.map(FollowEnd::Replaced);
             }
             let before = self.replay.offset;
             self.advance()?;
             if self.replay.offset > before || self.positions.is_responding {
-                moved = Instant::now();
-            } else if moved.elapsed() > FINISH_STALL_TIMEOUT {
+                last_progress = Instant::now();
+            } else if last_progress.elapsed() > FINISH_STALL_TIMEOUT {
                 bail!(
                     "the source cannot be reached, and its last writes are missing: {}",
                     self.state()
@@ -209,9 +216,9 @@ impl SourceFollower<'_> {
         }
         // Check twice, because a Sentinel that gets no reply reconnects from time to time, and one
         // check could miss it.
-        self.failover.check().context(NOT_DONE)?;
+        self.failover.check().context(DO_NOT_MOVE_CLIENTS)?;
         self.warn_of_writers();
-        self.failover.check().context(NOT_DONE)?;
+        self.failover.check().context(DO_NOT_MOVE_CLIENTS)?;
         Ok(FollowEnd::Finished)
     }
 
@@ -221,9 +228,13 @@ impl SourceFollower<'_> {
         let later = self.deferred.take().into_iter().chain(self.steps.try_iter().flatten());
         let mut writes = later.flat_map(|step| step.writes);
         // The source deletes expired keys by itself.
-        let own = ["del", "unlink", "hdel"].map(str::as_bytes);
-        if writes.any(|(_, it)| !own.contains(&&it.args().at(0).to_ascii_lowercase()[..])) {
-            say("warning: clients still write to the source, and those writes are not imported");
+        let expiry_commands = ["del", "unlink", "hdel"].map(str::as_bytes);
+        if writes
+            .any(|(_, it)| !expiry_commands.contains(&&it.args().at(0).to_ascii_lowercase()[..]))
+        {
+            print_note(
+                "warning: clients still write to the source, and those writes are not imported",
+            );
         }
     }
 
@@ -245,7 +256,7 @@ impl SourceFollower<'_> {
         if self.positions.is_responding
             && let Err(error) = self.replay.fetch()
         {
-            say(format!("cannot fetch keys from the source; retrying: {error}"));
+            print_note(format!("cannot fetch keys from the source; retrying: {error}"));
             self.positions.is_responding = false;
         }
         let steps = self.batch().context("the source's stream of writes cannot be read")?;
@@ -253,7 +264,7 @@ impl SourceFollower<'_> {
         self.replay.apply(steps)?;
         self.replay.repair()?;
         self.offsets.applied.store(self.replay.offset, Relaxed);
-        self.offsets.acknowledged.store(self.replay.complete(), Relaxed);
+        self.offsets.acknowledged.store(self.replay.complete_offset(), Relaxed);
         Ok(())
     }
 
@@ -261,7 +272,7 @@ impl SourceFollower<'_> {
     fn batch(&mut self) -> io::Result<Vec<StreamStep>> {
         let mut steps = Vec::new();
         let mut end = self.replay.offset;
-        while end < self.replay.stop() {
+        while end < self.replay.next_repair_offset() {
             let wait = if steps.is_empty() { STEP_WAIT } else { Duration::ZERO };
             let next = self.deferred.take().map(Ok).or_else(|| self.steps.recv_timeout(wait).ok());
             let Some(step) = next.transpose()? else { break };
@@ -277,7 +288,7 @@ impl SourceFollower<'_> {
 
     fn state(&self) -> String {
         let writes = grouped(self.writes);
-        let stale = match self.replay.stale() {
+        let stale = match self.replay.stale_count() {
             0 => String::new(),
             count => format!(", {} keys to fetch again", grouped(count as u64)),
         };

@@ -20,7 +20,7 @@ use super::replies::{self, accepted};
 use super::target::{KeyWriter, Target};
 use crate::args::ImportArgs;
 use crate::client::Batch;
-use crate::progress::{ProgressReader, say};
+use crate::progress::{ProgressReader, print_note};
 use crate::text::{bytes, grouped};
 
 /// Maximum number of unsupported items that are printed. `--dry-run` prints all.
@@ -35,7 +35,7 @@ pub(super) fn check(
     let summary =
         RdbSummary::of(file, target.now()?).context("cannot read the data of the source")?;
     summary.print(if args.dry_run { usize::MAX } else { MAX_LISTED });
-    if !summary.findings.is_empty() && !args.skip_unsupported {
+    if !summary.unsupported_items.is_empty() && !args.skip_unsupported {
         bail!("the source has unsupported data. Add --skip-unsupported to import the rest");
     }
     let limit = replies::number(&target.call(0, &["INFO", "memory"])?, "maxmemory")?;
@@ -96,7 +96,7 @@ pub(super) fn write(
         }
     }
     writer.flush()?;
-    say(format!("{} keys written, {} had expired", grouped(written), grouped(expired)));
+    print_note(format!("{} keys written, {} had expired", grouped(written), grouped(expired)));
     Ok(())
 }
 
@@ -145,7 +145,7 @@ pub(super) struct RdbSummary {
     /// Those keys of `left_out` that a node would refuse, and that are skipped.
     refused: HashSet<Key>,
     /// A message for each unsupported item.
-    findings: Vec<String>,
+    unsupported_items: Vec<String>,
     has_checksum: bool,
 }
 
@@ -163,9 +163,9 @@ impl RdbSummary {
                 Entry::Aux { .. } => {}
                 Entry::Library(source) => match Library::load(&source, None) {
                     Ok(_) => summary.libraries.push(source),
-                    Err(error) => {
-                        summary.findings.push(format!("{}: {error}", library_title(&source)))
-                    }
+                    Err(error) => summary
+                        .unsupported_items
+                        .push(format!("{}: {error}", library_title(&source))),
                 },
                 Entry::Key(found) => {
                     last_type = Some(found.of);
@@ -180,26 +180,26 @@ impl RdbSummary {
                 Entry::MemberExpiry { database, key, .. } => {
                     let key = Key { database, name: key };
                     if summary.left_out.insert(key.clone()) {
-                        summary.findings.push(format!("{key}: per-member expiries"));
+                        summary.unsupported_items.push(format!("{key}: per-member expiries"));
                     }
                 }
                 Entry::Unsupported(it) => {
-                    summary.findings.push(it.to_string());
+                    summary.unsupported_items.push(it.to_string());
                     summary.left_out.extend(it.key.map(|name| Key { database: it.database, name }));
                 }
             }
         }
         for (database, types) in summary.keys.iter().filter(|(it, _)| !is_numbered(**it)) {
             let keys = grouped(types.values().sum());
-            summary.findings.push(format!(
+            summary.unsupported_items.push(format!(
                 "database {database}, {keys} keys: Tombolo has only databases 0 to 15"
             ));
         }
-        let rest = rest_of(file, reader.position())?;
+        let rest = trailing_bytes(file, reader.position())?;
         if rest > 0 {
             let what = "data after the end of the RDB file, such as the later writes in an \
                         append-only file";
-            summary.findings.push(format!("{} {what}", grouped(rest)));
+            summary.unsupported_items.push(format!("{} {what}", grouped(rest)));
         }
         summary.has_checksum = reader.has_checksum();
         Ok(summary)
@@ -220,7 +220,7 @@ impl RdbSummary {
             self.memory += memory as u64;
             return Ok(());
         };
-        self.findings.push(format!("{key}: {refusal}"));
+        self.unsupported_items.push(format!("{key}: {refusal}"));
         self.left_out.insert(key.clone());
         self.refused.insert(key);
         Ok(())
@@ -231,24 +231,36 @@ impl RdbSummary {
         for (database, types) in &self.keys {
             let each = types.iter().map(|(name, count)| format!("{} {name}", grouped(*count)));
             let each = each.collect::<Vec<_>>().join(", ");
-            say(format!("database {database}: {} keys ({each})", grouped(types.values().sum())));
+            print_note(format!(
+                "database {database}: {} keys ({each})",
+                grouped(types.values().sum())
+            ));
         }
         let libraries = self.libraries.len();
-        say(format!("{} of keys and values, {libraries} function libraries", bytes(self.size)));
-        say(format!("the data needs about {} of memory on each node", bytes(self.memory)));
+        print_note(format!(
+            "{} of keys and values, {libraries} function libraries",
+            bytes(self.size)
+        ));
+        print_note(format!("the data needs about {} of memory on each node", bytes(self.memory)));
         if !self.has_checksum {
-            say("the data has no checksum, so damage may go unnoticed");
+            print_note("the data has no checksum, so damage may go unnoticed");
         }
-        self.findings.iter().take(limit).for_each(|it| say(format!("unsupported: {it}")));
-        if self.findings.len() > limit {
-            say(format!("and {} more, which --dry-run lists", self.findings.len() - limit));
+        self.unsupported_items
+            .iter()
+            .take(limit)
+            .for_each(|it| print_note(format!("unsupported: {it}")));
+        if self.unsupported_items.len() > limit {
+            print_note(format!(
+                "and {} more, which --dry-run lists",
+                self.unsupported_items.len() - limit
+            ));
         }
     }
 }
 
 /// Returns the number of bytes after the offset `end`. The 40-byte mark that ends a diskless
 /// transfer to a replica does not count.
-fn rest_of(file: &File, end: u64) -> std::io::Result<u64> {
+fn trailing_bytes(file: &File, end: u64) -> std::io::Result<u64> {
     let rest = file.metadata()?.len().saturating_sub(end);
     let mut mark = [0; 40];
     if rest == mark.len() as u64 {

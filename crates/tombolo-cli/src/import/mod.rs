@@ -40,8 +40,8 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 
 use crate::exit::{Exit, status_of};
-use crate::misuse::Misuse;
-use crate::progress::say;
+use crate::progress::print_note;
+use crate::usage_error::UsageError;
 use compare::Comparison;
 use replica::TempFileError;
 use source::{Source, SourceAddress};
@@ -55,7 +55,7 @@ pub fn run(args: &ImportArgs) -> Exit {
         None => from_file(args, &mut has_written),
     };
     done.map_err(|error| match has_written {
-        _ if args.compare || error.is::<Misuse>() && !has_written => error,
+        _ if args.compare || error.is::<UsageError>() && !has_written => error,
         false => anyhow!("{error:#}\nNothing was written"),
         true => anyhow!(
             "{error:#}\nThe data imported so far stays in Tombolo. If no client writes to Tombolo \
@@ -83,7 +83,7 @@ fn from_file(args: &ImportArgs, has_written: &mut bool) -> Exit {
 /// Opens a file that can be read twice. A pipe is copied to a temporary one.
 fn open(path: &str) -> anyhow::Result<File> {
     let unreadable = |error: io::Error| {
-        Misuse(format!("cannot read {path}: {error}. Name an RDB file, or redis://HOST:PORT"))
+        UsageError(format!("cannot read {path}: {error}. Name an RDB file, or redis://HOST:PORT"))
     };
     let mut file = File::open(path).map_err(unreadable)?;
     if file.metadata().map_err(unreadable)?.is_file() {
@@ -97,12 +97,12 @@ fn open(path: &str) -> anyhow::Result<File> {
 fn from_server(address: &SourceAddress, args: &ImportArgs, has_written: &mut bool) -> Exit {
     let mut target = Target::open(&args.node.resp)?;
     let mut source = Source::open(address)?;
-    say(format!("source: {} at {}", source.name, address.host_port));
+    print_note(format!("source: {} at {}", source.name, address.host_port));
     if args.compare {
         return Comparison::new(&mut target, args.merge).with_server(&mut source).map(status_of);
     }
     if source.is_shard && !args.merge {
-        bail!(Misuse(
+        bail!(UsageError(
             "the source is a shard of a cluster: import each primary with --merge".into()
         ));
     }
@@ -122,7 +122,7 @@ fn check_is_empty(args: &ImportArgs, target: &mut Target) -> anyhow::Result<()> 
     target.now()?;
     let has_keys = replies::databases(&target.call(0, &["INFO", "keyspace"])?).next().is_some();
     if has_keys || !target.libraries()?.is_empty() {
-        bail!(Misuse(
+        bail!(UsageError(
             "Tombolo has keys or functions already, and nothing was written. Add --flush to delete \
              them first, or --merge to keep those that the source does not have"
                 .to_owned()

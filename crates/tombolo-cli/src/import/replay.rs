@@ -10,8 +10,8 @@
 //! time. So each value is fetched in one transaction with the source's offset. The import replays
 //! up to exactly that offset, and only then replaces the key.
 //!
-//! Invariant: Tombolo has the effect of every write up to [`Replay::complete`], except for the
-//! unsupported items in `losses`. The import acknowledges only that offset to the source.
+//! Invariant: Tombolo has the effect of every write up to [`Replay::complete_offset`], except for the
+//! unsupported items in `unsupported_items`. The import acknowledges only that offset to the source.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Display;
@@ -26,7 +26,7 @@ use super::replica::StreamStep;
 use super::source::Source;
 use super::target::{KeyWriter, Target};
 use crate::client::{Batch, Reply};
-use crate::progress::say;
+use crate::progress::print_note;
 
 /// Number of keys that are fetched in one transaction of the source.
 const KEYS_PER_FETCH: usize = 256;
@@ -66,7 +66,7 @@ pub(super) struct Replay<'a> {
     merges: bool,
     commands: CommandTable,
     expiries: ExpiryIndex,
-    waiting: BTreeMap<u64, Vec<QueuedWrite>>,
+    queued: BTreeMap<u64, Vec<QueuedWrite>>,
     /// The stale keys, oldest first, each with an offset up to which the key was correct.
     ///
     /// Invariant: `is_stale` contains exactly these keys, and the offsets never decrease.
@@ -77,7 +77,7 @@ pub(super) struct Replay<'a> {
     /// The keys whose values are unsupported, entirely or in part.
     left_out: HashSet<Key>,
     /// A message for each unsupported item since the snapshot.
-    pub(super) losses: HashSet<String>,
+    pub(super) unsupported_items: HashSet<String>,
     /// The offset after the last step that was applied.
     pub(super) offset: u64,
     /// A time on the source's clock that precedes the next steps, in Unix milliseconds.
@@ -99,30 +99,30 @@ impl<'a> Replay<'a> {
             merges,
             commands: CommandTable::new([]),
             expiries,
-            waiting: BTreeMap::new(),
+            queued: BTreeMap::new(),
             stale: VecDeque::new(),
             is_stale: HashSet::new(),
             fetched: VecDeque::new(),
             left_out,
-            losses: HashSet::new(),
+            unsupported_items: HashSet::new(),
             offset,
             time: 0,
         }
     }
 
     /// The offset up to which Tombolo has the effect of every write.
-    pub(super) fn complete(&self) -> u64 {
+    pub(super) fn complete_offset(&self) -> u64 {
         self.stale.front().map_or(self.offset, |(_, since)| *since)
     }
 
     /// The number of stale keys.
-    pub(super) fn stale(&self) -> usize {
+    pub(super) fn stale_count(&self) -> usize {
         self.stale.len()
     }
 
     /// Returns the offset of the next fetched values. [`Replay::apply`] must not go beyond that
     /// offset before [`Replay::repair`] has written them.
-    pub(super) fn stop(&self) -> u64 {
+    pub(super) fn next_repair_offset(&self) -> u64 {
         self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
     }
 
@@ -130,7 +130,7 @@ impl<'a> Replay<'a> {
         let mut end = self.offset;
         for step in steps {
             for (database, command) in step.writes {
-                self.take(database, command, step.end)?;
+                self.enqueue(database, command, step.end)?;
             }
             end = step.end;
         }
@@ -141,7 +141,7 @@ impl<'a> Replay<'a> {
 
     /// Queues one command of the source. Commands that affect more than their keys, such as
     /// `FLUSHALL` or `FUNCTION LOAD`, are executed at once instead.
-    fn take(&mut self, database: u64, command: Command, step: u64) -> anyhow::Result<()> {
+    fn enqueue(&mut self, database: u64, command: Command, step: u64) -> anyhow::Result<()> {
         let args = command.args();
         let name = String::from_utf8_lossy(args.at(0)).to_ascii_lowercase();
         let keys = match &*name {
@@ -155,7 +155,7 @@ impl<'a> Replay<'a> {
                 let database = if name == "flushdb" { database } else { 0 };
                 return self.target.call(database, &[&name]).map(drop);
             }
-            "function" | "script" => return self.change_code(args),
+            "function" | "script" => return self.replay_function_or_script(args),
             "expiremember" | "expirememberat" | "pexpirememberat" => {
                 return self.expire_member(database, &name, args);
             }
@@ -173,7 +173,7 @@ impl<'a> Replay<'a> {
         let database = if is_numbered(database) { database } else { 0 };
         let changed = exact_increment(&name, args).or_else(|| without_limit(&name, args));
         let command = changed.unwrap_or(command);
-        self.waiting.entry(database).or_default().push(QueuedWrite { name, command, keys, step });
+        self.queued.entry(database).or_default().push(QueuedWrite { name, command, keys, step });
         Ok(())
     }
 
@@ -221,7 +221,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Replays `FUNCTION` or `SCRIPT`. The command is made idempotent, because it may be retried.
-    fn change_code(&mut self, args: Args<'_>) -> anyhow::Result<()> {
+    fn replay_function_or_script(&mut self, args: Args<'_>) -> anyhow::Result<()> {
         let arguments: Vec<&[u8]> = args.from(0).collect();
         let name = arguments[..2.min(arguments.len())].join(&b' ').to_ascii_uppercase();
         let flushes = arguments.last().is_some_and(|it| it.eq_ignore_ascii_case(b"flush"));
@@ -266,7 +266,7 @@ impl<'a> Replay<'a> {
     /// Sends the queued writes, and marks the keys that may now differ from the source as stale.
     /// The writes are not retried, because a command such as `INCR` must not run twice.
     fn send(&mut self) -> anyhow::Result<()> {
-        for (database, writes) in std::mem::take(&mut self.waiting) {
+        for (database, writes) in std::mem::take(&mut self.queued) {
             let steps = || writes.chunk_by(|a, b| a.step == b.step);
             let mut batch = Batch::default();
             for step in steps() {
@@ -304,10 +304,10 @@ impl<'a> Replay<'a> {
         let may_differ = |key| {
             self.is_stale.contains(key)
                 || self.left_out.contains(key)
-                || self.expiries.is_near(key, window)
+                || self.expiries.expires_within(key, window)
         };
         let is_right = is_done && (is_blind || !write.keys.iter().any(may_differ));
-        let is_in_time = self.expiries.note(&write.name, args, &write.keys, window);
+        let is_in_time = self.expiries.record_write(&write.name, args, &write.keys, window);
         if !is_right || !is_in_time {
             write.keys.iter().for_each(|key| self.mark_stale(key.clone()));
         }
@@ -326,8 +326,8 @@ impl<'a> Replay<'a> {
     }
 
     fn report_unsupported(&mut self, what: impl Display) {
-        if self.losses.insert(what.to_string()) {
-            say(format!("unsupported: {what}"));
+        if self.unsupported_items.insert(what.to_string()) {
+            print_note(format!("unsupported: {what}"));
         }
     }
 
@@ -349,7 +349,7 @@ impl<'a> Replay<'a> {
 
     /// Replaces the keys that were fetched at the offset that the import has reached.
     pub(super) fn repair(&mut self) -> anyhow::Result<()> {
-        while self.stop() <= self.offset {
+        while self.next_repair_offset() <= self.offset {
             match self.fetched.pop_front().filter(|fetched| fetched.offset == self.offset) {
                 Some(fetched) => self.replace(&fetched)?,
                 // An offset that the import has passed means that another server has replaced the
@@ -361,7 +361,7 @@ impl<'a> Replay<'a> {
     }
 
     fn replace(&mut self, fetched: &FetchedValues) -> anyhow::Result<()> {
-        let mut losses = Vec::new();
+        let mut unsupported_items = Vec::new();
         let mut writer = KeyWriter::new(self.target);
         for (value, (key, _)) in fetched.values.iter().zip(self.stale.drain(..fetched.values.len()))
         {
@@ -382,13 +382,13 @@ impl<'a> Replay<'a> {
                 None => _ = self.left_out.remove(&key),
                 Some(_) if self.left_out.contains(&key) => {}
                 Some(loss) => {
-                    losses.push(format!("{key}: {loss}"));
+                    unsupported_items.push(format!("{key}: {loss}"));
                     self.left_out.insert(key);
                 }
             }
         }
         writer.flush()?;
-        losses.into_iter().for_each(|loss| self.report_unsupported(loss));
+        unsupported_items.into_iter().for_each(|loss| self.report_unsupported(loss));
         Ok(())
     }
 }

@@ -28,7 +28,7 @@ use tombolo_redis::protocol::Command;
 
 use super::source::SourceAddress;
 use crate::client::{Client, Reply};
-use crate::progress::say;
+use crate::progress::print_note;
 use crate::timeouts::{REPLICA_READ_TIMEOUT, REPLICA_RETRY_INTERVAL, SOURCE_REPLY_TIMEOUT};
 use crate::transfer::{self, TransferError};
 
@@ -49,7 +49,7 @@ pub(super) struct FullSync {
     pub(super) offsets: Arc<Offsets>,
     /// True if the replication id differs from that of the previous snapshot, which means that the
     /// source was restarted or replaced.
-    pub(super) is_of_other_history: bool,
+    pub(super) has_new_replication_id: bool,
 }
 
 /// The stream of writes that is being received.
@@ -79,7 +79,7 @@ pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<
                 let _ = link.full_syncs.send(Err(error));
                 return;
             }
-            say(format!("the link to the source is down; retrying: {error:#}"));
+            print_note(format!("the link to the source is down; retrying: {error:#}"));
             thread::sleep(REPLICA_RETRY_INTERVAL);
         }
     });
@@ -102,7 +102,7 @@ impl ReplicaLink {
             .filter(|it| it.is_wanted())
             .map_or(["?".into(), "-1".into()], next);
         if self.stream.is_none() {
-            say("waiting for the snapshot of the source");
+            print_note("waiting for the snapshot of the source");
         }
         let keys = transfer::expected_keys(&mut client)?;
         let reply = match client.call(&["PSYNC", &id, &offset])? {
@@ -120,7 +120,7 @@ impl ReplicaLink {
             (["CONTINUE", new_id @ ..], Some(stream)) => {
                 // After a failover, the stream continues under a new replication id.
                 stream.id = new_id.first().map_or(id, |id| (*id).to_owned());
-                say("the link to the source is up again, and no write was missed");
+                print_note("the link to the source is up again, and no write was missed");
                 stream
             }
             _ => bail!("the source replied to PSYNC with {reply}"),
@@ -141,8 +141,8 @@ impl ReplicaLink {
         let offsets = Arc::new(Offsets::default());
         offsets.received.store(offset, Relaxed);
         offsets.applied.store(offset, Relaxed);
-        let is_of_other_history = self.stream.as_ref().is_some_and(|it| it.id != id);
-        let full_sync = FullSync { file, writes, offsets: offsets.clone(), is_of_other_history };
+        let has_new_replication_id = self.stream.as_ref().is_some_and(|it| it.id != id);
+        let full_sync = FullSync { file, writes, offsets: offsets.clone(), has_new_replication_id };
         self.full_syncs.send(Ok(full_sync)).map_err(|_| anyhow!("the import has ended"))?;
         Ok(self.stream.insert(ReplicationStream { id: id.to_owned(), writes: writer, offsets }))
     }

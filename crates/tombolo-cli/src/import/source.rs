@@ -5,15 +5,15 @@
 //! All its commands only read, so they can be sent again after a lost connection.
 
 use anyhow::{Context as _, anyhow, bail};
-use tombolo_io::tls::Trust;
+use tombolo_io::tls::ClientTls;
 use tombolo_redis::protocol::Args;
 
 use super::key::{Dump, Key};
 use super::replies::{self, accepted};
 use crate::args::ImportArgs;
 use crate::client::{Batch, Client, Reply};
-use crate::misuse::Misuse;
 use crate::timeouts::{SOURCE_CONNECT_TIMEOUT, SOURCE_REPLY_TIMEOUT};
+use crate::usage_error::UsageError;
 
 /// The address of the source, with all that is needed to log in.
 #[derive(Clone)]
@@ -21,22 +21,22 @@ pub(super) struct SourceAddress {
     pub(super) host_port: String,
     /// The arguments of `AUTH`. Without any, the import does not log in.
     login: Vec<Vec<u8>>,
-    trust: Option<Trust>,
+    client_tls: Option<ClientTls>,
 }
 
 impl SourceAddress {
     /// Returns `None` if the source is a file.
-    pub(super) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, Misuse> {
+    pub(super) fn of(args: &ImportArgs) -> Result<Option<SourceAddress>, UsageError> {
         let Some((scheme, rest)) = args.source.split_once("://") else { return Ok(None) };
-        let trust = match scheme {
+        let client_tls = match scheme {
             "redis" | "valkey" if args.source_ca.is_none() && args.source_cert.is_none() => None,
             "rediss" | "valkeys" => {
-                let own = args.source_cert.as_deref().zip(args.source_key.as_deref());
-                let trust = Trust::of_replica(args.source_ca.as_deref(), own);
-                Some(trust.map_err(|error| Misuse(error.to_string()))?)
+                let identity = args.source_cert.as_deref().zip(args.source_key.as_deref());
+                let client_tls = ClientTls::of_replica(args.source_ca.as_deref(), identity);
+                Some(client_tls.map_err(|error| UsageError(error.to_string()))?)
             }
             _ => {
-                return Err(Misuse(
+                return Err(UsageError(
                     "the source URL must start with redis://, or with rediss:// for TLS".into(),
                 ));
             }
@@ -44,25 +44,28 @@ impl SourceAddress {
         let (login, location) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (host, path) = location.split_once('/').unwrap_or((location, ""));
         if !path.is_empty() {
-            return Err(Misuse(format!("all databases are imported: leave out /{path}")));
+            return Err(UsageError(format!("all databases are imported: leave out /{path}")));
         }
         let has_port = host.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
         let host_port = if has_port { host.to_owned() } else { format!("{host}:6379") };
         let variable = || std::env::var("REDISCLI_AUTH").ok().filter(|it| !it.is_empty());
         let arguments = match (login.split_once(':'), variable()) {
-            (Some((user, password)), _) => vec![unescaped(user), unescaped(password)],
-            (None, Some(password)) => vec![unescaped(login), password.into_bytes()],
+            (Some((user, password)), _) => vec![percent_decoded(user), percent_decoded(password)],
+            (None, Some(password)) => vec![percent_decoded(login), password.into_bytes()],
             // As in redis-cli, a single word is the password.
-            (None, None) => vec![unescaped(login)],
+            (None, None) => vec![percent_decoded(login)],
         };
         let login = arguments.into_iter().filter(|word| !word.is_empty()).collect();
-        Ok(Some(SourceAddress { host_port, login, trust }))
+        Ok(Some(SourceAddress { host_port, login, client_tls }))
     }
 
     /// Connects and logs in.
     pub(super) fn connect(&self) -> anyhow::Result<Client> {
-        let mut client =
-            Client::connect_with(&self.host_port, SOURCE_CONNECT_TIMEOUT, self.trust.as_ref())?;
+        let mut client = Client::connect_with(
+            &self.host_port,
+            SOURCE_CONNECT_TIMEOUT,
+            self.client_tls.as_ref(),
+        )?;
         let auth = [&b"AUTH"[..]].into_iter().chain(self.login.iter().map(Vec::as_slice));
         let greeting = if self.login.is_empty() { Batch::of(["PING"]) } else { Batch::of(auth) };
         accepted(client.exchange(&greeting)?)?;
@@ -72,7 +75,7 @@ impl SourceAddress {
 }
 
 /// Returns advice for the operator after the first request to the source has failed.
-fn next_step(error: &anyhow::Error, uses_tls: bool) -> &'static str {
+fn connection_advice(error: &anyhow::Error, uses_tls: bool) -> &'static str {
     use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
     // Error replies, and the errors of `rustls`, are recognised by their text.
@@ -106,7 +109,7 @@ fn next_step(error: &anyhow::Error, uses_tls: bool) -> &'static str {
 }
 
 /// Decodes the percent signs in a part of a URL.
-fn unescaped(text: &str) -> Vec<u8> {
+fn percent_decoded(text: &str) -> Vec<u8> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -149,11 +152,11 @@ impl Source {
             has_pexpiretime: false,
         };
         let info = source.call(&["INFO"]).map_err(|error| {
-            let advice = next_step(&error, address.trust.is_some());
-            Misuse(format!("cannot use the source {}: {error}\n{advice}", address.host_port))
+            let advice = connection_advice(&error, address.client_tls.is_some());
+            UsageError(format!("cannot use the source {}: {error}\n{advice}", address.host_port))
         })?;
         if replies::field(&info, "sentinel_masters").is_some() {
-            bail!(Misuse(format!(
+            bail!(UsageError(format!(
                 "{} is a Sentinel. Import the primary, whose address is in its INFO",
                 address.host_port
             )));
@@ -209,7 +212,7 @@ impl Source {
         let is_refusal =
             |it: &&str| !["MOVED", "ASK", "EXECABORT"].iter().any(|w| it.starts_with(w));
         if let Some(error) = replies.iter().filter_map(Reply::error).find(is_refusal) {
-            bail!(Misuse(format!(
+            bail!(UsageError(format!(
                 "the source replied: {error}\nThe import needs the ACL permissions +@read +info \
                  +time +multi +exec +select +command +psync +replconf +ping +function|list \
                  +pubsub|numsub ~*"

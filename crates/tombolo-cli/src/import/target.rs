@@ -41,7 +41,7 @@ use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
-use crate::progress::{Progress, Unit, say};
+use crate::progress::{Progress, Unit, print_note};
 use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
 use crate::transfer::keys_in;
 
@@ -82,7 +82,7 @@ pub(super) struct Target {
 struct PendingReplies {
     database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
-    outcome: anyhow::Result<Result<Client, Reply>>,
+    connection: anyhow::Result<Result<Client, Reply>>,
 }
 
 /// The replies to commands that were sent until they got a result or a lasting error.
@@ -110,11 +110,11 @@ impl Target {
     /// Sends commands once, and does not wait. The caller must pass the result to
     /// [`Target::complete`] before it sends anything else.
     fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
-        let outcome = self.connection(database).and_then(|connection| match connection {
+        let connection = self.connection(database).and_then(|connection| match connection {
             Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
             refusal => Ok(refusal),
         });
-        PendingReplies { database, outcome }
+        PendingReplies { database, connection }
     }
 
     /// Returns the connection to a database, or else the reply that refuses the database.
@@ -135,7 +135,7 @@ impl Target {
     /// Waits for the replies to `batch`. After an error, any of its commands may have been
     /// executed, and the next request goes to the next node.
     fn receive(&mut self, sent: PendingReplies, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
-        let replies = sent.outcome.and_then(|connection| {
+        let replies = sent.connection.and_then(|connection| {
             let replies = match connection {
                 Err(refusal) => vec![refusal; batch.count()],
                 Ok(mut client) => {
@@ -153,7 +153,10 @@ impl Target {
         });
         let replies = replies.map_err(explain_disconnection);
         if let Err(error) = &replies {
-            say(format!("a request to node {} failed; retrying: {error}", self.addresses[0]));
+            print_note(format!(
+                "a request to node {} failed; retrying: {error}",
+                self.addresses[0]
+            ));
             self.clients.clear();
             self.addresses.rotate_left(1);
             thread::sleep(Duration::from_millis(500));
@@ -269,17 +272,17 @@ pub(super) struct KeyWriter<'a> {
     target: &'a mut Target,
     /// The database of `request` and of `strings`.
     database: u64,
-    request: Request,
+    request: WriteRequest,
     /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
     strings: Command,
     /// The request that the node is executing.
-    in_flight: Option<(PendingReplies, Request)>,
+    in_flight: Option<(PendingReplies, WriteRequest)>,
     splitter: Splitter,
 }
 
 /// Commands that are sent together.
 #[derive(Default)]
-struct Request {
+struct WriteRequest {
     batch: Batch,
     /// The key of each command, or its first key.
     names: Command,
@@ -287,7 +290,7 @@ struct Request {
     list_length: Option<usize>,
 }
 
-impl Request {
+impl WriteRequest {
     fn push<'w>(
         &mut self,
         name: &[u8],
@@ -332,7 +335,7 @@ impl<'a> KeyWriter<'a> {
         KeyWriter {
             target,
             database: 0,
-            request: Request::default(),
+            request: WriteRequest::default(),
             strings: Command::default(),
             in_flight: None,
             splitter: Splitter::default(),

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_raft_library_is_heard_only_at_the_level_debug() {
+    fn the_raft_library_logs_only_at_the_level_debug() {
         let is_logged = |filter: &str| {
             without_raft(&filter.parse().unwrap()).would_enable("openraft::core", &Level::ERROR)
         };
@@ -189,7 +189,7 @@ mod tests {
         let mut out = Vec::new();
         write_all(&receiver, &lost, &mut out);
         let text = String::from_utf8(out).unwrap();
-        let words = "line\n... 3 log lines were lost, because the output was too slow\nline\n";
-        assert_eq!(text, words);
+        let expected = "line\n... 3 log lines were lost, because the output was too slow\nline\n";
+        assert_eq!(text, expected);
     }
 }

@@ -37,7 +37,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     let sources = Sources::of_process(args.config.as_deref(), &args.settings)?;
     let config = Config::new(&sources)?;
     let log = log::start(&config.log, config.log_json);
-    sources.overruled(&config).iter().for_each(|line| warn!("{line}"));
+    sources.ignored_values(&config).iter().for_each(|line| warn!("{line}"));
     let ended = run_node(&config, args.exit_with_parent);
     let code = match ended {
         Ok(()) => ExitCode::SUCCESS,

@@ -23,7 +23,7 @@ use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tombolo_io::net::Listener;
 use tombolo_io::task::{self, TaskSet};
-use tombolo_io::tls::Tls;
+use tombolo_io::tls::ServerTls;
 use tombolo_node::{Consistency, Node, StartError, StopReason};
 use tombolo_server::http;
 use tombolo_server::resp::acl::AclFile;
@@ -83,7 +83,7 @@ async fn serve<Signal: Future<Output = ()>>(
     check::port_access(config).iter().for_each(|line| info!("{line}"));
     check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
     let tls = match (&config.tls_cert, &config.tls_key) {
-        (Some(certificate), Some(key)) => Some(Tls::open(certificate, key)?),
+        (Some(certificate), Some(key)) => Some(ServerTls::open(certificate, key)?),
         _ => None,
     };
     let users = check::users(config)?;
@@ -238,7 +238,7 @@ fn spawn_servers(
     listeners: Listeners,
     node: &Node,
     config: &Config,
-    (tls, acl_file): (Option<Tls>, Option<AclFile>),
+    (tls, acl_file): (Option<ServerTls>, Option<AclFile>),
     resources: &NodeResources,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
@@ -246,7 +246,7 @@ fn spawn_servers(
     let sentinel = listeners.sentinel.map(|listener| sentinel_port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
-        task::spawn(async move { tls.follow(shutdown, || {}).await });
+        task::spawn(async move { tls.watch_files(shutdown, || {}).await });
     }
     let resp = resp::Settings {
         password: config.password.clone().map(Into::into),

@@ -92,7 +92,7 @@ pub(super) fn memory_limit(setting: MaxMemory) -> Option<u64> {
             return None;
         }
         MaxMemory::Bytes(count) => count,
-        MaxMemory::Share(percent) => granted / 100 * u64::from(percent),
+        MaxMemory::Percent(percent) => granted / 100 * u64::from(percent),
     };
     info!(
         "memory limit: {} of {system} available (--max-memory); at the limit, writes that need \
@@ -155,7 +155,7 @@ mod tests {
     use super::{Connections, *};
 
     #[test]
-    fn files_are_kept_back_for_links_and_health() {
+    fn file_descriptors_are_reserved_for_links_and_health_checks() {
         let of = |files, wanted| {
             let Connections { redis, http } = Connections::of(files, wanted);
             (redis, http)
@@ -191,7 +191,7 @@ mod tests {
     fn a_percentage_limit_is_a_share_of_the_available_memory() {
         let granted = granted_memory();
         assert!(granted > MIN_MEMORY);
-        assert_eq!(memory_limit(MaxMemory::Share(50)), Some(granted / 100 * 50));
+        assert_eq!(memory_limit(MaxMemory::Percent(50)), Some(granted / 100 * 50));
         assert_eq!(memory_limit(MaxMemory::Bytes(7)), Some(7));
         assert_eq!(memory_limit(MaxMemory::Unlimited), None);
     }

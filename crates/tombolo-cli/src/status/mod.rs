@@ -38,7 +38,7 @@ use crate::progress::{self, LiveLine};
 use crate::terminal::{print_json, print_line, wants_colours};
 use crate::text::shortened;
 use crate::timeouts::{REDRAW_INTERVAL, WAIT_LOG_INTERVAL};
-use render::{in_order, sync_percent};
+use render::{sorted_tables, sync_percent};
 
 /// Longer table names are cut, so that the progress of a table fits on one line.
 const MAX_NAME_WIDTH: usize = 32;
@@ -150,7 +150,7 @@ impl WaitDisplay {
                 bars.resize_with(rows.len(), LiveLine::with_bar);
                 notes.iter().zip(texts).for_each(|(note, text)| note.show(text));
                 for (bar, (percent, text)) in bars.iter().zip(rows) {
-                    bar.fill(percent);
+                    bar.set_percent(percent);
                     bar.show(text);
                 }
             }
@@ -177,7 +177,7 @@ fn wait_notes(status: &Status) -> Vec<String> {
 
 /// Returns, for each table, the percentage of its records that have arrived and its line of text.
 fn table_rows(status: &Status) -> Vec<(u64, String)> {
-    let tables = in_order(status);
+    let tables = sorted_tables(status);
     let longest = tables.iter().map(|table| table.name.chars().count()).max().unwrap_or(0);
     let width = longest.min(MAX_NAME_WIDTH);
     let row = |table: &TableStatus| {

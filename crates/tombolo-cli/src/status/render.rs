@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tombolo_node::Status;
 use tombolo_node::status::{
-    ClusterState, LinkStatus, NodeState, NodeStatus, ProgressStatus, Reach, SiteStatus, StrictNode,
-    StrictStatus, SyncStatus, TableStatus,
+    ClusterState, LinkStatus, NodeState, NodeStatus, ProgressStatus, Reachability, SiteStatus,
+    StrictNode, StrictStatus, SyncStatus, TableStatus,
 };
 
 use crate::terminal::{Page, Tone};
@@ -89,16 +89,16 @@ pub(super) fn has_fault(status: &Status) -> bool {
     status.strict.as_ref().is_some_and(StrictStatus::has_fault)
         || status.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
         || status.tables.iter().any(|table| table.missing_function.is_some())
-        || too_few(status).is_some()
+        || missing_nodes_warning(status).is_some()
 }
 
 /// Returns a warning if fewer nodes are up than `--expect` or `--join` imply.
-fn too_few(status: &Status) -> Option<String> {
+fn missing_nodes_warning(status: &Status) -> Option<String> {
     let up = status.nodes.iter().filter(|node| node.state == NodeState::Up).count();
     let expected = status.discovery.expected;
     (status.cluster_state != ClusterState::Joining && up < expected).then(|| {
         let count = format!("only {up} of {expected} expected nodes are up");
-        // For nodes that are down, `outage` gives the advice.
+        // For nodes that are down, `outage_advice` gives the advice.
         if up + down_nodes(status).count() >= expected {
             return count;
         }
@@ -114,7 +114,7 @@ fn down_nodes(status: &Status) -> impl Iterator<Item = &NodeStatus> {
 }
 
 /// Says what a network partition or a crashed node means for the data, and what to do next.
-fn outage(status: &Status) -> Vec<String> {
+fn outage_advice(status: &Status) -> Vec<String> {
     let down: Vec<&str> = down_nodes(status).map(|node| node.name.as_str()).collect();
     let names = shortened(&down.join(", "), MAX_NAMES_WIDTH);
     let (effect, step) = match status.cluster_state {
@@ -170,7 +170,7 @@ pub fn cluster_state_line(status: &Status, colours: bool) -> Page {
 
 /// Returns warnings for the operator about everything that needs attention.
 pub(super) fn warnings(status: &Status) -> Vec<String> {
-    let mut lines = outage(status);
+    let mut lines = outage_advice(status);
     if !status.missing.is_empty() {
         lines.push(format!("not ready: {}", status.missing.join("; ")));
     }
@@ -181,7 +181,7 @@ pub(super) fn warnings(status: &Status) -> Vec<String> {
             .filter(|_| status.ready)
             .map(|it| format!("not eligible as master: {it}")),
     );
-    lines.extend(too_few(status));
+    lines.extend(missing_nodes_warning(status));
     if let Some(group) = &status.strict {
         let faults = group.unavailable.iter().chain(&group.alarms).chain(&group.warnings);
         lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
@@ -204,7 +204,10 @@ pub(super) fn warnings(status: &Status) -> Vec<String> {
         lines.push(format!("discovery: {error}{}", time.unwrap_or_default()));
     }
     lines.extend(
-        status.certificates.iter().filter_map(|shown| tombolo_io::tls::warning(shown, status.now)),
+        status
+            .certificates
+            .iter()
+            .filter_map(|shown| tombolo_io::tls::expiry_warning(shown, status.now)),
     );
     lines.extend(credential_changes(status));
     lines.extend(node_warnings(status));
@@ -280,9 +283,12 @@ fn node_warnings(status: &Status) -> Vec<String> {
         let address = format!("{}{}", found.address, resolved.unwrap_or_default());
         match &found.reach {
             // The summary already reports a node that is down.
-            Reach::Nobody(_) if down_nodes(status).any(|node| node.address == found.address) => {}
-            Reach::Nobody(why) => lines.push(format!("cannot reach {address}: {why}")),
-            Reach::NotTombolo(what) => lines.push(format!("{address} is not Tombolo: {what}")),
+            Reachability::Nobody(_)
+                if down_nodes(status).any(|node| node.address == found.address) => {}
+            Reachability::Nobody(why) => lines.push(format!("cannot reach {address}: {why}")),
+            Reachability::NotTombolo(what) => {
+                lines.push(format!("{address} is not Tombolo: {what}"))
+            }
             // All other states already appear in the list of nodes or in the refusals.
             _ => {}
         }
@@ -462,7 +468,7 @@ fn strict_nodes(group: &StrictStatus) -> Grid<&StrictNode> {
 }
 
 fn tables(status: &Status) -> Grid<&TableStatus> {
-    Grid::of(in_order(status))
+    Grid::of(sorted_tables(status))
         .column("TABLE", |table| &table.name)
         .column(">DB", |table| table.database.map_or("-".to_owned(), |number| number.to_string()))
         .column(">RECORDS", |table| grouped(table.records as u64))
@@ -477,7 +483,7 @@ fn tables(status: &Status) -> Grid<&TableStatus> {
 
 /// Lists the configuration of each table.
 fn table_configs(status: &Status) -> Grid<&TableStatus> {
-    Grid::of(in_order(status))
+    Grid::of(sorted_tables(status))
         .column("TABLE", |table| &table.name)
         .column("KIND", |table| table.config.kind)
         .column("CONSISTENCY", |table| table.config.consistency)
@@ -496,7 +502,7 @@ fn table_configs(status: &Status) -> Grid<&TableStatus> {
 
 /// Changes made by the last syncs. Syncs without changes are left out.
 fn syncs(status: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
-    let mut syncs = in_order(status)
+    let mut syncs = sorted_tables(status)
         .into_iter()
         .flat_map(|table| table.syncs.iter().map(move |sync| (table, sync)))
         .filter(|(_, sync)| sync.brought + sync.removed + sync.conflicts > 0)
@@ -513,7 +519,7 @@ fn syncs(status: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
 }
 
 /// Returns the tables, sorted by name.
-pub(super) fn in_order(status: &Status) -> Vec<&TableStatus> {
+pub(super) fn sorted_tables(status: &Status) -> Vec<&TableStatus> {
     let mut tables: Vec<&TableStatus> = status.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
     tables

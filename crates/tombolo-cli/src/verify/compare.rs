@@ -57,7 +57,7 @@ pub(super) struct DigestSet<'a> {
     nodes: &'a [ComparedNode],
     table: &'a str,
     /// Records that expire before this moment are not compared, in milliseconds since the epoch.
-    lasting: u128,
+    expiry_cutoff: u128,
     digests: Vec<Result<DigestView, ApiError>>,
 }
 
@@ -72,27 +72,27 @@ impl<'a> DigestSet<'a> {
     ) -> DigestSet<'a> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         // All nodes use the same moment, so that each leaves out the same records.
-        let lasting = (now + VERIFY_EXPIRY_MARGIN).as_millis();
-        DigestSet::fetch_with_cutoff(nodes, table, lasting, |node| {
+        let expiry_cutoff = (now + VERIFY_EXPIRY_MARGIN).as_millis();
+        DigestSet::fetch_with_cutoff(nodes, table, expiry_cutoff, |node| {
             progress.advance(node.records(table))
         })
     }
 
-    /// Fetches the digests, without the records that expire before `lasting`. Calls `on_reply`
+    /// Fetches the digests, without the records that expire before `expiry_cutoff`. Calls `on_reply`
     /// after each node.
     fn fetch_with_cutoff(
         nodes: &'a [ComparedNode],
         table: &'a str,
-        lasting: u128,
+        expiry_cutoff: u128,
         on_reply: impl Fn(&ComparedNode),
     ) -> DigestSet<'a> {
-        let path = format!("digest?table={}&lasting={lasting}", percent_encoded(table));
+        let path = format!("digest?table={}&lasting={expiry_cutoff}", percent_encoded(table));
         let mut digests = Vec::new();
         for node in nodes {
             digests.push(node.api.get(&path));
             on_reply(node);
         }
-        DigestSet { nodes, table, lasting, digests }
+        DigestSet { nodes, table, expiry_cutoff, digests }
     }
 
     /// Compares the digests. They need not be from the same moment: each states the writes that it
@@ -112,7 +112,7 @@ impl<'a> DigestSet<'a> {
 
     /// The final result for the table: with the first key that differs, or with all known reasons
     /// why the nodes cannot be compared.
-    pub(super) fn explained(&self) -> TableResult {
+    pub(super) fn final_result(&self) -> TableResult {
         match self.result() {
             TableResult::Different { .. } => self.first_key(),
             TableResult::NotComparable { mut why } => {
@@ -136,8 +136,8 @@ impl<'a> DigestSet<'a> {
                 break;
             }
             let table = percent_encoded(self.table);
-            let lasting = self.lasting;
-            let path = format!("digest?table={table}&part={part}&lasting={lasting}");
+            let expiry_cutoff = self.expiry_cutoff;
+            let path = format!("digest?table={table}&part={part}&lasting={expiry_cutoff}");
             let mut lists = Vec::new();
             for node in self.nodes {
                 match node.api.get::<DigestPartView>(&path) {
@@ -154,7 +154,8 @@ impl<'a> DigestSet<'a> {
         }
         // Fetch the digests again to see if the table was written during the search. If so, the
         // difference may be a write in transit.
-        if DigestSet::fetch_with_cutoff(self.nodes, self.table, self.lasting, |_| {}).checksums()
+        if DigestSet::fetch_with_cutoff(self.nodes, self.table, self.expiry_cutoff, |_| {})
+            .checksums()
             != self.checksums()
         {
             let why =
@@ -218,10 +219,10 @@ pub(super) fn compare_digests(digests: &[(&str, &DigestView)]) -> TableResult {
     };
     // The fingerprint is consistent with `seen` even during writes, but includes expired records
     // until they are swept. The parts exclude those records, so a match of either is enough.
-    let same = |one: &DigestView| one.fingerprint == first.fingerprint;
-    let lasting = |one: &DigestView| one.parts == first.parts;
-    if digests.iter().all(|(_, digest)| same(digest))
-        || digests.iter().all(|(_, digest)| lasting(digest))
+    let has_same_fingerprint = |one: &DigestView| one.fingerprint == first.fingerprint;
+    let has_same_parts = |one: &DigestView| one.parts == first.parts;
+    if digests.iter().all(|(_, digest)| has_same_fingerprint(digest))
+        || digests.iter().all(|(_, digest)| has_same_parts(digest))
     {
         return TableResult::Equal { fingerprint: first.fingerprint.clone() };
     }

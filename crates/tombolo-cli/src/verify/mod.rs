@@ -76,33 +76,33 @@ pub(crate) fn verify(
     within: Duration,
 ) -> Result<VerifyReport, ApiError> {
     let deadline = Instant::now() + within;
-    let ClusterNodes { nodes, left_out, tables, conflicts } = nodes::find_nodes(addresses)?;
-    // `open` holds the tables that have no result yet.
-    let mut open = wanted(tables, table)?;
+    let ClusterNodes { nodes, left_out, tables, config_mismatches } = nodes::find_nodes(addresses)?;
+    // `pending` holds the tables that have no result yet.
+    let mut pending = select_tables(tables, table)?;
     let mut results = BTreeMap::new();
-    for (name, conflict) in conflicts {
+    for (name, conflict) in config_mismatches {
         // Nodes with incompatible configurations do not replicate the table, so it is not
         // comparable even while both copies are empty.
-        if open.remove(&name) {
+        if pending.remove(&name) {
             let why = vec![format!("it is {conflict}")];
             results.insert(name, TableResult::NotComparable { why });
         }
     }
-    while !open.is_empty() {
+    while !pending.is_empty() {
         let started = Instant::now();
         // The first attempt after the deadline is the last one, and looks for the cause of each
         // difference.
         let last = started >= deadline;
         let records = |name: &String| nodes.iter().map(|node| node.records(name)).sum::<u64>();
-        let total: u64 = open.iter().map(records).sum();
+        let total: u64 = pending.iter().map(records).sum();
         let progress = Progress::start("comparing", Unit::Records, Some(total));
-        for name in std::mem::take(&mut open) {
+        for name in std::mem::take(&mut pending) {
             match compare_table(&nodes, &name, last, &progress) {
                 Some(result) => drop(results.insert(name, result)),
-                None => drop(open.insert(name)),
+                None => drop(pending.insert(name)),
             }
         }
-        if !open.is_empty() {
+        if !pending.is_empty() {
             // Pause for at least as long as the digests took, to limit the load on the nodes. The
             // deadline cuts the pause short, but one more attempt always follows.
             let pause = VERIFY_RETRY_DELAY.max(started.elapsed());
@@ -126,12 +126,15 @@ fn compare_table(
     let digests = DigestSet::fetch(nodes, table, progress);
     match digests.result() {
         equal @ TableResult::Equal { .. } => Some(equal),
-        _ => last.then(|| digests.explained()),
+        _ => last.then(|| digests.final_result()),
     }
 }
 
 /// Selects the tables to compare.
-fn wanted(tables: BTreeSet<String>, only: Option<&str>) -> Result<BTreeSet<String>, ApiError> {
+fn select_tables(
+    tables: BTreeSet<String>,
+    only: Option<&str>,
+) -> Result<BTreeSet<String>, ApiError> {
     let Some(only) = only else { return Ok(tables) };
     if tables.contains(only) {
         return Ok([only.to_owned()].into());
@@ -171,7 +174,7 @@ fn headline(report: &VerifyReport) -> (Tone, String) {
     let count =
         |wanted: fn(&TableResult) -> bool| report.tables.values().filter(|it| wanted(it)).count();
     let different = count(|result| matches!(result, TableResult::Different { .. }));
-    let open = count(|result| matches!(result, TableResult::NotComparable { .. }));
+    let pending = count(|result| matches!(result, TableResult::NotComparable { .. }));
     let nodes = report.nodes.join(", ");
     // A proven difference takes precedence over tables that could not be compared.
     if different > 0 {
@@ -179,11 +182,11 @@ fn headline(report: &VerifyReport) -> (Tone, String) {
             Tone::Bad,
             format!("DIFFERENT: {different} of {} tables differ on {nodes}", report.tables.len()),
         )
-    } else if open > 0 {
+    } else if pending > 0 {
         (
             Tone::Busy,
             format!(
-                "unknown: {open} of {} tables could not be compared on {nodes}",
+                "unknown: {pending} of {} tables could not be compared on {nodes}",
                 report.tables.len()
             ),
         )

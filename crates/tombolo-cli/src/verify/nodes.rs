@@ -36,7 +36,7 @@ pub(super) struct ClusterNodes {
     /// Names of the tables of all nodes.
     pub(super) tables: BTreeSet<String>,
     /// For each table with a configuration mismatch, a description of both configurations.
-    pub(super) conflicts: BTreeMap<String, String>,
+    pub(super) config_mismatches: BTreeMap<String, String>,
 }
 
 /// Fetches the status of the nodes at `addresses`, and tries to reach the other nodes that those
@@ -69,9 +69,9 @@ pub(super) fn find_nodes(addresses: &[String]) -> Result<ClusterNodes, ApiError>
     let tables = reached.iter().flat_map(|(_, status)| &status.tables);
     let tables = tables.map(|table| table.name.clone()).collect();
     let all = reached.iter().flat_map(|(_, status)| &status.tables);
-    let conflicts =
+    let config_mismatches =
         all.filter_map(|table| Some((table.name.clone(), table.config_mismatch.clone()?)));
-    let conflicts = conflicts.collect();
+    let config_mismatches = config_mismatches.collect();
     let peer = |(address, status): &(String, Status)| ComparedNode {
         name: status.name.clone(),
         api: Api::new(address),
@@ -79,7 +79,7 @@ pub(super) fn find_nodes(addresses: &[String]) -> Result<ClusterNodes, ApiError>
     };
     let mut nodes: Vec<ComparedNode> = reached.iter().map(peer).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(ClusterNodes { nodes, left_out, tables, conflicts })
+    Ok(ClusterNodes { nodes, left_out, tables, config_mismatches })
 }
 
 /// Returns true if two nodes accept a cluster name in common, as linked nodes do.
@@ -113,7 +113,7 @@ fn reach_node(node: &NodeStatus, reached: &[(String, Status)]) -> Result<(String
     let name_it = "add its HTTP address to --http";
     // Any known node can serve as the reference, because the port offset is assumed to be the same
     // on all.
-    let Some(address) = guess(first, &status.address, &node.address) else {
+    let Some(address) = guess_http_address(first, &status.address, &node.address) else {
         return Err(name_it.to_owned());
     };
     match Api::new(&address).status(GUESSED_NODE_TIMEOUT) {
@@ -131,7 +131,11 @@ fn reach_node(node: &NodeStatus, reached: &[(String, Status)]) -> Result<(String
 
 /// Guesses a node's HTTP address from its cluster address. `first_http` and `first_cluster` are the
 /// addresses of a known node, which give the offset between the two ports.
-pub(super) fn guess(first_http: &str, first_cluster: &str, cluster: &str) -> Option<String> {
+pub(super) fn guess_http_address(
+    first_http: &str,
+    first_cluster: &str,
+    cluster: &str,
+) -> Option<String> {
     let split = |address: &str| -> Option<(String, i32)> {
         let (host, port) = address.rsplit_once(':')?;
         Some((host.to_owned(), i32::from(port.parse::<u16>().ok()?)))

@@ -8,7 +8,7 @@ use tombolo_node::status::TableStatus;
 use tombolo_server::http::view::{DigestView, KeyChecksumView};
 
 use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};
-use super::nodes::guess;
+use super::nodes::guess_http_address;
 use super::*;
 
 fn digest(seen: &[(&str, u64)], fingerprint: &str) -> DigestView {
@@ -54,7 +54,7 @@ fn only_digests_of_the_same_writes_are_compared() {
 }
 
 #[test]
-fn the_first_key_is_that_of_the_lowest_bytes() {
+fn the_first_differing_key_is_the_lowest_in_byte_order() {
     let sum = |base64: &str, sum: &str| KeyChecksumView {
         key: base64.into(),
         key_base64: base64.into(),
@@ -71,8 +71,8 @@ fn the_first_key_is_that_of_the_lowest_bytes() {
 }
 
 #[test]
-fn the_http_port_of_members_is_derived_from_the_first_node() {
-    let at = |cluster| guess("127.0.0.1:7380", "10.0.0.1:7381", cluster);
+fn the_http_port_of_other_nodes_is_derived_from_the_first_node() {
+    let at = |cluster| guess_http_address("127.0.0.1:7380", "10.0.0.1:7381", cluster);
     assert_eq!(at("10.0.0.2:7391").as_deref(), Some("10.0.0.2:7390"));
     assert_eq!(at("[fd00::2]:7381").as_deref(), Some("[fd00::2]:7380"));
     assert_eq!(at("10.0.0.2:1"), None);
@@ -175,7 +175,7 @@ fn different_nodes_are_reported_with_the_first_key() {
 }
 
 #[test]
-fn the_verdict_is_equal_only_if_every_member_was_compared() {
+fn the_result_is_equal_only_if_every_node_was_compared() {
     let mut report = report();
     report.tables.retain(|_, result| matches!(result, TableResult::Equal { .. }));
     assert!(!report.is_equal());
@@ -188,7 +188,7 @@ fn the_verdict_is_equal_only_if_every_member_was_compared() {
 #[test]
 fn an_unknown_table_is_refused_with_the_list_of_known_ones() {
     let tables: BTreeSet<String> = ["a".to_owned(), "b".to_owned()].into();
-    assert_eq!(wanted(tables.clone(), Some("a")).unwrap().len(), 1);
-    let error = wanted(tables, Some("c")).unwrap_err().to_string();
+    assert_eq!(select_tables(tables.clone(), Some("a")).unwrap().len(), 1);
+    let error = select_tables(tables, Some("c")).unwrap_err().to_string();
     assert_eq!(error, "no node has a table c. The tables are: a, b");
 }

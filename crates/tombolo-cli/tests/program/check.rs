@@ -6,9 +6,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Node, Process, addresses, free_ports, tombolo, wait_until, wait_until_whole};
+use crate::common::{
+    Node, Process, addresses, free_ports, tombolo, wait_until, wait_until_healthy,
+};
 
-const WORD: &str = "a-word-that-is-long-enough";
+const SECRET: &str = "a-word-that-is-long-enough";
 
 /// Returns the exit status and the output of a command.
 fn run(command: &mut Command) -> (i32, String) {
@@ -22,33 +24,33 @@ fn weaknesses(folder: &Path, flags: &[&str]) -> Vec<String> {
     let check = ["check", "--http", "127.0.0.1:1"];
     let (code, text) = run(tombolo().current_dir(folder).args(check).args(flags));
     assert!(text.contains("only the settings were checked"), "{text}");
-    assert!(!text.contains(WORD), "{text}");
-    let weak = text.lines().filter_map(|line| line.strip_prefix("warning: "));
-    let weak: Vec<_> = weak.map(str::to_owned).collect();
-    assert_eq!(code, i32::from(!weak.is_empty()), "{text}");
-    weak
+    assert!(!text.contains(SECRET), "{text}");
+    let warnings = text.lines().filter_map(|line| line.strip_prefix("warning: "));
+    let warnings: Vec<_> = warnings.map(str::to_owned).collect();
+    assert_eq!(code, i32::from(!warnings.is_empty()), "{text}");
+    warnings
 }
 
 #[test]
 fn credentials_on_the_command_line_or_used_twice_are_named() {
     let folder = tempfile::tempdir().unwrap();
-    let weak = weaknesses(folder.path(), &[&format!("--secret={WORD}")]);
-    assert!(matches!(&weak[..], [one] if one.contains("on the command line")), "{weak:?}");
-    let weak = weaknesses(folder.path(), &["--secret", WORD, "--password", WORD]);
-    assert!(weak[1].contains("the password is also the secret"), "{weak:?}");
+    let warnings = weaknesses(folder.path(), &[&format!("--secret={SECRET}")]);
+    assert!(matches!(&warnings[..], [one] if one.contains("on the command line")), "{warnings:?}");
+    let warnings = weaknesses(folder.path(), &["--secret", SECRET, "--password", SECRET]);
+    assert!(warnings[1].contains("the password is also the secret"), "{warnings:?}");
 }
 
 #[test]
 fn private_files_that_others_can_read_are_named() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
-    for words in [&["init"][..], &["issue", "a"], &["issue", "b"]] {
-        let made = tombolo().current_dir(folder).args(["certs", "--dir", "."]).args(words).output();
+    for args in [&["init"][..], &["issue", "a"], &["issue", "b"]] {
+        let made = tombolo().current_dir(folder).args(["certs", "--dir", "."]).args(args).output();
         assert!(made.unwrap().status.success());
     }
-    fs::write(folder.join("users.acl"), format!("user shop on >{WORD} ~* +get")).unwrap();
+    fs::write(folder.join("users.acl"), format!("user shop on >{SECRET} ~* +get")).unwrap();
     let settings = format!(
-        "password = '{WORD}'\nacl-file = 'users.acl'\ntls-cert = 'a.pem'\ntls-key = 'a-key.pem'\n\
+        "password = '{SECRET}'\nacl-file = 'users.acl'\ntls-cert = 'a.pem'\ntls-key = 'a-key.pem'\n\
          link-cert = 'b.pem'\nlink-key = 'b-key.pem'\nlink-ca = 'ca.pem'"
     );
     fs::write(folder.join("node.toml"), settings).unwrap();
@@ -67,29 +69,29 @@ fn private_files_that_others_can_read_are_named() {
 #[cfg(target_os = "linux")]
 #[test]
 fn secrets_leave_the_process_list_and_stay_in_force() {
-    let other = format!("--secret=other-{WORD}");
-    let one = Node::start("n1", &["--secret", WORD, &other, "--password", "hunter2"]);
+    let other = format!("--secret=other-{SECRET}");
+    let one = Node::start("n1", &["--secret", SECRET, &other, "--password", "hunter2"]);
     one.wait_until_ready();
     let listed = one.process.command_line();
-    assert!(listed.contains("n1") && !listed.contains(WORD) && !listed.contains("hunter2"));
+    assert!(listed.contains("n1") && !listed.contains(SECRET) && !listed.contains("hunter2"));
     assert!(format!("{:?}", one.call(&["get", "a"])).contains("NOAUTH"));
     let two = Node::start("n2", &[&other, "--join", &one.cluster()]);
-    wait_until_whole(&[one, two]);
+    wait_until_healthy(&[one, two]);
 }
 
 #[test]
 fn a_configuration_with_which_no_node_starts_is_an_error_that_shows_no_key() {
-    let key = format!("--tls-key=-----BEGIN PRIVATE KEY-----\n{WORD}");
+    let key = format!("--tls-key=-----BEGIN PRIVATE KEY-----\n{SECRET}");
     let wrong: [&[&str]; 4] = [
         &["--acl-file", "missing"],
         &["--tls-cert", "missing", "--tls-key", "missing"],
         &["--tls-cert", "missing", &key],
-        &["--listen", "10.0.0.1:7381", "--secret", WORD, "--accept-no-secret"],
+        &["--listen", "10.0.0.1:7381", "--secret", SECRET, "--accept-no-secret"],
     ];
     for flags in wrong {
         let output = tombolo().arg("check").args(flags).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{flags:?}");
-        assert!(!String::from_utf8_lossy(&output.stderr).contains(WORD));
+        assert!(!String::from_utf8_lossy(&output.stderr).contains(SECRET));
     }
 }
 
@@ -130,7 +132,7 @@ fn discovery_without_expect_is_named_before_the_first_start() {
 fn a_node_that_refuses_the_check_does_not_pass_it() {
     let folder = tempfile::tempdir().unwrap();
     let users = folder.path().join("users.acl");
-    fs::write(&users, format!("user default off\nuser admin on >{WORD} ~* +@all")).unwrap();
+    fs::write(&users, format!("user default off\nuser admin on >{SECRET} ~* +@all")).unwrap();
     let node = Node::start("n1", &["--acl-file", users.to_str().unwrap()]);
     wait_until("the check fails for the login", || {
         let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
@@ -139,7 +141,7 @@ fn a_node_that_refuses_the_check_does_not_pass_it() {
 }
 
 #[test]
-fn a_risk_does_not_pass_because_its_member_is_down() {
+fn the_check_does_not_pass_while_the_node_with_a_risk_is_down() {
     let folder = tempfile::tempdir().unwrap();
     let start = |name: &str, flags: &[&str]| {
         let data = format!("--data-dir={}/{name}", folder.path().display());
@@ -150,7 +152,7 @@ fn a_risk_does_not_pass_because_its_member_is_down() {
     let two = start("n2", &["--max-memory=400MiB", "--join", &one.cluster()]);
     let small = start("n3", &["--max-memory=100MiB", "--join", &one.cluster()]);
     let nodes = [one, two, small];
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     let [one, _two, mut small] = nodes;
     let check = || run(tombolo().args(["check", "--http", &one.http()]));
     wait_until("the limits are named", || check().1.contains("--max-memory"));
@@ -170,7 +172,7 @@ fn passes(check: &mut Command) {
 }
 
 #[test]
-fn the_package_passes_as_it_comes() {
+fn the_packaged_configuration_passes_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let shipped = include_str!("../../../../ops/debian/tombolo.toml");
@@ -216,12 +218,12 @@ fn containers_pass<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) {
     };
     let start = |at| Node { process: Process::start(command("serve", at)), ports: ports[at] };
     let nodes = [0, 1, 2].map(start);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     passes(&mut command("check", 0));
 }
 
 #[test]
-fn the_compose_file_passes_as_it_comes() {
+fn the_compose_file_passes_unchanged() {
     let lines = include_str!("../../../../ops/docker/compose.yaml").lines().map(str::trim);
     containers_pass(lines.filter(|line| line.starts_with("TOMBOLO_")).map(|line| {
         let (name, value) = line.split_once(": ").unwrap();
@@ -231,10 +233,10 @@ fn the_compose_file_passes_as_it_comes() {
 }
 
 #[test]
-fn the_manifest_of_the_chart_passes_as_it_comes() {
+fn the_kubernetes_manifest_passes_unchanged() {
     let lines = include_str!("../../../../ops/kubernetes/tombolo.yaml").lines();
     let pairs = lines.filter_map(|it| it.trim().strip_prefix("- {name: ")?.split_once(", value: "));
     let variables = pairs.map(|(name, value)| (name, value.trim_matches(['"', '}'])));
-    let secrets = [("TOMBOLO_SECRET", WORD), ("TOMBOLO_PASSWORD", "another-word-for-clients")];
+    let secrets = [("TOMBOLO_SECRET", SECRET), ("TOMBOLO_PASSWORD", "another-word-for-clients")];
     containers_pass(variables.chain(secrets));
 }

@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::common::{
-    Node, Process, free_ports, tombolo, trio, wait_until, wait_until_equal, wait_until_whole,
+    Node, Process, free_ports, tombolo, trio, wait_until, wait_until_equal, wait_until_healthy,
 };
 
 /// True if a test should run that needs the client named by `variable`.
-pub fn wanted(variable: &str) -> bool {
-    let told = std::env::var_os(variable).is_some_and(|value| !value.is_empty());
+pub fn is_enabled(variable: &str) -> bool {
+    let is_set = std::env::var_os(variable).is_some_and(|value| !value.is_empty());
     let all = std::env::var("TOMBOLO_TEST_CLIENTS").is_ok_and(|value| value == "1");
-    if !told && !all {
+    if !is_set && !all {
         eprintln!("SKIPPED: neither {variable} nor TOMBOLO_TEST_CLIENTS=1 is set; use ./test");
     }
-    told || all
+    is_set || all
 }
 
 /// Runs a client that must succeed, and returns what it printed.
@@ -43,10 +43,10 @@ fn ports(nodes: &[Node]) -> Vec<String> {
 }
 
 /// Makes a certificate. Returns the flags that give it to a node, and the file of its authority.
-fn certify(folder: &Path) -> ([String; 2], PathBuf) {
-    for words in [&["init"][..], &["issue", "node"]] {
+fn create_certificate(folder: &Path) -> ([String; 2], PathBuf) {
+    for args in [&["init"][..], &["issue", "node"]] {
         let mut command = tombolo();
-        command.arg("certs").args(words).arg("--dir").arg(folder);
+        command.arg("certs").args(args).arg("--dir").arg(folder);
         run(command);
     }
     let file = |name: &str| folder.join(name).display().to_string();
@@ -56,8 +56,8 @@ fn certify(folder: &Path) -> ([String; 2], PathBuf) {
 
 /// Starts three nodes with a certificate. Returns them with the file of its authority.
 fn trio_with_tls(folder: &Path) -> ([Node; 3], PathBuf) {
-    let (flags, authority) = certify(folder);
-    (trio(&flags.each_ref().map(String::as_str)), authority)
+    let (flags, ca_file) = create_certificate(folder);
+    (trio(&flags.each_ref().map(String::as_str)), ca_file)
 }
 
 /// Returns the command that runs a program in Python or in JavaScript, with its clients.
@@ -78,54 +78,54 @@ fn program(name: &str, nodes: &[Node]) -> Command {
 
 #[test]
 fn redis_py_works_over_tls() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let (nodes, authority) = trio_with_tls(folder.path());
+    let (nodes, ca_file) = trio_with_tls(folder.path());
     let mut command = program("redis_py.py", &nodes);
-    command.env("CA", authority);
+    command.env("CA", ca_file);
     assert!(run(command).contains("redis-py: all checks passed"));
 }
 
 #[test]
-fn redis_py_asks_the_sentinels_over_tls_and_goes_on_when_the_master_is_killed() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+fn redis_py_uses_the_sentinels_over_tls_and_survives_a_killed_master() {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let ([certificate, key], authority) = certify(folder.path());
+    let ([certificate, key], ca_file) = create_certificate(folder.path());
     let ports = [free_ports(4), free_ports(4), free_ports(4)];
     let join = format!("--join=127.0.0.1:{}", ports[0] + 2);
     let nodes = [0, 1, 2].map(|at| {
         let sentinel = format!("--sentinel=127.0.0.1:{}", ports[at] + 3);
-        let told = format!("--advertise-resp=localhost:{}", ports[at]);
-        let own = [&certificate, &key, &join, &sentinel, &told].map(String::as_str);
+        let advertise = format!("--advertise-resp=localhost:{}", ports[at]);
+        let own = [&certificate, &key, &join, &sentinel, &advertise].map(String::as_str);
         let flags = [&own[..], &["--cluster-name=shop", "--password=word"]].concat();
         Node::start_on(ports[at], &format!("n{}", at + 1), &flags)
     });
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     let mut command = program("sentinel.py", &[]);
     command.args(ports.map(|port| (port + 3).to_string()));
-    command.arg(nodes[0].process.id().to_string()).arg(authority).arg("word");
+    command.arg(nodes[0].process.id().to_string()).arg(ca_file).arg("word");
     run(command);
 }
 
 #[test]
 fn ioredis_works_over_tls() {
-    if !wanted("TOMBOLO_TEST_NODE_PATH") {
+    if !is_enabled("TOMBOLO_TEST_NODE_PATH") {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let (nodes, authority) = trio_with_tls(folder.path());
+    let (nodes, ca_file) = trio_with_tls(folder.path());
     let mut command = program("ioredis.js", &nodes);
-    command.env("CA", authority);
+    command.env("CA", ca_file);
     assert!(run(command).contains("ioredis: all checks passed"));
 }
 
 #[test]
 fn redis_py_on_three_nodes_at_once() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let nodes = trio(&[]);
@@ -137,7 +137,7 @@ fn redis_py_on_three_nodes_at_once() {
 
 #[test]
 fn ioredis_on_three_nodes_at_once() {
-    if !wanted("TOMBOLO_TEST_NODE_PATH") {
+    if !is_enabled("TOMBOLO_TEST_NODE_PATH") {
         return;
     }
     let nodes = trio(&[]);
@@ -148,7 +148,7 @@ fn ioredis_on_three_nodes_at_once() {
 
 #[test]
 fn messages_reach_all_nodes_also_after_one_was_killed() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let [one, two, three] = trio(&[]);
@@ -166,8 +166,8 @@ fn messages_reach_all_nodes_also_after_one_was_killed() {
 }
 
 #[test]
-fn locks_transactions_and_scripts_count_right_while_the_leader_ends() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+fn locks_transactions_and_scripts_stay_correct_while_the_leader_is_killed() {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let python = std::env::var("TOMBOLO_TEST_PYTHON").unwrap_or_else(|_| "python3".to_owned());
@@ -185,7 +185,7 @@ fn locks_transactions_and_scripts_count_right_while_the_leader_ends() {
 
 #[test]
 fn ioredis_transactions_scripts_and_limits_on_three_nodes_at_once() {
-    if !wanted("TOMBOLO_TEST_NODE_PATH") {
+    if !is_enabled("TOMBOLO_TEST_NODE_PATH") {
         return;
     }
     let nodes = trio(&[]);
@@ -199,16 +199,16 @@ fn ioredis_transactions_scripts_and_limits_on_three_nodes_at_once() {
     wait_until_equal(&nodes);
 }
 
-fn redis_cli(node: &Node, words: &[&str]) -> String {
+fn redis_cli(node: &Node, args: &[&str]) -> String {
     let mut command = Command::new("redis-cli");
-    command.args(["-p", &node.ports.to_string()]).args(words);
+    command.args(["-p", &node.ports.to_string()]).args(args);
     run(command).trim_end().to_owned()
 }
 
 #[test]
 fn redis_cli_reads_everywhere_what_it_wrote() {
     // redis-cli and redis-benchmark are installed together with the other clients.
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let nodes = trio(&[]);
@@ -230,8 +230,8 @@ fn redis_cli_reads_everywhere_what_it_wrote() {
 }
 
 #[test]
-fn a_password_is_asked_for() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+fn a_node_with_a_password_requires_auth() {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let node = Node::start("guarded", &["--password", "let me in"]);
@@ -246,7 +246,7 @@ fn a_password_is_asked_for() {
 
 #[test]
 fn redis_benchmark_on_three_nodes_at_once() {
-    if !wanted("TOMBOLO_TEST_PYTHON") {
+    if !is_enabled("TOMBOLO_TEST_PYTHON") {
         return;
     }
     let nodes = trio(&[]);

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Node, free_ports, wait_until_equal, wait_until_whole};
+use crate::common::{Node, free_ports, wait_until_equal, wait_until_healthy};
 
 /// Starts n1, n2 and n3 with data directories, so that they can have strict tables. Only n3 refuses
 /// its Redis clients while it has no majority, and only n2 requires two copies of each write.
@@ -25,7 +25,7 @@ fn start_nodes(folder: &Path) -> [Node; 3] {
         arguments.extend((name == "n3").then_some("--require-majority"));
         Node::start_on(ports[index], &name, &arguments)
     });
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     nodes
 }
 

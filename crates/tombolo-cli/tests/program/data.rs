@@ -12,7 +12,7 @@ pub fn run(node: &Node, arguments: &[&str]) -> Output {
 
 /// Runs a command that must succeed, and returns what it printed.
 #[track_caller]
-pub fn done(node: &Node, arguments: &[&str]) -> String {
+pub fn run_ok(node: &Node, arguments: &[&str]) -> String {
     let Output { status, stdout, stderr } = run(node, arguments);
     assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
     String::from_utf8(stdout).unwrap()
@@ -22,24 +22,27 @@ pub fn done(node: &Node, arguments: &[&str]) -> String {
 fn records_are_written_read_listed_and_deleted() {
     let node = Node::start("n1", &[]);
     node.wait_until_ready();
-    done(&node, &["set", "user:1", "-5 ü", "--ttl", "5m"]);
-    done(&node, &["set", "room:1", "chess"]);
-    assert_eq!(done(&node, &["get", "user:1"]), "-5 ü\n");
-    assert_eq!(done(&node, &["scan", "room:*"]), "room:1\n");
-    assert_eq!(done(&node, &["scan", "user:*", "--values"]), "user:1\t-5 ü\n");
+    run_ok(&node, &["set", "user:1", "-5 ü", "--ttl", "5m"]);
+    run_ok(&node, &["set", "room:1", "chess"]);
+    assert_eq!(run_ok(&node, &["get", "user:1"]), "-5 ü\n");
+    assert_eq!(run_ok(&node, &["scan", "room:*"]), "room:1\n");
+    assert_eq!(run_ok(&node, &["scan", "user:*", "--values"]), "user:1\t-5 ü\n");
     let output = run(&node, &["create", "tags", "--fragments", "4"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("fragments were removed in 0.4.0"), "{said}");
-    done(&node, &["create", "tags", "--kind", "bag"]);
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && output_text.contains("fragments were removed in 0.4.0"),
+        "{output_text}"
+    );
+    run_ok(&node, &["create", "tags", "--kind", "bag"]);
     for tag in ["new", "old"] {
-        done(&node, &["set", "a", tag, "--table", "tags"]);
+        run_ok(&node, &["set", "a", tag, "--table", "tags"]);
     }
-    let tags = done(&node, &["scan", "--values", "--table", "tags"]);
+    let tags = run_ok(&node, &["scan", "--values", "--table", "tags"]);
     assert!(tags.lines().count() == 2 && tags.contains("a\tnew\n"), "{tags}");
     let several = run(&node, &["get", "a", "--table", "tags"]);
     assert!(String::from_utf8_lossy(&several.stderr).contains("tombolo scan"));
-    done(&node, &["del", "room:1", "user:1"]);
-    assert_eq!(done(&node, &["scan"]), "");
+    run_ok(&node, &["del", "room:1", "user:1"]);
+    assert_eq!(run_ok(&node, &["scan"]), "");
     let missing = run(&node, &["get", "user:1"]);
     assert_eq!(missing.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&missing.stderr).contains("no such key"));
@@ -52,14 +55,14 @@ fn records_are_written_read_listed_and_deleted() {
 fn a_watch_prints_the_records_and_each_change() {
     let node = Node::start("n1", &[]);
     node.wait_until_ready();
-    done(&node, &["set", "room:1", "chess"]);
+    run_ok(&node, &["set", "room:1", "chess"]);
     let mut command = tombolo();
     command.args(["watch", "room:*", "--http", &node.http()]);
     let watch = Process::start(command);
     watch.wait_for_output("insert\troom:1\tchess\n");
-    done(&node, &["set", "user:1", "ada"]);
-    done(&node, &["set", "room:1", "go"]);
-    done(&node, &["del", "room:1"]);
+    run_ok(&node, &["set", "user:1", "ada"]);
+    run_ok(&node, &["set", "room:1", "go"]);
+    run_ok(&node, &["del", "room:1"]);
     watch.wait_for_output("update\troom:1\tgo\ndelete\troom:1\tgo\n");
     assert!(!watch.output().contains("ada"));
 }
@@ -68,5 +71,5 @@ fn a_watch_prints_the_records_and_each_change() {
 fn top_prints_one_frame_without_a_terminal() {
     let node = Node::start("n1", &[]);
     node.wait_until_ready();
-    assert!(done(&node, &["top"]).contains("default"));
+    assert!(run_ok(&node, &["top"]).contains("default"));
 }

@@ -75,7 +75,7 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
         demo.wait_for_output(text);
     }
     let first = format!("127.0.0.1:{base_port}");
-    let mut client = Client::connect(&first, crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&first, crate::common::WAIT_TIMEOUT).unwrap();
     let info = format!("{:?}", client.call(&["INFO", "tombolo"]).unwrap());
     assert!(info.contains("site1:name=eu,nodes=2,lag_ms=0"), "{info}");
     let status = format!("{:?}", client.call(&["TOMBOLO", "STATUS"]).unwrap());
@@ -121,7 +121,7 @@ fn a_dead_node_is_reported_and_the_others_keep_running() {
     demo.wait_for_output("n2 stopped unexpectedly: killed by SIGKILL");
     demo.wait_for_output("tombolo serve --name n2");
     let first = format!("127.0.0.1:{base_port}");
-    assert!(Client::connect(&first, crate::common::PATIENCE).unwrap().call(&["PING"]).is_ok());
+    assert!(Client::connect(&first, crate::common::WAIT_TIMEOUT).unwrap().call(&["PING"]).is_ok());
 }
 
 #[test]
@@ -131,8 +131,8 @@ fn a_port_in_use_is_reported_before_anything_starts() {
     let mut demo = demo(base_port, &[]);
     assert_eq!(demo.wait().code(), Some(1));
     let output = demo.output();
-    let words = format!("the HTTP port {} of n2 is not free", base_port + 11);
-    assert!(output.contains(&words) && output.contains("Stop what uses it"), "{output}");
+    let expected = format!("the HTTP port {} of n2 is not free", base_port + 11);
+    assert!(output.contains(&expected) && output.contains("Stop what uses it"), "{output}");
     assert!(!output.contains("nodes started"), "{output}");
 }
 
@@ -166,7 +166,7 @@ fn run_in_shell(line: &str, base_port: u16) -> String {
 
 #[test]
 fn the_session_of_getting_started_prints_what_the_page_shows() {
-    if !crate::discovery::wanted() {
+    if !crate::discovery::is_enabled() {
         return;
     }
     let base_port = free_ports(PORTS);

@@ -6,16 +6,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::{Node, Process, free_ports, wait_for, wait_until, wait_until_whole};
+use crate::common::{Node, Process, free_ports, wait_for, wait_until, wait_until_healthy};
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-pub fn wanted() -> bool {
-    let wanted = std::env::var("TOMBOLO_TEST_SERVERS").is_ok_and(|value| value == "1");
-    if !wanted {
+pub fn is_enabled() -> bool {
+    let is_enabled = std::env::var("TOMBOLO_TEST_SERVERS").is_ok_and(|value| value == "1");
+    if !is_enabled {
         eprintln!("SKIPPED: TOMBOLO_TEST_SERVERS=1 is not set; use ./test");
     }
-    wanted
+    is_enabled
 }
 
 /// Starts a node that has not found any other yet.
@@ -112,8 +112,8 @@ impl Drop for Database {
 }
 
 #[test]
-fn nodes_register_in_a_database_that_comes_late_and_goes_for_a_while() {
-    if !wanted() {
+fn nodes_register_in_a_database_that_starts_late_and_has_an_outage() {
+    if !is_enabled() {
         return;
     }
     let database = Database::create();
@@ -127,7 +127,7 @@ fn nodes_register_in_a_database_that_comes_late_and_goes_for_a_while() {
     assert!(failing(&nodes[0]).unwrap().contains("database postgres at 127.0.0.1"));
     assert!(!nodes[0].status().unwrap().ready, "others may be there, so no cluster begins");
     database.start();
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     database.stop();
     wait_until("the failure is in the status", || failing(&nodes[0]).is_some());
     let ready = |node: &Node| node.status().is_some_and(|status| status.ready);
@@ -135,22 +135,22 @@ fn nodes_register_in_a_database_that_comes_late_and_goes_for_a_while() {
     nodes.push(start("n4", &spec));
     wait_until("the new node asks", || failing(&nodes[3]).is_some());
     database.start();
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until("the failure is over", || nodes.iter().all(|node| failing(node).is_none()));
 }
 
 #[test]
 fn the_connection_to_the_database_is_encrypted_and_its_certificate_is_checked() {
-    if !wanted() {
+    if !is_enabled() {
         return;
     }
     let database = Database::create();
-    let authority = database.demand_tls();
+    let ca_file = database.demand_tls();
     database.start();
     let spec = |parameters: &str| format!("{}{parameters}", database.spec());
-    let checked = format!("?sslmode=verify-full&sslrootcert={authority}");
+    let checked = format!("?sslmode=verify-full&sslrootcert={ca_file}");
     let nodes = [start("n1", &spec("")), start("n2", &spec(&checked))];
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     for (parameters, error) in [
         ("?sslmode=disable", "no encryption"),
         ("?sslmode=verify-full", "sslrootcert=FILE"),
@@ -212,26 +212,26 @@ fn start_at(number: u16, spec: &str) -> Node {
 }
 
 #[test]
-fn a_name_in_the_dns_stands_for_all_nodes_and_changes() {
-    let test = "a_name_in_the_dns_stands_for_all_nodes_and_changes";
-    if !wanted() || !in_own_network(test) {
+fn one_dns_name_lists_all_nodes_and_may_change() {
+    let test = "one_dns_name_lists_all_nodes_and_may_change";
+    if !is_enabled() || !in_own_network(test) {
         return;
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(hosts.path(), "127.0.0.1 nodes.test\n127.0.0.2 nodes.test\n").unwrap();
     let server = dnsmasq(hosts.path());
     let mut nodes = vec![start_at(1, "dns:nodes.test:7381"), start_at(2, "dns:nodes.test:7381")];
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     std::fs::write(hosts.path(), "127.0.0.1 nodes.test\n127.0.0.3 nodes.test\n").unwrap();
     server.signal(Signal::HUP);
     nodes.push(start_at(3, "dns:nodes.test:7381"));
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
 }
 
 #[test]
 fn srv_records_name_host_and_port_of_each_node() {
     let test = "srv_records_name_host_and_port_of_each_node";
-    if !wanted() || !in_own_network(test) {
+    if !is_enabled() || !in_own_network(test) {
         return;
     }
     let hosts = tempfile::NamedTempFile::new().unwrap();
@@ -241,5 +241,5 @@ fn srv_records_name_host_and_port_of_each_node() {
     let error = || nodes[0].status()?.discovery.error;
     wait_until("the missing server is in the status", || error().is_some());
     let _server = dnsmasq(hosts.path());
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
 }

@@ -1,6 +1,6 @@
 //! A cache at the memory limit of its process.
 
-use crate::common::{Node, PATIENCE, free_ports, wait_until, wait_until_whole};
+use crate::common::{Node, WAIT_TIMEOUT, free_ports, wait_until, wait_until_healthy};
 use tombolo_cli::client::{Client, Reply};
 
 const LIMIT: usize = 64 << 20;
@@ -12,7 +12,7 @@ fn caches() -> [Node; 2] {
     let limit = LIMIT.to_string();
     let flags = ["--join", &join, "--max-memory", &limit, "--maxmemory-policy", "allkeys-random"];
     let nodes = [0, 1].map(|at| Node::start_on(ports[at], &format!("n{at}"), &flags));
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     nodes
 }
 
@@ -38,7 +38,7 @@ fn resident(node: &Node) -> usize {
 #[test]
 fn a_cache_whose_values_change_size_stays_near_its_limit_and_gives_memory_back() {
     let nodes = caches();
-    let mut client = Client::connect(&nodes[0].resp(), PATIENCE).unwrap();
+    let mut client = Client::connect(&nodes[0].resp(), WAIT_TIMEOUT).unwrap();
     for size in [2_000, 10_000, 200_000, 4_000, 1_000_000] {
         flood(&mut client, size);
         for node in &nodes {
@@ -51,9 +51,9 @@ fn a_cache_whose_values_change_size_stays_near_its_limit_and_gives_memory_back()
 }
 
 #[test]
-fn a_write_to_one_database_makes_room_in_another() {
+fn a_write_to_one_database_evicts_keys_of_another() {
     let nodes = caches();
-    let mut client = Client::connect(&nodes[1].resp(), PATIENCE).unwrap();
+    let mut client = Client::connect(&nodes[1].resp(), WAIT_TIMEOUT).unwrap();
     client.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]).unwrap();
     for (database, size) in [("0", 50_000), ("1", 40_000)] {
         client.call(&["SELECT", database]).unwrap();

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::clients::{interpreter, run, wanted};
+use crate::clients::{interpreter, is_enabled, run};
 use crate::common::{Node, tombolo, trio, wait_until, wait_until_equal};
 use crate::healing::{heal, split};
 
@@ -17,20 +17,20 @@ pub fn file(name: &str) -> PathBuf {
 /// The languages whose clients are installed, by the endings of their files.
 pub fn languages() -> impl Iterator<Item = &'static str> {
     let all = [("py", "TOMBOLO_TEST_PYTHON"), ("js", "TOMBOLO_TEST_NODE_PATH")];
-    all.into_iter().filter(|(_, variable)| wanted(variable)).map(|(ending, _)| ending)
+    all.into_iter().filter(|(_, variable)| is_enabled(variable)).map(|(ending, _)| ending)
 }
 
-pub fn example(name: &str, nodes: &[Node], words: &str) -> Command {
-    let words = words.split_whitespace();
+pub fn example(name: &str, nodes: &[Node], args: &str) -> Command {
+    let args = args.split_whitespace();
     let mut command = interpreter(&file(name));
-    command.arg(nodes.iter().map(Node::resp).collect::<Vec<_>>().join(",")).args(words);
+    command.arg(nodes.iter().map(Node::resp).collect::<Vec<_>>().join(",")).args(args);
     command
 }
 
 /// Waits until a program prints the same for each of the nodes.
-fn all_show(name: &str, nodes: &[Node], words: &str, expected: &str) {
+fn all_show(name: &str, nodes: &[Node], args: &str, expected: &str) {
     for node in nodes.chunks(1) {
-        wait_until(expected, || run(example(name, node, words)).trim() == expected);
+        wait_until(expected, || run(example(name, node, args)).trim() == expected);
     }
 }
 
@@ -38,28 +38,28 @@ fn all_show(name: &str, nodes: &[Node], words: &str, expected: &str) {
 fn the_carts_of_both_sides_merge() {
     for name in languages().map(|ending| format!("cart.{ending}")) {
         let nodes = trio(&["--fault-injection"]);
-        let ask = |at: usize, words: &str| run(example(&name, &nodes[at..=at], words));
-        ask(0, "setup");
-        ask(0, "put ada tea 1");
-        ask(0, "put ada ink 1");
+        let run_program = |at: usize, args: &str| run(example(&name, &nodes[at..=at], args));
+        run_program(0, "setup");
+        run_program(0, "put ada tea 1");
+        run_program(0, "put ada ink 1");
         wait_until_equal(&nodes);
         split(&nodes);
-        ask(1, "put ada ink 0");
-        ask(1, "put ada jam 2");
-        ask(2, "put ada tea 3");
+        run_program(1, "put ada ink 0");
+        run_program(1, "put ada jam 2");
+        run_program(2, "put ada tea 3");
         nodes[0].process.signal(Signal::KILL);
         heal(&nodes[1..]);
         all_show(&name, &nodes[1..], "show ada", "2 jam\n3 tea");
-        ask(2, "put ada pen 1");
+        run_program(2, "put ada pen 1");
         all_show(&name, &nodes[1..], "show ada", "2 jam\n1 pen\n3 tea");
     }
 }
 
 #[test]
 fn a_function_is_tried_for_order_grouping_and_repeats() {
-    let tried = |file: &Path, words: &str| {
+    let tried = |file: &Path, args: &str| {
         let mut command = tombolo();
-        let output = command.arg("try-function").arg(file).args(words.split(' ')).output().unwrap();
+        let output = command.arg("try-function").arg(file).args(args.split(' ')).output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
     let carts = r#"merge_carts {"a":[1,1]} {"a":[0,2],"b":[1,1]} {"b":[3,1]}"#;

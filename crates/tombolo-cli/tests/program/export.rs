@@ -12,8 +12,9 @@ fn export(node: &Node, path: &Path, options: &[&str]) -> (Option<i32>, String) {
     let mut command = tombolo();
     command.arg("export").arg(path).args(["--resp", &node.resp()]).args(options);
     let output = command.env("TOMBOLO_PASSWORD", "secret").output().unwrap();
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    (output.status.code(), said)
+    let output_text =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code(), output_text)
 }
 
 #[test]
@@ -35,15 +36,18 @@ fn an_export_says_what_it_lacks_and_a_refused_one_keeps_the_earlier_file() {
         tombolo().args(["set", "c", "3", "--table", "carts", "--http", &node.http()]).output();
     assert!(set.unwrap().status.success());
 
-    let (code, said) = export(&node, &path, &["--user", "mover"]);
-    assert_eq!(code, Some(3), "{said}");
-    assert!(said.contains("keys: 2,") && said.contains("left out: table carts"), "{said}");
+    let (code, output_text) = export(&node, &path, &["--user", "mover"]);
+    assert_eq!(code, Some(3), "{output_text}");
+    assert!(
+        output_text.contains("keys: 2,") && output_text.contains("left out: table carts"),
+        "{output_text}"
+    );
     let file = std::fs::read(&path).unwrap();
     assert!(file.starts_with(b"REDIS0011"));
 
-    let (code, said) = export(&node, &path, &["--user", "shop"]);
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("NOPERM"), "{said}");
+    let (code, output_text) = export(&node, &path, &["--user", "shop"]);
+    assert_eq!(code, Some(1), "{output_text}");
+    assert!(output_text.contains("NOPERM"), "{output_text}");
     assert_eq!(std::fs::read(&path).unwrap(), file);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
 }
@@ -54,7 +58,7 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
     let path = folder.path().join("dump.rdb");
     let node = Node::start("one", &[]);
     node.wait_until_ready();
-    let run = |words: &[&str]| assert_eq!(node.call(words).error(), None);
+    let run = |args: &[&str]| assert_eq!(node.call(args).error(), None);
     run(&["ACL", "SETUSER", "mover", "on", ">secret", "~*", "+@all"]);
     let library = "#!lua name=shop\nserver.register_function('one', function() return 1 end)";
     let disputed: [(&[&str], &str); 3] = [
@@ -66,15 +70,21 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
         run(&["FLUSHALL"]);
         run(&["HSET", "cart", "a", "1"]);
         run(write);
-        let (code, said) = export(&node, &path, &["--user", "mover"]);
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains(named) && said.contains("--for") && !path.exists(), "{said}");
-        let (code, said) = export(&node, &path, &["--user", "mover", "--for", "valkey-9.1"]);
-        assert_eq!(code, Some(0), "{said}");
+        let (code, output_text) = export(&node, &path, &["--user", "mover"]);
+        assert_eq!(code, Some(1), "{output_text}");
+        assert!(
+            output_text.contains(named) && output_text.contains("--for") && !path.exists(),
+            "{output_text}"
+        );
+        let (code, output_text) = export(&node, &path, &["--user", "mover", "--for", "valkey-9.1"]);
+        assert_eq!(code, Some(0), "{output_text}");
         std::fs::remove_file(&path).unwrap();
     }
-    let (code, said) = export(&node, &path, &["--for", "redis-7"]);
-    assert!(code == Some(2) && said.contains("the version must have two numbers"), "{said}");
+    let (code, output_text) = export(&node, &path, &["--for", "redis-7"]);
+    assert!(
+        code == Some(2) && output_text.contains("the version must have two numbers"),
+        "{output_text}"
+    );
 }
 
 #[test]
@@ -89,8 +99,8 @@ fn an_export_that_leaves_data_out_ends_with_status_3() {
         assert!(tombolo().args(arguments).output().unwrap().status.success());
     };
     let check = |options: &[&str], status: i32, part: &str| {
-        let (code, said) = export(&node, &path, &[&["--user", "mover"], options].concat());
-        assert!(code == Some(status) && said.contains(part), "{code:?}: {said}");
+        let (code, output_text) = export(&node, &path, &[&["--user", "mover"], options].concat());
+        assert!(code == Some(status) && output_text.contains(part), "{code:?}: {output_text}");
         std::fs::remove_file(&path).expect("the file is written");
     };
     run("ACL SETUSER mover on >secret ~* +@all");
@@ -113,12 +123,12 @@ fn an_export_that_leaves_data_out_ends_with_status_3() {
 #[test]
 fn an_interrupted_command_leaves_no_part_of_its_file() {
     let folder = tempfile::tempdir().unwrap();
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut command = tombolo();
     command.arg("backup").arg(folder.path().join("all.backup"));
-    command.args(["--http", &silent.local_addr().unwrap().to_string()]);
+    command.args(["--http", &unresponsive.local_addr().unwrap().to_string()]);
     let mut process = Process::start(command);
-    let _connection = silent.accept().unwrap();
+    let _connection = unresponsive.accept().unwrap();
     let files = || folder.path().read_dir().unwrap().count();
     assert_eq!(files(), 1);
     process.signal(Signal::INT);

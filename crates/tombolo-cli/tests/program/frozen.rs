@@ -11,7 +11,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client};
 
-use crate::common::{Node, PATIENCE, tombolo, wait_until};
+use crate::common::{Node, WAIT_TIMEOUT, tombolo, wait_until};
 
 /// The tables of a sample that hold keys of every type, with their declarations.
 const DATABASES: [&str; 4] = [
@@ -52,10 +52,10 @@ const WRITES: &str = "SET string v; SET expiring v PXAT 7258118400000; SET delet
 
 /// Commands that fill the server's own tables, and commands that show them. Tabs stand for spaces
 /// inside of a word.
-const OWN_WRITES: &str = "ACL SETUSER ada on >secret ~app:* &news +@read -keys (%W~log +set); \
+const SYSTEM_WRITES: &str = "ACL SETUSER ada on >secret ~app:* &news +@read -keys (%W~log +set); \
     SCRIPT LOAD return(1); \
     FUNCTION LOAD #!lua\tname=frozen\nredis.register_function('seven',function()return(7)end)";
-const OWN_READS: &str = "ACL GETUSER ada; FCALL seven 0; \
+const SYSTEM_READS: &str = "ACL GETUSER ada; FCALL seven 0; \
     EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0; \
     TOMBOLO CREATE again POLICY lua(seven@9bfc500eccf8205bf013); TOMBOLO DROP again";
 
@@ -95,8 +95,8 @@ fn start(dir: &Path) -> Node {
 }
 
 /// Executes commands on one connection. Returns a line for each, with its reply.
-fn ask<'a>(node: &Node, commands: impl IntoIterator<Item = &'a str>) -> String {
-    let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
+fn execute<'a>(node: &Node, commands: impl IntoIterator<Item = &'a str>) -> String {
+    let mut client = Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap();
     let lines = commands.into_iter().map(|command| {
         let reply = client.call(&command.split(' ').collect::<Vec<_>>()).unwrap();
         assert_eq!(reply.error(), None, "{command:.99}");
@@ -110,7 +110,7 @@ fn name(table: &str) -> &str {
 }
 
 /// Lists the tables, and says which have the record of those in [`TABLES`].
-fn declarations(node: &Node) -> String {
+fn table_configs(node: &Node) -> String {
     let tables = node.status().unwrap().tables.into_iter();
     let lines = tables.filter(|table| !table.name.starts_with("tombolo:")).map(|table| {
         let records = node.request("GET", &format!("/api/v1/records?table={}", table.name)).body;
@@ -126,9 +126,9 @@ fn declarations(node: &Node) -> String {
 fn sample(dir: &Path) -> Node {
     let node = start(dir);
     node.wait_until_ready();
-    let run = |commands: &str| ask(&node, commands.split("; "));
+    let run = |commands: &str| execute(&node, commands.split("; "));
     run("TOMBOLO CREATE plain; TOMBOLO DROP plain");
-    run(OWN_WRITES);
+    run(SYSTEM_WRITES);
     for table in DATABASES {
         run(&format!("TOMBOLO CREATE {table}; SELECT {}; {WRITES}", name(table)));
     }
@@ -156,22 +156,22 @@ fn record(node: &Node, folder: &Path) {
     let databases = databases.map(|table| format!("SELECT {}; {READS}", name(table)));
     let numbers = [9, 8, 7].map(|number| format!("SELECT {number}; DBSIZE"));
 
-    let commands = databases.chain(numbers).chain([OWN_READS.to_owned()]).collect::<Vec<_>>();
-    let replies = ask(node, commands.iter().flat_map(|commands| commands.split("; ")));
+    let commands = databases.chain(numbers).chain([SYSTEM_READS.to_owned()]).collect::<Vec<_>>();
+    let replies = execute(node, commands.iter().flat_map(|commands| commands.split("; ")));
     fs::write(folder.join("replies.txt"), replies).unwrap();
-    fs::write(folder.join("tables.txt"), declarations(node)).unwrap();
+    fs::write(folder.join("tables.txt"), table_configs(node)).unwrap();
 }
 
 fn compare(node: &Node, folder: &Path) {
     let replies = fs::read_to_string(folder.join("replies.txt")).unwrap();
-    let now = ask(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
+    let now = execute(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
     for (now, then) in now.lines().zip(replies.lines()) {
         assert_eq!(now, then, "{folder:?}");
     }
-    assert_eq!(declarations(node), tables(folder));
+    assert_eq!(table_configs(node), tables(folder));
 }
 
-/// Returns what [`declarations`] must show for the sample in a folder.
+/// Returns what [`table_configs`] must show for the sample in a folder.
 fn tables(folder: &Path) -> String {
     // A table that had fragments in 0.2.0 or 0.3.0 is restored as one ordinary table.
     let tables = fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "");
@@ -205,8 +205,8 @@ fn the_files_of_sites_and_of_a_removal_keep_their_form() {
 #[test]
 fn all_frozen_backups_are_restored() {
     let folders = backup_folders();
-    let run = |node: &Node, words: &[&str], file: &Path| {
-        succeed(tombolo().args(words).arg(file).args(["--http", &node.http()]));
+    let run = |node: &Node, args: &[&str], file: &Path| {
+        succeed(tombolo().args(args).arg(file).args(["--http", &node.http()]));
     };
     assert!(OLD_RELEASES.iter().all(|name| folders.contains(&root().join(name))));
     for folder in &folders {
@@ -224,7 +224,7 @@ fn all_frozen_backups_are_restored() {
         // The record of the table `version` belonged to a process that has ended.
         let with_owned_record = "owner_down=hide, with its record";
         assert_eq!(
-            declarations(&node),
+            table_configs(&node),
             tables(folder).replace(with_owned_record, "owner_down=hide")
         );
         run(&node, &["restore", "--adopt"], &file);
@@ -244,22 +244,28 @@ fn a_backup_and_a_restore_say_what_they_lack() {
     let [source, target] = ["source", "target"].map(|name| Node::start(name, &[]));
     source.wait_until_ready();
     target.wait_until_ready();
-    ask(&source, OWN_WRITES.split("; ").filter(|command| command.starts_with("FUNCTION")));
-    ask(&source, ["TOMBOLO CREATE online OWNER_DOWN hide", "SELECT online", "MSET ada 1 bob 1"]);
+    execute(&source, SYSTEM_WRITES.split("; ").filter(|command| command.starts_with("FUNCTION")));
+    execute(
+        &source,
+        ["TOMBOLO CREATE online OWNER_DOWN hide", "SELECT online", "MSET ada 1 bob 1"],
+    );
     assert_eq!(run(&source, "backup").0, Some(0));
-    let (code, said) = run(&target, "restore");
-    assert!(code == Some(0) && said.contains("2 records skipped, because"), "{said}");
+    let (code, output_text) = run(&target, "restore");
+    assert!(code == Some(0) && output_text.contains("2 records skipped, because"), "{output_text}");
 
-    ask(&source, ["TOMBOLO CREATE carts POLICY lua(seven)", "SELECT tombolo:policies", "FLUSHDB"]);
+    execute(
+        &source,
+        ["TOMBOLO CREATE carts POLICY lua(seven)", "SELECT tombolo:policies", "FLUSHDB"],
+    );
     let has_alarm =
         || source.status().unwrap().tables.iter().any(|it| it.missing_function.is_some());
     wait_until("the alarm", has_alarm);
     let status = tombolo().args(["status", "--http", &source.http()]).output().unwrap();
     let status = (status.status.code(), String::from_utf8(status.stdout).unwrap());
-    for (code, said) in [status, run(&source, "backup"), run(&target, "restore")] {
+    for (code, output_text) in [status, run(&source, "backup"), run(&target, "restore")] {
         assert!(
-            code == Some(1) && said.contains("TOMBOLO ALTER carts POLICY lua(seven)"),
-            "{said}"
+            code == Some(1) && output_text.contains("TOMBOLO ALTER carts POLICY lua(seven)"),
+            "{output_text}"
         );
     }
 }
@@ -336,7 +342,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
     let dir = sample_directory();
     fs::write(dir.path().join("unfinished.snapshot.tmp"), "half").unwrap();
-    let sound = contents(dir.path());
+    let intact = contents(dir.path());
     // Each later file has only a beginning of version 99, and a right checksum.
     let snapshot = b"TOMBOLO\nc\0\x01\0\xd1\x55\x19\xbd";
     let group = b"tombolo any of its files 99\n\x3e\x15\xd6\xa0\x11\xde\x56\x88";
@@ -352,7 +358,7 @@ fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
     ];
     for (ending, bytes, remedy) in cases {
         let (file, before) =
-            sound.iter().rfind(|(file, _)| file.to_string_lossy().ends_with(ending)).unwrap();
+            intact.iter().rfind(|(file, _)| file.to_string_lossy().ends_with(ending)).unwrap();
         fs::write(file, bytes).unwrap();
         let found = contents(dir.path());
         let mut node = start(dir.path());

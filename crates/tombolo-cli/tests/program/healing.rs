@@ -1,7 +1,8 @@
 //! Nodes that return after a long absence, to keys that expire and to a memory that is full.
 
 use crate::common::{
-    Node, PATIENCE, free_ports, trio, wait_for, wait_until, wait_until_equal, wait_until_whole,
+    Node, WAIT_TIMEOUT, free_ports, trio, wait_for, wait_until, wait_until_equal,
+    wait_until_healthy,
 };
 use rustix::process::Signal;
 use std::ops::Range;
@@ -10,18 +11,18 @@ use tombolo_cli::client::{Client, Reply};
 
 const LIMIT: u64 = 48 << 20;
 
-const VALUE: usize = 20_000;
+const VALUE_BYTES: usize = 20_000;
 
 /// Number of values that take a hundredth of [`LIMIT`].
-const PERCENT: usize = LIMIT as usize / VALUE / 100;
+const PERCENT: usize = LIMIT as usize / VALUE_BYTES / 100;
 
 fn connect(node: &Node) -> Client {
-    Client::connect(&node.resp(), PATIENCE).unwrap()
+    Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap()
 }
 
 /// Sends a line for each number, which takes the place of `#`. `$` stands for a large value.
-fn each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
-    let value = "x".repeat(VALUE);
+fn send_each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
+    let value = "x".repeat(VALUE_BYTES);
     let lines: Vec<String> =
         numbers.map(|it| line.replace('#', &it.to_string()).replace('$', &value)).collect();
     let mut client = connect(node);
@@ -94,17 +95,17 @@ fn records(node: &Node) -> Option<usize> {
 }
 
 #[test]
-fn a_node_without_clients_deletes_no_key_that_the_others_have_renewed() {
+fn an_idle_node_deletes_no_key_whose_ttl_the_other_side_has_extended() {
     // More than the budget of leftovers holds.
     const KEYS: Range<usize> = 0..2_000;
     let nodes = trio(&["--fault-injection"]);
     for line in ["HSET h# a 1 b 2", "HINCRBY h# c 3", "RPUSH l# a b", "ZADD z# 1 a", "INCR c#"] {
-        each(&nodes[0], KEYS, line);
+        send_each(&nodes[0], KEYS, line);
     }
-    each(&nodes[0], 0..2, "XADD s# * a b");
+    send_each(&nodes[0], 0..2, "XADD s# * a b");
     let expire_all = |key: &str, command: &str| {
         let numbers = if key == "s" { 0..2 } else { KEYS };
-        each(&nodes[0], numbers, &command.replace('?', &format!("{key}#")))
+        send_each(&nodes[0], numbers, &command.replace('?', &format!("{key}#")))
     };
     wait_until_equal(&nodes);
     // The deadline is long enough for a slow machine. Only the idle node lets it pass.
@@ -114,23 +115,23 @@ fn a_node_without_clients_deletes_no_key_that_the_others_have_renewed() {
     split(&nodes);
     let kept = ["h", "l", "s"].map(|key| expire_all(key, "PERSIST ?"));
     let renewed = ["z", "c"].map(|key| expire_all(key, "EXPIRE ? 9000"));
-    each(&nodes[0], 0..1, "DEL h#");
+    send_each(&nodes[0], 0..1, "DEL h#");
     // Only lifetimes may be left.
-    let lifetimes = 4 * KEYS.len() + 2;
-    wait_until("the members are freed", || records(&nodes[2]).is_some_and(|it| it <= lifetimes));
+    let ttl_records = 4 * KEYS.len() + 2;
+    wait_until("the members are freed", || records(&nodes[2]).is_some_and(|it| it <= ttl_records));
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     let alive = |replies: &[Reply], from: usize, size| {
         let sizes = replies.iter().map(|it| if *it == Reply::Integer(1) { size } else { 0 });
         sizes.skip(from).map(Reply::Integer).collect::<Vec<_>>()
     };
     for node in &nodes {
-        assert_eq!(each(node, 1..KEYS.end, "HLEN h#"), alive(&kept[0], 1, 3));
-        assert_eq!(each(node, KEYS, "LLEN l#"), alive(&kept[1], 0, 2));
-        assert_eq!(each(node, 0..2, "XLEN s#"), alive(&kept[2], 0, 1));
-        assert_eq!(each(node, KEYS, "ZCARD z#"), alive(&renewed[0], 0, 1));
-        assert_eq!(each(node, KEYS, "EXISTS c#"), alive(&renewed[1], 0, 1));
+        assert_eq!(send_each(node, 1..KEYS.end, "HLEN h#"), alive(&kept[0], 1, 3));
+        assert_eq!(send_each(node, KEYS, "LLEN l#"), alive(&kept[1], 0, 2));
+        assert_eq!(send_each(node, 0..2, "XLEN s#"), alive(&kept[2], 0, 1));
+        assert_eq!(send_each(node, KEYS, "ZCARD z#"), alive(&renewed[0], 0, 1));
+        assert_eq!(send_each(node, KEYS, "EXISTS c#"), alive(&renewed[1], 0, 1));
         assert_eq!(node.call(&["EXISTS", "h0"]), Reply::Integer(0), "a logout stays a logout");
     }
 }
@@ -141,16 +142,16 @@ fn a_node_with_an_old_snapshot_starts_and_keeps_its_own_writes() {
     let flags = ["--max-memory", &LIMIT.to_string()];
     let pair = Pair { folder: folder.path(), ports: [free_ports(3), free_ports(3)], flags: &flags };
     let mut nodes = [0, 1].map(|at| pair.start(at));
-    wait_until_whole(&nodes);
-    each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
+    wait_until_healthy(&nodes);
+    send_each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
     assert_eq!(nodes[1].request("POST", "/api/v1/fault-injection/cut?peer=n0").code, 200);
     wait_until("the split", || nodes[1].status().is_some_and(|view| view.links.is_empty()));
-    each(&nodes[1], 0..1, "SET own# write");
+    send_each(&nodes[1], 0..1, "SET own# write");
     stop(&mut nodes[1]);
-    each(&nodes[0], 0..75 * PERCENT, "LPOP jobs");
-    each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
+    send_each(&nodes[0], 0..75 * PERCENT, "LPOP jobs");
+    send_each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
     nodes[1] = pair.start(1);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(nodes[0].call(&["EXISTS", "own0"]), Reply::Integer(1));
     assert_eq!(nodes[1].call(&["LLEN", "jobs"]), Reply::Integer(75 * PERCENT as i64));
@@ -164,14 +165,14 @@ fn a_full_cache_evicts_as_it_merges() {
         trio(&["--fault-injection", "--max-memory", &limit, "--maxmemory-policy", "allkeys-lru"]);
     split(&nodes);
     for (node, side) in [(0, "left"), (2, "right")] {
-        each(&nodes[node], 0..50 * PERCENT, &format!("SET {side}# $"));
-        each(&nodes[node], 0..60 * PERCENT, "SET both# $");
+        send_each(&nodes[node], 0..50 * PERCENT, &format!("SET {side}# $"));
+        send_each(&nodes[node], 0..60 * PERCENT, "SET both# $");
     }
     heal(&nodes);
-    each(&nodes[1], 0..10 * PERCENT, "SET meanwhile# $");
-    wait_until_whole(&nodes);
+    send_each(&nodes[1], 0..10 * PERCENT, "SET meanwhile# $");
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
-    each(&nodes[1], 0..10 * PERCENT, "SET afterwards# $");
+    send_each(&nodes[1], 0..10 * PERCENT, "SET afterwards# $");
     assert!(records(&nodes[0]) > Some(30 * PERCENT), "{:?} are left", records(&nodes[0]));
     assert_within_bound(&nodes);
 }
@@ -189,8 +190,8 @@ fn a_cache_that_merges_evicts_no_part_of_a_hash() {
     ]);
     split(&nodes);
     for (node, side) in [(0, "left"), (2, "right")] {
-        each(&nodes[node], KEYS, &format!("HSET {side}# a $ b $ c $ d $ e $ f $ g $ h $"));
-        each(&nodes[node], KEYS, &format!("EXPIRE {side}# 9000"));
+        send_each(&nodes[node], KEYS, &format!("HSET {side}# a $ b $ c $ d $ e $ f $ g $ h $"));
+        send_each(&nodes[node], KEYS, &format!("EXPIRE {side}# 9000"));
     }
     let evicted = || nodes.iter().filter_map(Node::status).map(|it| it.memory.evicted).sum::<u64>();
     let before = evicted();
@@ -201,38 +202,38 @@ fn a_cache_that_merges_evicts_no_part_of_a_hash() {
         let count = (KEYS.len() * quarters / 4) as u64;
         wait_until("the merge evicts keys", || evicted() >= before + count);
     }
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     for side in ["left", "right"] {
-        let sizes = each(&nodes[1], KEYS, &format!("HLEN {side}#"));
+        let sizes = send_each(&nodes[1], KEYS, &format!("HLEN {side}#"));
         assert!(sizes.iter().all(|it| matches!(it, Reply::Integer(0 | 8))), "{sizes:?}");
-        assert!(!each(&nodes[1], KEYS, &format!("TTL {side}#")).contains(&Reply::Integer(-1)));
+        assert!(!send_each(&nodes[1], KEYS, &format!("TTL {side}#")).contains(&Reply::Integer(-1)));
     }
 }
 
 #[test]
-fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room() {
+fn a_merge_that_does_not_fit_is_blocked_with_an_alarm_until_memory_is_free() {
     let nodes = trio(&["--fault-injection", "--max-memory", &LIMIT.to_string()]);
     split(&nodes);
-    each(&nodes[0], 0..75 * PERCENT, "SET left# $");
-    each(&nodes[2], 0..75 * PERCENT, "SET right# $");
+    send_each(&nodes[0], 0..75 * PERCENT, "SET left# $");
+    send_each(&nodes[2], 0..75 * PERCENT, "SET right# $");
     heal(&nodes);
     for node in &nodes {
-        let shortage = wait_for("the alarm", || {
+        let missing = wait_for("the alarm", || {
             let status = node.status().filter(|it| it.summary.contains("cannot merge"))?;
             status
                 .tables
                 .into_iter()
                 .flat_map(|table| table.pending_merges)
-                .find_map(|held| held.missing_memory)
+                .find_map(|pending| pending.missing_memory)
         });
-        assert!((LIMIT * 4 / 10..LIMIT).contains(&shortage.bytes), "{shortage:?}");
+        assert!((LIMIT * 4 / 10..LIMIT).contains(&missing.bytes), "{missing:?}");
         node.process.wait_for_output("lacks at least");
     }
     assert_within_bound(&nodes);
     // Both sides go on. The other one learns by its next survey that less is to come.
-    each(&nodes[2], 10 * PERCENT..75 * PERCENT, "DEL right#");
-    wait_until_whole(&nodes);
+    send_each(&nodes[2], 10 * PERCENT..75 * PERCENT, "DEL right#");
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(nodes[1].call(&["DBSIZE"]), Reply::Integer(85 * PERCENT as i64));
 }
@@ -250,9 +251,9 @@ fn of_two_tables_that_do_not_fit_together_one_merges_completely() {
     for node in &nodes {
         on_database(node, "1").pipeline(&[vec!["SET", "k", "v"], vec!["DEL", "k"]]).unwrap();
     }
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     split(&nodes);
-    let value = "x".repeat(VALUE);
+    let value = "x".repeat(VALUE_BYTES);
     let sides = [(0, "0", count), (0, "1", count), (2, "2", 50 * PERCENT)];
     for (node, database, keys) in sides {
         let mut client = on_database(&nodes[node], database);
@@ -274,16 +275,16 @@ fn a_full_node_takes_hashes_whose_fields_were_all_replaced() {
     // Each is one page. Its old and its new fields together would be a tree.
     let hash =
         |name| (0..3).map(|at| format!(" {name}{at} {}", "x".repeat(500))).collect::<String>();
-    each(&nodes[0], 0..8_000, &format!("HSET hash#{}", hash("old")));
-    each(&nodes[0], 0..62 * PERCENT, "SET string# $");
+    send_each(&nodes[0], 0..8_000, &format!("HSET hash#{}", hash("old")));
+    send_each(&nodes[0], 0..62 * PERCENT, "SET string# $");
     wait_until_equal(&nodes);
     split(&nodes);
     for some in (0..8_000).step_by(1_000).map(|first| first..first + 1_000) {
-        each(&nodes[0], some.clone(), "DEL hash#");
-        each(&nodes[0], some, &format!("HSET hash#{}", hash("new")));
+        send_each(&nodes[0], some.clone(), "DEL hash#");
+        send_each(&nodes[0], some, &format!("HSET hash#{}", hash("new")));
     }
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_within_bound(&nodes);
 }
@@ -294,7 +295,7 @@ fn eviction_finds_the_few_keys_that_expire() {
     let node = Node::start("one", &flags);
     node.wait_until_ready();
     let pairs: Vec<String> = (0..100).map(|at| format!("k#:{at} v")).collect();
-    each(&node, 0..2_500, &format!("MSET {}", pairs.join(" ")));
+    send_each(&node, 0..2_500, &format!("MSET {}", pairs.join(" ")));
     let mut client = connect(&node);
     let page = "x".repeat(300_000);
     for number in 0..300 {
@@ -308,7 +309,7 @@ fn tombstones_beyond_their_budget_raise_an_alarm() {
     let nodes = trio(&["--fault-injection"]);
     let create = ["TOMBOLO", "CREATE", "flags", "POLICY", "last_writer_wins"];
     assert_eq!(nodes[0].call(&create), Reply::Simple("OK".into()));
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     split(&nodes);
     let mut client = connect(&nodes[0]);
     client.call(&["SELECT", "flags"]).unwrap();

@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tombolo_cli::client::{Batch, Client, Reply};
 
-use crate::clients::wanted;
-use crate::common::{Node, PATIENCE, Process, free_ports, tombolo, trio, wait_until};
+use crate::clients::is_enabled;
+use crate::common::{Node, Process, WAIT_TIMEOUT, free_ports, tombolo, trio, wait_until};
 
 const LIBRARY: &str = "#!lua name=own\nredis.register_function('one', function() return 1 end)";
 
@@ -37,7 +37,7 @@ struct Redis {
 impl Redis {
     /// Returns `None` if the tests with outside programs are skipped.
     fn start(options: &[&str]) -> Option<Redis> {
-        wanted("TOMBOLO_TEST_PYTHON").then(|| Redis::start_on(free_ports(1), options))
+        is_enabled("TOMBOLO_TEST_PYTHON").then(|| Redis::start_on(free_ports(1), options))
     }
 
     fn start_on(port: u16, options: &[&str]) -> Redis {
@@ -117,7 +117,7 @@ impl Redis {
 const ONE: Reply = Reply::Integer(1);
 
 fn connect(address: &str) -> Client {
-    Client::connect(address, PATIENCE).unwrap()
+    Client::connect(address, WAIT_TIMEOUT).unwrap()
 }
 
 /// Sends commands that must succeed, and returns the last reply.
@@ -137,11 +137,11 @@ fn content(address: &str) -> BTreeMap<(u8, Vec<u8>), Vec<Reply>> {
         client.call(&["SELECT", &database.to_string()]).unwrap();
         for key in client.call(&["KEYS", "*"]).unwrap().elements() {
             let key = key.bytes().unwrap();
-            let mut ask = |line: &str| {
-                let words = line.split(' ').map(|it| if it == "_" { key } else { it.as_bytes() });
-                client.exchange(&Batch::of(words)).unwrap().remove(0)
+            let mut call = |line: &str| {
+                let args = line.split(' ').map(|it| if it == "_" { key } else { it.as_bytes() });
+                client.exchange(&Batch::of(args)).unwrap().remove(0)
             };
-            let Reply::Simple(kind) = ask("TYPE _") else { panic!("no type") };
+            let Reply::Simple(kind) = call("TYPE _") else { panic!("no type") };
             let lines: &[&str] = match &*kind {
                 "string" => &["GET _"],
                 "hash" => &["HGETALL _"],
@@ -151,7 +151,7 @@ fn content(address: &str) -> BTreeMap<(u8, Vec<u8>), Vec<Reply>> {
                 "list" => &["LRANGE _ 0 -1"],
                 _ => &["XRANGE _ - +", "XPENDING _ all"],
             };
-            let replies = lines.iter().chain(&["PEXPIRETIME _"]).map(|line| ask(line)).collect();
+            let replies = lines.iter().chain(&["PEXPIRETIME _"]).map(|line| call(line)).collect();
             all.insert((database, key.to_vec()), replies);
         }
     }
@@ -160,11 +160,11 @@ fn content(address: &str) -> BTreeMap<(u8, Vec<u8>), Vec<Reply>> {
 
 #[track_caller]
 fn assert_equal(redis: &Redis, node: &Node) {
-    let theirs = content(&redis.address);
-    let own = content(&node.resp());
-    assert_eq!(own.keys().collect::<Vec<_>>(), theirs.keys().collect::<Vec<_>>());
-    for (key, value) in &theirs {
-        assert_eq!(own[key], *value, "{}", key.1.escape_ascii());
+    let on_source = content(&redis.address);
+    let on_target = content(&node.resp());
+    assert_eq!(on_target.keys().collect::<Vec<_>>(), on_source.keys().collect::<Vec<_>>());
+    for (key, value) in &on_source {
+        assert_eq!(on_target[key], *value, "{}", key.1.escape_ascii());
     }
 }
 
@@ -202,7 +202,7 @@ fn node(options: &[&str]) -> Node {
 }
 
 #[test]
-fn a_file_arrives_whole_in_strict_tables_and_each_difference_is_found() {
+fn a_file_is_imported_into_strict_tables_and_each_difference_is_found() {
     let Some(redis) = Redis::start(&[]) else { return };
     let folder = tempfile::tempdir().unwrap();
     let node = node(&["--consistency", "strict", "--data-dir", folder.path().to_str().unwrap()]);
@@ -216,14 +216,17 @@ fn a_file_arrives_whole_in_strict_tables_and_each_difference_is_found() {
     run(&node.resp(), "DEL hash; SET extra 1; PERSIST text; LSET long 9 x; XACK large all 1");
     run(&node.resp(), "FUNCTION FLUSH");
     for source in [&file, &redis.url()] {
-        let said = import(source, &node, &["--compare"], 1);
+        let output_text = import(source, &node, &["--compare"], 1);
         let found = [
             "hash\": missing",
             "extra\": only",
             "text\": different expiry",
             "long\": different value",
         ];
-        assert!(found.iter().all(|it| said.contains(it)) && said.contains("6 diff"), "{said}");
+        assert!(
+            found.iter().all(|it| output_text.contains(it)) && output_text.contains("6 diff"),
+            "{output_text}"
+        );
     }
     assert!(import(&file, &node, &[], 2).contains("--flush"));
     import(&file, &node, &["--merge"], 0);
@@ -233,21 +236,21 @@ fn a_file_arrives_whole_in_strict_tables_and_each_difference_is_found() {
 }
 
 #[test]
-fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
+fn a_file_that_is_damaged_or_has_unsupported_data_changes_nothing() {
     let Some(redis) = Redis::start(&["--databases", "32"]) else { return };
     let node = node(&[]);
     run(&node.resp(), "SET own 1");
     let before = content(&node.resp());
     redis.fill();
     let file = redis.save();
-    let whole = std::fs::read(&file).unwrap();
-    let mut changed = whole.clone();
+    let intact = std::fs::read(&file).unwrap();
+    let mut changed = intact.clone();
     *changed.last_mut().unwrap() ^= 1;
-    for damaged in [&changed, &whole[..whole.len() - 20], b"not an RDB file"] {
+    for damaged in [&changed, &intact[..intact.len() - 20], b"not an RDB file"] {
         std::fs::write(&file, damaged).unwrap();
         assert!(import(&file, &node, &["--flush"], 1).contains("Nothing was written"));
     }
-    std::fs::write(&file, [&whole[..], b"*1\r\n$8\r\nFLUSHALL\r\n"].concat()).unwrap();
+    std::fs::write(&file, [&intact[..], b"*1\r\n$8\r\nFLUSHALL\r\n"].concat()).unwrap();
     assert!(import(&file, &node, &["--flush"], 1).contains("append-only file"));
     import(&redis.save(), &node, &["--flush", "--dry-run"], 0);
 
@@ -255,8 +258,11 @@ fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
     let reserved = Batch::of([&b"SET"[..], b"\xffT\xffkey", b"1"]);
     assert!(connect(&node.resp()).exchange(&reserved).unwrap()[0].error().is_some());
     connect(&redis.address).exchange(&reserved).unwrap();
-    let said = import(&redis.save(), &node, &["--flush"], 1);
-    assert!(said.contains("unsupported: database 20") && said.contains("FF 54 FF"), "{said}");
+    let output_text = import(&redis.save(), &node, &["--flush"], 1);
+    assert!(
+        output_text.contains("unsupported: database 20") && output_text.contains("FF 54 FF"),
+        "{output_text}"
+    );
     assert_eq!(content(&node.resp()), before);
     import(&file, &node, &["--flush", "--skip-unsupported"], 0);
     assert_eq!(run(&node.resp(), "LLEN long"), Reply::Integer(60));
@@ -324,8 +330,11 @@ fn the_import_fails_if_another_client_writes_between_the_pieces_of_a_stream_or_a
         let proxy = proxy_that_writes(node.resp(), write);
         let mut import = start(&redis.save(), &proxy, &["--flush"]);
         assert_eq!(import.wait().code(), Some(1), "{write}");
-        let said = import.output();
-        assert!(said.contains("key \"k\" has changed") && said.contains("--flush"), "{said}");
+        let output_text = import.output();
+        assert!(
+            output_text.contains("key \"k\" has changed") && output_text.contains("--flush"),
+            "{output_text}"
+        );
     }
 }
 
@@ -340,7 +349,7 @@ fn strings_with_long_keys_fit_into_a_node_with_little_memory() {
 }
 
 #[test]
-fn a_dry_run_tells_the_memory_that_the_data_will_take() {
+fn a_dry_run_estimates_the_memory_that_the_data_will_take() {
     let Some(redis) = Redis::start(&[]) else { return };
     let node = node(&[]);
     let mut batch = Batch::default();
@@ -352,19 +361,19 @@ fn a_dry_run_tells_the_memory_that_the_data_will_take() {
         batch.push(["ZADD", "board", &at.to_string(), &text]);
     }
     connect(&redis.address).exchange(&batch).unwrap();
-    let number_after = |text: &str, words: &str| -> f64 {
-        text.split_once(words).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+    let number_after = |text: &str, args: &str| -> f64 {
+        text.split_once(args).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
     };
     let used = || match run(&node.resp(), "INFO memory") {
         Reply::Bulk(Some(info)) => number_after(&info, "used_memory:"),
         other => panic!("{other:?}"),
     };
     let file = redis.save();
-    let said = import(&file, &node, &["--dry-run"], 0);
-    assert!(said.contains("MiB of memory on each node"), "{said}");
+    let output_text = import(&file, &node, &["--dry-run"], 0);
+    assert!(output_text.contains("MiB of memory on each node"), "{output_text}");
     let before = used();
     import(&file, &node, &[], 0);
-    let estimate = number_after(&said, "needs about ") * f64::from(1 << 20);
+    let estimate = number_after(&output_text, "needs about ") * f64::from(1 << 20);
     // The node frees the buffers of the import a little later.
     wait_until("the estimate is about right", || {
         (0.7..1.5).contains(&(estimate / (used() - before)))
@@ -391,7 +400,7 @@ fn all_writes_are_followed_after_either_kind_of_snapshot() {
 }
 
 #[test]
-fn a_key_that_is_renewed_while_the_import_is_behind_stays() {
+fn a_key_whose_ttl_is_extended_while_the_import_is_behind_stays() {
     let Some(redis) = Redis::start(&[]) else { return };
     let node = node(&[]);
     let import = follow(&redis.url(), &node.resp(), &[]);
@@ -453,10 +462,10 @@ fn the_import_goes_on_when_its_node_is_killed_and_says_what_it_has_left_out() {
 }
 
 #[test]
-fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
+fn the_source_may_require_tls_a_certificate_and_a_user_with_few_permissions() {
     let folder = tempfile::tempdir().unwrap();
-    for words in [&["init"][..], &["issue", "redis"]] {
-        tombolo().arg("certs").args(words).arg("--dir").arg(folder.path()).output().unwrap();
+    for args in [&["init"][..], &["issue", "redis"]] {
+        tombolo().arg("certs").args(args).arg("--dir").arg(folder.path()).output().unwrap();
     }
     let files = ["ca.pem", "redis.pem", "redis-key.pem"].map(|name| folder.path().join(name));
     let [ca, cert, key] = files.each_ref().map(|file| file.to_str().unwrap());
@@ -464,8 +473,8 @@ fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
     let tls = ["--tls-port", &port, "--tls-ca-cert-file", ca, "--tls-cert-file", cert];
     let Some(redis) = Redis::start(&[&tls[..], &["--tls-key-file", key]].concat()) else { return };
     let guide = include_str!("../../../../docs/how-to/from/redis.md");
-    let rights = guide.split("It needs `").nth(1).unwrap().split('`').next().unwrap();
-    redis.run(&format!("ACL SETUSER mover on >p@ss {}; SET a 1", rights.replace('\\', "")));
+    let permissions = guide.split("It needs `").nth(1).unwrap().split('`').next().unwrap();
+    redis.run(&format!("ACL SETUSER mover on >p@ss {}; SET a 1", permissions.replace('\\', "")));
     redis.run("ACL SETUSER weak on >p@ss +info +psync +replconf");
     let node = node(&[]);
     let url = |login: &str| format!("rediss://{login}@127.0.0.1:{port}");
@@ -487,19 +496,19 @@ fn an_import_is_not_done_while_clients_may_write_to_another_server() {
     let Some(redis) = Redis::start(&[]) else { return };
     let replica = redis.replica();
     let node = node(&[]);
-    let begin = |source: &Redis| follow(&source.url(), &node.resp(), &["--flush"]);
+    let start_import = |source: &Redis| follow(&source.url(), &node.resp(), &["--flush"]);
     let is_refused = |import, why| assert!(finish(import, 1).contains(why), "{why}");
 
     redis.run("ACL SETUSER blind on >pw ~* +@all -pubsub");
     let blind = follow(&format!("redis://blind:pw@{}", redis.address), &node.resp(), &[]);
-    let watched = begin(&redis);
+    let watched = start_import(&redis);
     let sentinel = redis.sentinel();
     is_refused(blind, "Sentinels may watch the source");
     is_refused(watched, "Sentinels watch the source");
     assert!(import(&sentinel.url(), &node, &[], 2).contains("is a Sentinel"));
     drop(sentinel);
 
-    let [unaware, demoted] = [(); 2].map(|()| begin(&redis));
+    let [unaware, demoted] = [(); 2].map(|()| start_import(&redis));
     replica.run("REPLICAOF NO ONE");
     unaware.wait_for_output("has become a primary");
     is_refused(unaware, "do not move");
@@ -507,7 +516,7 @@ fn an_import_is_not_done_while_clients_may_write_to_another_server() {
     demoted.wait_for_output("is not the primary");
     finish(demoted, 1);
 
-    let orphan = begin(&replica);
+    let orphan = start_import(&replica);
     drop(replica);
     finish(orphan, 1);
 }
@@ -517,7 +526,7 @@ fn count_on(address: &Mutex<String>, is_over: &AtomicBool) -> i64 {
     let mut count = 0;
     while !is_over.load(Relaxed) {
         let current = address.lock().unwrap().clone();
-        let Ok(mut client) = Client::connect(&current, PATIENCE) else { continue };
+        let Ok(mut client) = Client::connect(&current, WAIT_TIMEOUT) else { continue };
         while !is_over.load(Relaxed)
             && let Ok(reply) = client.call(&["INCR", "orders"])
         {
@@ -531,7 +540,7 @@ fn count_on(address: &Mutex<String>, is_over: &AtomicBool) -> i64 {
 }
 
 #[test]
-fn the_move_of_the_guide_loses_no_write_of_a_client() {
+fn the_migration_guide_loses_no_write_of_a_client() {
     let Some(mut redis) = Redis::start(&[]) else { return };
     let nodes = trio(&[]);
     redis.fill();

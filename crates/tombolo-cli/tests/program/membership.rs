@@ -1,6 +1,6 @@
 //! Several nodes: discovery, refusals on both sides, restarts and splits.
 
-use crate::common::{Node, PATIENCE, free_ports, tombolo, trio, wait_until, wait_until_equal};
+use crate::common::{Node, WAIT_TIMEOUT, free_ports, tombolo, trio, wait_until, wait_until_equal};
 use rustix::process::Signal;
 use tombolo_cli::client::{Reply, request};
 use tombolo_node::status::ClusterState;
@@ -23,7 +23,7 @@ fn a_discovery_file_may_appear_late_and_contain_a_wrong_line() {
         nodes[1].cluster()
     );
     std::fs::write(&path, lines).unwrap();
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     assert_eq!(nodes[0].call(&["SET", "a", "1"]), Reply::Simple("OK".into()));
     assert_eq!(nodes[1].call(&["GET", "a"]), Reply::Bulk(Some("1".into())));
     for node in &nodes {
@@ -90,7 +90,7 @@ fn a_node_may_restart_under_its_name() {
     assert_eq!(one.call(&["SET", "a", "1"]), Reply::Simple("OK".into()));
     let join = format!("{},{}", one.cluster(), two.cluster());
     let nodes = [one, two, Node::start_on(ports, "n3", &["--join", &join])];
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(nodes[2].call(&["GET", "a"]), Reply::Bulk(Some("1".into())));
 }
@@ -113,10 +113,10 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
     pod.wait_until_ready();
     assert_eq!(forget(&one).0, Some(0));
     let nodes = [one, two, pod];
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     for node in &nodes {
         let view = node.status().unwrap();
-        assert!(view.nodes.iter().all(|member| member.name != "n3"), "{:?}", view.nodes);
+        assert!(view.nodes.iter().all(|node| node.name != "n3"), "{:?}", view.nodes);
         assert_eq!(status(node).0, 0);
     }
     for node in &nodes[..2] {
@@ -133,7 +133,7 @@ fn status(node: &Node) -> (i32, String) {
 }
 
 #[test]
-fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
+fn the_exit_status_distinguishes_healthy_split_and_unreachable_clusters() {
     let nodes = trio(&["--fault-injection"]);
     let (code, line) = status(&nodes[0]);
     assert_eq!((code, line.starts_with("healthy: all 3 nodes")), (0, true), "{line}");
@@ -165,13 +165,13 @@ fn the_exit_status_tells_whole_split_and_unreachable_clusters_apart() {
     assert_eq!(output.status.code(), Some(2));
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(error.contains("cannot reach a node at") && error.contains("--http"), "{error}");
-    assert!(request(&nowhere, "GET", "/", PATIENCE).is_err());
+    assert!(request(&nowhere, "GET", "/", WAIT_TIMEOUT).is_err());
 }
 
 const MERGING: &str = "two separate clusters are merging";
 
 /// Starts a node that begins a cluster of its own, and later dials the addresses in `file`.
-fn lone(name: &str, file: &std::path::Path) -> Node {
+fn start_alone(name: &str, file: &std::path::Path) -> Node {
     std::fs::write(file, "").unwrap();
     let spec = format!("file:{}", file.display());
     let node = Node::start(name, &["--bootstrap", "--fault-injection", "--discovery", &spec]);
@@ -186,12 +186,12 @@ fn warnings(nodes: &[Node]) -> Vec<usize> {
 #[test]
 fn two_clusters_with_data_that_never_met_warn_once_when_they_merge() {
     let folder = tempfile::tempdir().unwrap();
-    let nodes = ["a", "b"].map(|name| lone(name, &folder.path().join(name)));
+    let nodes = ["a", "b"].map(|name| start_alone(name, &folder.path().join(name)));
     for (node, key) in nodes.iter().zip(["a", "b"]) {
         assert_eq!(node.call(&["SET", key, "1"]), Reply::Simple("OK".into()));
     }
     std::fs::write(folder.path().join("a"), nodes[1].cluster()).unwrap();
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     for (node, peer) in nodes.iter().zip(["b", "a"]) {
         node.process.wait_for_output(MERGING);
         let log = node.process.output();
@@ -206,26 +206,26 @@ fn two_clusters_with_data_that_never_met_warn_once_when_they_merge() {
 }
 
 #[test]
-fn new_nodes_restarts_and_healed_splits_are_no_other_cluster() {
+fn new_nodes_restarts_and_healed_partitions_cause_no_warning_of_two_clusters() {
     let folder = tempfile::tempdir().unwrap();
     let set =
         |node: &Node, key| assert_eq!(node.call(&["SET", key, "1"]), Reply::Simple("OK".into()));
-    let mut nodes = Vec::from(["a", "b"].map(|name| lone(name, &folder.path().join(name))));
+    let mut nodes = Vec::from(["a", "b"].map(|name| start_alone(name, &folder.path().join(name))));
     // `b` has begun a cluster too, but has no data.
     set(&nodes[0], "first");
     std::fs::write(folder.path().join("b"), nodes[0].cluster()).unwrap();
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     nodes.push(Node::start("c", &["--join", &nodes[0].cluster()]));
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);
 
     // The next process of `c` knows no member, and both sides write before they meet again.
     drop(nodes.pop());
-    nodes.push(lone("c", &folder.path().join("c")));
+    nodes.push(start_alone("c", &folder.path().join("c")));
     set(&nodes[0], "here");
     set(&nodes[2], "there");
     std::fs::write(folder.path().join("c"), nodes[0].cluster()).unwrap();
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);
 
@@ -238,7 +238,7 @@ fn new_nodes_restarts_and_healed_splits_are_no_other_cluster() {
     set(&nodes[0], "left");
     set(&nodes[2], "right");
     assert_eq!(nodes[2].request("POST", "/api/v1/fault-injection/heal").code, 200);
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);
 }
@@ -251,6 +251,6 @@ fn a_suspended_process_is_not_taken_for_a_busy_one() {
     assert_eq!(nodes[0].call(&["SET", "a", "1"]), Reply::Simple("OK".into()));
     wait_until("it is given up", || nodes[0].status().is_some_and(|view| view.links.len() == 1));
     nodes[2].process.signal(Signal::CONT);
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
 }

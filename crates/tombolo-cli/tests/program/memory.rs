@@ -29,7 +29,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tombolo_cli::client::{Batch, Client, Reply};
 
-use crate::common::{Node, PATIENCE, free_ports, wait_until};
+use crate::common::{Node, WAIT_TIMEOUT, free_ports, wait_until};
 
 const WORKLOADS: &str = include_str!("memory_workloads.txt");
 
@@ -105,8 +105,8 @@ impl Workload {
 
     /// Returns true if `step` is the command that this workload is for.
     fn is_subject(&self, step: &str) -> bool {
-        let words = self.command.to_uppercase().replace('|', " ");
-        format!("{} ", step.trim_start_matches("each ")).starts_with(&format!("{words} "))
+        let arguments = self.command.to_uppercase().replace('|', " ");
+        format!("{} ", step.trim_start_matches("each ")).starts_with(&format!("{arguments} "))
     }
 }
 
@@ -123,10 +123,10 @@ impl Placeholders {
     fn run(&mut self, client: &mut Client, step: &str) -> Reply {
         let mut batch = Batch::default();
         if let Some(repeated) = step.strip_prefix("each ") {
-            (1..=self.scale.elements).for_each(|index| batch.push(self.words(repeated, index)));
+            (1..=self.scale.elements).for_each(|index| batch.push(self.arguments(repeated, index)));
             batch = batch.into_transaction();
         } else {
-            batch.push(self.words(step, 1));
+            batch.push(self.arguments(step, 1));
         }
         let mut replies = client.exchange(&batch).unwrap();
         if let Some(error) = replies.iter().find_map(Reply::error) {
@@ -140,24 +140,28 @@ impl Placeholders {
     }
 
     /// Returns the arguments of a command. Outside of brackets they are for the element `index`.
-    fn words(&self, text: &str, index: usize) -> Vec<Vec<u8>> {
+    fn arguments(&self, text: &str, index: usize) -> Vec<Vec<u8>> {
         let Some((before, rest)) = text.split_once(" [ ") else {
-            return text.split_whitespace().map(|word| self.word(word, index)).collect();
+            return text
+                .split_whitespace()
+                .map(|argument| self.argument(argument, index))
+                .collect();
         };
         let (repeated, after) = rest.split_once(" ]").expect("the bracket is closed");
-        let mut words = self.words(before, index);
-        words.extend((1..=self.scale.elements).flat_map(|index| self.words(repeated, index)));
-        words.extend(self.words(after, index));
-        words
+        let mut arguments = self.arguments(before, index);
+        arguments
+            .extend((1..=self.scale.elements).flat_map(|index| self.arguments(repeated, index)));
+        arguments.extend(self.arguments(after, index));
+        arguments
     }
 
-    fn word(&self, word: &str, index: usize) -> Vec<u8> {
+    fn argument(&self, argument: &str, index: usize) -> Vec<u8> {
         let Placeholders { scale, round, .. } = self;
         let padded = |start: String, length: usize| {
             let padding = "x".repeat(length - start.len());
             start + &padding
         };
-        let text = match word {
+        let text = match argument {
             "$count" => scale.elements.to_string(),
             "$index" => index.to_string(),
             "$key" => padded(format!("{index}:"), scale.name_bytes),
@@ -171,8 +175,8 @@ impl Placeholders {
                 padded(format!("{round}:"), scale.name_bytes)
             ),
             "$reply" => return self.last_string_reply.clone(),
-            _ if word.starts_with('$') => panic!("{word} is no placeholder"),
-            _ => word.to_owned(),
+            _ if argument.starts_with('$') => panic!("{argument} is no placeholder"),
+            _ => argument.to_owned(),
         };
         text.into_bytes()
     }
@@ -212,7 +216,7 @@ fn data_bytes(client: &mut Client) -> usize {
 struct Cluster {
     clients: Vec<Client>,
     /// The `used_memory` of each node before the first workload.
-    starting_levels: Vec<usize>,
+    baselines: Vec<usize>,
     busy_allowance: usize,
     nodes: Vec<Node>,
     _disks: TempDir,
@@ -252,15 +256,15 @@ impl Cluster {
         let connect = |node: &Node| {
             let mut client = None;
             wait_until("the node takes writes", || {
-                client = Client::connect(&node.resp(), PATIENCE).ok();
+                client = Client::connect(&node.resp(), WAIT_TIMEOUT).ok();
                 let reply = client.as_mut().and_then(|it| it.call(&["SET", "a", "1"]).ok());
                 reply.is_some_and(|reply| reply.error().is_none())
             });
             client.unwrap()
         };
         let mut clients: Vec<Client> = nodes.iter().map(connect).collect();
-        let starting_levels = clients.iter_mut().map(used_memory).collect();
-        Cluster { clients, starting_levels, busy_allowance, nodes, _disks: disks }
+        let baselines = clients.iter_mut().map(used_memory).collect();
+        Cluster { clients, baselines, busy_allowance, nodes, _disks: disks }
     }
 
     fn run_all_workloads(self, scale: Scale) {
@@ -274,10 +278,10 @@ impl Cluster {
                 self.run(&workload, scale);
             }
         }
-        self.expect_starting_level();
+        self.expect_baseline();
     }
 
-    fn expect_starting_level(&mut self) {
+    fn expect_baseline(&mut self) {
         self.expect_at_most(IDLE_ALLOWANCE, "when it becomes idle");
         thread::sleep(IDLE_CONFIRMATION);
         self.expect_at_most(IDLE_ALLOWANCE, "when it is idle");
@@ -323,7 +327,7 @@ impl Cluster {
         let deadline = Instant::now() + LEAK_TIMEOUT;
         for (at, client) in self.clients.iter_mut().enumerate() {
             loop {
-                let growth = used_memory(client).saturating_sub(self.starting_levels[at]);
+                let growth = used_memory(client).saturating_sub(self.baselines[at]);
                 if growth <= allowance {
                     // A failed test shows these lines, and so the workload at which a leak began.
                     println!("n{at}: {} KiB more {when}", growth >> 10);
@@ -348,7 +352,9 @@ fn collect_write_commands(commands: &Reply, names: &mut BTreeSet<String>) {
         let [name, _, flags, _, _, _, categories, _, _, subcommands] = command.elements() else {
             panic!("not the description of a command: {command:?}");
         };
-        let has = |list: &Reply, word: &str| list.elements().contains(&Reply::Simple(word.into()));
+        let has = |list: &Reply, argument: &str| {
+            list.elements().contains(&Reply::Simple(argument.into()))
+        };
         if has(flags, "write") || has(categories, "@write") {
             names.insert(String::from_utf8(name.bytes().unwrap().to_vec()).unwrap());
         }
@@ -382,7 +388,7 @@ fn the_buffers_of_single_large_requests_go_back_to_the_system() {
     let script = "redis.call('SET', 'a', ARGV[1]) return redis.call('DEL', 'a')";
     let reply = cluster.clients[0].call(&["EVAL", script, "0", &value[..3_000_000]]);
     assert_eq!(reply.unwrap(), Reply::Integer(1));
-    cluster.expect_starting_level();
+    cluster.expect_baseline();
     for (client, start) in cluster.clients.iter_mut().zip(starting_sizes) {
         wait_until("the process has shrunk", || resident(client) < start + (32 << 20));
     }
@@ -391,7 +397,7 @@ fn the_buffers_of_single_large_requests_go_back_to_the_system() {
 #[test]
 fn a_table_that_had_a_subscriber_frees_its_recent_changes() {
     let mut cluster = Cluster::ordered();
-    let mut subscriber = Client::connect(&cluster.nodes[0].resp(), PATIENCE).unwrap();
+    let mut subscriber = Client::connect(&cluster.nodes[0].resp(), WAIT_TIMEOUT).unwrap();
     let enabled = subscriber.call(&["CONFIG", "SET", "notify-keyspace-events", "KA"]);
     assert_eq!(enabled.unwrap().error(), None);
     assert_eq!(subscriber.call(&["PSUBSCRIBE", "__keyspace*"]).unwrap().error(), None);
@@ -400,7 +406,7 @@ fn a_table_that_had_a_subscriber_frees_its_recent_changes() {
         assert_eq!(cluster.clients[0].call(&["SET", "a", &value]).unwrap().error(), None);
     }
     cluster.delete_data();
-    cluster.expect_starting_level();
+    cluster.expect_baseline();
 }
 
 #[test]
@@ -419,13 +425,13 @@ fn dropped_tables_are_freed() {
             assert_eq!(cluster.clients[0].call(command).unwrap().error(), None);
         }
     }
-    cluster.expect_starting_level();
+    cluster.expect_baseline();
 }
 
 #[test]
 fn a_dropped_table_frees_its_recent_changes_although_a_connection_has_selected_it() {
     let mut cluster = Cluster::ordered();
-    let connect = || Client::connect(&cluster.nodes[0].resp(), PATIENCE).unwrap();
+    let connect = || Client::connect(&cluster.nodes[0].resp(), WAIT_TIMEOUT).unwrap();
     let value = "x".repeat(400_000);
     let mut idle = Vec::new();
     for name in ["table1", "table2"] {
@@ -444,7 +450,7 @@ fn a_dropped_table_frees_its_recent_changes_although_a_connection_has_selected_i
         assert_eq!(connect().call(&["TOMBOLO", "DROP", name]).unwrap().error(), None);
         idle.push(client);
     }
-    cluster.expect_starting_level();
+    cluster.expect_baseline();
 }
 
 #[test]
@@ -458,7 +464,7 @@ fn a_full_node_frees_the_deletes_that_it_remembers_for_a_dead_node() {
         assert_eq!(client.call(&push).unwrap().error(), None);
         assert_eq!(client.call(&["LTRIM", "l", "-1", "-1"]).unwrap().error(), None);
     }
-    let limit = (cluster.starting_levels[0] + (1 << 20)).to_string();
+    let limit = (cluster.baselines[0] + (1 << 20)).to_string();
     assert_eq!(client.call(&["CONFIG", "SET", "maxmemory", &limit]).unwrap().error(), None);
     cluster.expect_at_most(1 << 20, "while a node is dead");
 }

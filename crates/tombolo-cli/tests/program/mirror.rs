@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::Signal;
 
 use crate::clients::interpreter;
-use crate::common::{Node, PATIENCE, Process, trio, wait_until, wait_until_equal};
+use crate::common::{Node, Process, WAIT_TIMEOUT, trio, wait_until, wait_until_equal};
 use crate::examples::{file, languages};
 use crate::healing::{heal, split};
 use crate::recipes::{call, set_up};
@@ -75,7 +75,7 @@ fn a_mirror_follows_expiry_a_partition_and_a_killed_node() {
 }
 
 #[test]
-fn a_mirror_notices_a_silent_node_a_flush_and_the_loss_of_either_connection() {
+fn a_mirror_notices_an_unresponsive_node_a_flush_and_the_loss_of_either_connection() {
     let nodes = [Node::start("n1", &[])];
     let [node] = &nodes;
     node.wait_until_ready();
@@ -115,7 +115,7 @@ fn no_write_during_the_scan_is_lost() {
             mirrors.iter().for_each(|mirror| mirror.wait_for_output("current:"));
             have_scanned.store(true, Ordering::Relaxed);
         });
-        let mut writer = Client::connect(&node.resp(), PATIENCE).unwrap();
+        let mut writer = Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap();
         writer.call(&["SELECT", &DATABASE.to_string()]).unwrap();
         for number in (0..KEYS).take_while(|_| !have_scanned.load(Ordering::Relaxed)) {
             values[number] = (number % 2 == 0).then_some("new");

@@ -6,7 +6,7 @@ use tombolo_node::Status;
 use tombolo_node::status::{ClusterState, NodeState};
 
 use crate::common::{
-    Node, Process, free_ports, tombolo, trio, wait_for, wait_until, wait_until_whole,
+    Node, Process, free_ports, tombolo, trio, wait_for, wait_until, wait_until_healthy,
 };
 use serde_json::Value;
 use tombolo_cli::client::{Client, Reply};
@@ -27,7 +27,7 @@ fn run_at(http: &str, arguments: &[&str]) -> (i32, String, String) {
 }
 
 /// Runs a command that must succeed. Returns its output.
-fn done(node: &Node, arguments: &[&str]) -> String {
+fn run_ok(node: &Node, arguments: &[&str]) -> String {
     let (code, out, error) = run(node, arguments);
     assert_eq!(code, 0, "{arguments:?}: {out}{error}");
     out
@@ -40,26 +40,26 @@ fn refused(node: &Node, arguments: &[&str]) -> String {
     error
 }
 
-fn ask(node: &Node, table: &str, command: &[&str]) -> Reply {
-    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+fn call_in(node: &Node, table: &str, command: &[&str]) -> Reply {
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
     assert_eq!(client.call(&["SELECT", table]).unwrap(), Reply::Simple("OK".into()));
     client.call(command).unwrap()
 }
 
 fn set(node: &Node, table: &str, key: &str, value: &str) {
-    assert_eq!(ask(node, table, &["SET", key, value]), Reply::Simple("OK".into()));
+    assert_eq!(call_in(node, table, &["SET", key, value]), Reply::Simple("OK".into()));
 }
 
 fn wait_for_value(nodes: &[Node], table: &str, key: &str, value: &str) {
     let wanted = Reply::Bulk(Some(value.to_owned()));
     wait_until(&format!("{key}={value}"), || {
-        nodes.iter().all(|node| ask(node, table, &["GET", key]) == wanted)
+        nodes.iter().all(|node| call_in(node, table, &["GET", key]) == wanted)
     });
 }
 
 /// Creates a table and waits until all nodes have it.
 fn create(nodes: &[Node], arguments: &[&str]) {
-    let made = done(&nodes[0], &[&["create"], arguments].concat());
+    let made = run_ok(&nodes[0], &[&["create"], arguments].concat());
     assert!(made.starts_with(&format!("table {}: kind=", arguments[0])), "{made}");
     wait_until("the table everywhere", || {
         let has = |node: &Node| {
@@ -93,7 +93,7 @@ fn heal(nodes: &[Node; 3]) {
 fn a_conflict_is_listed_resolved_and_undone() {
     let nodes = trio(&["--fault-injection"]);
     assert_eq!(
-        done(&nodes[0], &["conflicts"]),
+        run_ok(&nodes[0], &["conflicts"]),
         "no unresolved conflicts, and the conflict log is empty\n"
     );
     create(&nodes, &["notes", "--policy", "merge_only"]);
@@ -105,12 +105,12 @@ fn a_conflict_is_listed_resolved_and_undone() {
         set(&nodes[2], table, "it's", "right");
     }
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     for table in ["notes", "news"] {
         wait_for_value(&nodes, table, "it's", "right");
     }
-    wait_until("the alarm", || done(&nodes[1], &["conflicts"]).starts_with("1 key has an"));
-    let shown = done(&nodes[1], &["conflicts", "--table", "notes"]);
+    wait_until("the alarm", || run_ok(&nodes[1], &["conflicts"]).starts_with("1 key has an"));
+    let shown = run_ok(&nodes[1], &["conflicts", "--table", "notes"]);
     assert!(shown.contains("table notes, key it's, unresolved for "), "{shown}");
     assert!(shown.contains("to resolve: tombolo resolve notes 'it'\\''s' --take n3:"), "{shown}");
     assert!(shown.contains(&format!("--http {}", nodes[1].http())), "{shown}");
@@ -122,36 +122,39 @@ fn a_conflict_is_listed_resolved_and_undone() {
     assert!(error.contains("`tombolo conflicts"), "{error}");
     // The value that lost against the newest is recorded once every node is known to have both.
     let view = wait_for("both entries", || {
-        let json = done(&nodes[1], &["conflicts", "--json"]);
+        let json = run_ok(&nodes[1], &["conflicts", "--json"]);
         let view: ConflictsView = serde_json::from_str(&json).unwrap();
         view.conflicts.iter().any(|one| one.table == "news").then_some(view)
     });
     let left = |value: &Option<Vec<u8>>| value.as_deref() == Some(b"left");
     let sibling = view.unresolved[0].siblings.iter().find(|one| left(&one.value)).unwrap();
-    let said = done(&nodes[1], &["resolve", "notes", "it's", "--take", &sibling.dot]);
-    assert!(said.contains(&format!("now has the value of the write {}", sibling.dot)), "{said}");
+    let output_text = run_ok(&nodes[1], &["resolve", "notes", "it's", "--take", &sibling.dot]);
+    assert!(
+        output_text.contains(&format!("now has the value of the write {}", sibling.dot)),
+        "{output_text}"
+    );
     wait_for_value(&nodes, "notes", "it's", "left");
-    wait_until("no alarm", || done(&nodes[2], &["conflicts"]).starts_with("no unresolved"));
+    wait_until("no alarm", || run_ok(&nodes[2], &["conflicts"]).starts_with("no unresolved"));
 
     let lost = view.conflicts.iter().find(|one| one.table == "news").unwrap();
-    assert!(done(&nodes[1], &["undo", &lost.id, "--table", "news"]).contains("undone"));
+    assert!(run_ok(&nodes[1], &["undo", &lost.id, "--table", "news"]).contains("undone"));
     wait_for_value(&nodes, "news", "it's", "left");
     let error = refused(&nodes[1], &["undo", &lost.id, "--table", "news"]);
     assert!(error.contains("written after the conflict"), "{error}");
 
     let key = ["resolve", "notes", "aXQncw==", "--base64"];
-    done(&nodes[0], &[&key[..], &["--value", "Ym90aA=="]].concat());
+    run_ok(&nodes[0], &[&key[..], &["--value", "Ym90aA=="]].concat());
     wait_for_value(&nodes, "notes", "it's", "both");
-    done(&nodes[0], &["resolve", "notes", "it's", "--delete"]);
-    wait_until("gone", || ask(&nodes[2], "notes", &["GET", "it's"]) == Reply::Bulk(None));
+    run_ok(&nodes[0], &["resolve", "notes", "it's", "--delete"]);
+    wait_until("gone", || call_in(&nodes[2], "notes", &["GET", "it's"]) == Reply::Bulk(None));
 }
 
 #[test]
-fn a_held_table_is_previewed_before_it_merges() {
+fn a_blocked_merge_is_previewed_and_approved() {
     let nodes = trio(&["--fault-injection"]);
     create(&nodes, &["plans", "--policy", "newest", "--merge", "manual"]);
     set(&nodes[0], "plans", "old", "1");
-    let none = done(&nodes[0], &["preview"]);
+    let none = run_ok(&nodes[0], &["preview"]);
     assert!(none.starts_with("no table on n1 has a blocked merge"), "{none}");
     assert!(refused(&nodes[0], &["approve", "plans"]).contains("has no blocked merge"));
 
@@ -160,13 +163,13 @@ fn a_held_table_is_previewed_before_it_merges() {
     std::thread::sleep(LATER);
     set(&nodes[1], "plans", "both", "right");
     set(&nodes[1], "plans", "new", "2");
-    assert_eq!(ask(&nodes[1], "plans", &["DEL", "old"]), Reply::Integer(1));
+    assert_eq!(call_in(&nodes[1], "plans", &["DEL", "old"]), Reply::Integer(1));
     heal(&nodes);
     wait_until("a preview", || {
-        let shown = done(&nodes[0], &["preview", "--table", "plans"]);
+        let shown = run_ok(&nodes[0], &["preview", "--table", "plans"]);
         shown.contains("added: new") && shown.contains("deleted: old")
     });
-    let shown = done(&nodes[0], &["preview"]);
+    let shown = run_ok(&nodes[0], &["preview"]);
     assert!(shown.contains("in conflict: both"), "{shown}");
     assert!(shown.contains("conflicts: the newest value wins"), "{shown}");
     assert!(shown.contains(&format!("tombolo approve plans --http {}", nodes[0].http())));
@@ -178,15 +181,15 @@ fn a_held_table_is_previewed_before_it_merges() {
     });
     assert!(code == 1 && out.contains("\nresult: 1 fault"), "{code}: {out}");
 
-    done(&nodes[0], &["approve", "plans"]);
+    run_ok(&nodes[0], &["approve", "plans"]);
     wait_for_value(&nodes, "plans", "both", "right");
     wait_for_value(&nodes, "plans", "new", "2");
-    let out = done(&nodes[2], &["verify"]);
+    let out = run_ok(&nodes[2], &["verify"]);
     assert!(out.starts_with("equal: 2 tables on n1, n2, n3\n"), "{out}");
 }
 
 #[test]
-fn one_side_of_a_held_table_is_chosen() {
+fn one_side_of_a_blocked_merge_is_chosen() {
     let nodes = trio(&["--fault-injection"]);
     create(&nodes, &["plans", "--policy", "ignore"]);
     split(&nodes);
@@ -194,10 +197,10 @@ fn one_side_of_a_held_table_is_chosen() {
     set(&nodes[1], "plans", "both", "right");
     heal(&nodes);
     wait_until("two islands", || {
-        let shown = done(&nodes[0], &["preview"]);
+        let shown = run_ok(&nodes[0], &["preview"]);
         shown.contains("in conflict: both") && !shown.contains("approve")
     });
-    done(&nodes[0], &["choose", "plans"]);
+    run_ok(&nodes[0], &["choose", "plans"]);
     wait_for_value(&nodes, "plans", "both", "left");
 }
 
@@ -205,15 +208,15 @@ fn one_side_of_a_held_table_is_chosen() {
 fn tables_are_altered_while_the_cluster_runs() {
     let nodes = trio(&[]);
     create(&nodes, &["list", "--kind", "ordered_set", "--policy", "newest", "--ttl", "1h"]);
-    let altered = done(&nodes[1], &["alter", "list", "--owner-down", "hide", "--ttl", "none"]);
+    let altered = run_ok(&nodes[1], &["alter", "list", "--owner-down", "hide", "--ttl", "none"]);
     assert_eq!(
         altered,
         "table list: kind=ordered_set policy=newest owner_down=hide config_version=1\n"
     );
     wait_until("altered everywhere", || {
         run(&nodes[2], &["status"]).1.lines().any(|line| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            words.join(" ") == "list ordered_set eventual newest hide auto noeviction - 1"
+            let args: Vec<&str> = line.split_whitespace().collect();
+            args.join(" ") == "list ordered_set eventual newest hide auto noeviction - 1"
         })
     });
     assert!(refused(&nodes[0], &["alter", "nothing", "--merge", "manual"]).contains("no table"));
@@ -229,7 +232,7 @@ fn tables_are_altered_while_the_cluster_runs() {
 fn verify_reports_equal_only_for_nodes_that_it_compared() {
     let nodes = trio(&[]);
     set(&nodes[0], "default", "a", "1");
-    let json = done(&nodes[1], &["verify", "--json"]);
+    let json = run_ok(&nodes[1], &["verify", "--json"]);
     let value: Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&value["equal"], value["nodes"].as_array().unwrap().len()), (&true.into(), 3));
     assert_eq!(value["tables"]["default"]["result"], "equal");
@@ -240,7 +243,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     three.process.signal(rustix::process::Signal::KILL);
     three.process.wait();
     let is_down = |view: Status| {
-        view.nodes.iter().any(|member| member.name == "n3" && member.state == NodeState::Down)
+        view.nodes.iter().any(|node| node.name == "n3" && node.state == NodeState::Down)
     };
     wait_until("the death", || [&one, &two].iter().all(|node| node.status().is_some_and(is_down)));
     let both = format!("{},{}", one.http(), two.http());
@@ -266,7 +269,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
 }
 
 #[test]
-fn a_cluster_is_not_whole_while_another_node_is_being_filled() {
+fn a_cluster_is_not_healthy_during_the_initial_sync_of_another_node() {
     let first = Node::start("n1", &["--sync-rate", "64KB"]);
     first.wait_until_ready();
     let fill = "for i = 1, 10000 do redis.call('SET', i, string.rep('x', 1000)) end";
@@ -279,15 +282,15 @@ fn a_cluster_is_not_whole_while_another_node_is_being_filled() {
 }
 
 #[test]
-fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
+fn nodes_and_tables_are_listed_and_owner_down_hide_needs_no_policy() {
     let node = Node::start("solo", &[]);
     node.wait_until_ready();
-    let created = done(&node, &["create", "presence", "--owner-down", "hide"]);
+    let created = run_ok(&node, &["create", "presence", "--owner-down", "hide"]);
     assert!(created.contains("policy=newest owner_down=hide"), "{created}");
-    let tables = done(&node, &["tables"]);
+    let tables = run_ok(&node, &["tables"]);
     assert!(tables.starts_with("TABLE") && tables.contains("\npresence "), "{tables}");
-    let members = done(&node, &["status"]);
-    assert!(members.contains("\nNODE ") && members.contains("\nsolo *"), "{members}");
+    let status = run_ok(&node, &["status"]);
+    assert!(status.contains("\nNODE ") && status.contains("\nsolo *"), "{status}");
 }
 
 #[test]
@@ -300,8 +303,8 @@ fn version_names_the_release() {
 #[test]
 fn the_status_fails_with_fewer_nodes_than_expected() {
     let mut nodes = trio(&[]);
-    wait_until_whole(&nodes);
-    done(&nodes[0], &["status"]);
+    wait_until_healthy(&nodes);
+    run_ok(&nodes[0], &["status"]);
     nodes[2].process.signal(rustix::process::Signal::TERM);
     nodes[2].process.wait();
     let (code, out, _) = wait_for("the node has left", || {
@@ -355,25 +358,28 @@ fn an_unreachable_node_is_reported_with_advice() {
 fn leases_are_listed_and_revoked_from_the_command_line() {
     let nodes = trio(&[]);
     create(&nodes, &["rooms", "--kind", "bag", "--owner-down", "hide"]);
-    assert_eq!(done(&nodes[0], &["leases", "rooms"]), "table rooms has no leases\n");
+    assert_eq!(run_ok(&nodes[0], &["leases", "rooms"]), "table rooms has no leases\n");
     // More leases than one page has.
-    let mut client = Client::connect(&nodes[0].resp(), crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&nodes[0].resp(), crate::common::WAIT_TIMEOUT).unwrap();
     client.call(&["SELECT", "rooms"]).unwrap();
     let grants = (0..1_101).map(|_| client.call(&["TOMBOLO", "LEASE", "GRANT", "600000"]).unwrap());
     let granted = grants.reduce(|_, later| later).unwrap();
     let Reply::Bulk(Some(id)) = granted else { panic!("{granted:?}") };
-    ask(&nodes[0], "rooms", &["TOMBOLO", "WITH", &id, "SADD", "lobby", "ada", "bob"]);
+    call_in(&nodes[0], "rooms", &["TOMBOLO", "WITH", &id, "SADD", "lobby", "ada", "bob"]);
 
-    let listing = done(&nodes[1], &["leases", "rooms", "--of", "default"]);
+    let listing = run_ok(&nodes[1], &["leases", "rooms", "--of", "default"]);
     let row = listing.lines().find(|line| line.starts_with(&id)).expect("the lease is listed");
     assert!(row.contains(" default ") && row.ends_with(" 2"), "{row}");
     let json: Value =
-        serde_json::from_str(&done(&nodes[1], &["leases", "rooms", "--json"])).unwrap();
+        serde_json::from_str(&run_ok(&nodes[1], &["leases", "rooms", "--json"])).unwrap();
     assert_eq!(json.as_array().unwrap().len(), 1_101);
 
-    assert_eq!(done(&nodes[1], &["revoke", "rooms", &id]), "table rooms: revoked 1 of 1 leases\n");
+    assert_eq!(
+        run_ok(&nodes[1], &["revoke", "rooms", &id]),
+        "table rooms: revoked 1 of 1 leases\n"
+    );
     wait_until("the room is empty", || {
-        nodes.iter().all(|node| ask(node, "rooms", &["SCARD", "lobby"]) == Reply::Integer(0))
+        nodes.iter().all(|node| call_in(node, "rooms", &["SCARD", "lobby"]) == Reply::Integer(0))
     });
     let (code, _, error) = run(&nodes[1], &["revoke", "rooms", &id]);
     assert!(code == 1 && error.contains("belong to no lease"), "{error}");

@@ -8,12 +8,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tombolo_cli::client::{Client, Reply};
 
-use crate::common::{Node, PATIENCE, trio, wait_for, wait_until, wait_until_whole};
+use crate::common::{Node, WAIT_TIMEOUT, trio, wait_for, wait_until, wait_until_healthy};
 
 const SMALL: [&str; 2] = ["--max-memory", "64MiB"];
 
 fn connect(node: &Node) -> Client {
-    Client::connect(&node.resp(), PATIENCE).unwrap()
+    Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap()
 }
 
 fn small_node(flags: &[&str]) -> Node {
@@ -46,10 +46,10 @@ fn peak_mib(node: &Node) -> usize {
 #[test]
 fn buffers_of_clients_evict_no_data_and_stay_within_the_limit() {
     let node = small_node(&["--maxmemory-policy", "allkeys-lru"]);
-    let mut honest = connect(&node);
+    let mut normal_client = connect(&node);
     let value = "v".repeat(1 << 20);
     for key in 0..30 {
-        honest.call(&["SET", &key.to_string(), &value]).unwrap();
+        normal_client.call(&["SET", &key.to_string(), &value]).unwrap();
     }
     let unread = format!("MGET{}\r\n", " 0".repeat(12));
     let queued = format!("MULTI\r\n{}", format!("SET k {}\r\n", &value[..50_000]).repeat(200));
@@ -72,8 +72,8 @@ fn buffers_of_clients_evict_no_data_and_stay_within_the_limit() {
         let streams: Vec<_> = (0..connections).map(open).collect();
         // The node measures its memory ten times a second.
         thread::sleep(Duration::from_millis(300));
-        assert_eq!(honest.call(&["SET", "small", "v"]).unwrap(), Reply::Simple("OK".into()));
-        assert_eq!(honest.call(&["DBSIZE"]).unwrap(), Reply::Integer(31), "{attack:.20}");
+        assert_eq!(normal_client.call(&["SET", "small", "v"]).unwrap(), Reply::Simple("OK".into()));
+        assert_eq!(normal_client.call(&["DBSIZE"]).unwrap(), Reply::Integer(31), "{attack:.20}");
         assert!(peak_mib(&node) < 100, "{attack:.20}: {} MiB", peak_mib(&node));
         drop(streams);
     }
@@ -81,7 +81,7 @@ fn buffers_of_clients_evict_no_data_and_stay_within_the_limit() {
 }
 
 #[test]
-fn what_a_command_builds_is_within_the_budget() {
+fn the_memory_that_one_command_allocates_is_limited() {
     let nodes = trio(&SMALL);
     let mut client = connect(&nodes[1]);
     let mut long_key = vec!["SADD".to_owned(), "k".repeat(1 << 20)];
@@ -114,7 +114,7 @@ fn a_node_that_is_full_of_small_keys_can_be_flushed() {
 }
 
 #[test]
-fn a_node_beyond_its_limit_removes_more_than_the_budget_of_clients_holds() {
+fn a_full_node_executes_removals_that_exceed_the_memory_for_clients() {
     let node = small_node(&[]);
     let mut client = connect(&node);
     // The delete of each member has a copy of the key.
@@ -196,7 +196,7 @@ fn the_message_of_a_script_that_is_not_acknowledged_is_not_sent() {
 }
 
 #[test]
-fn scripts_are_a_cache_of_what_compiles() {
+fn the_script_cache_is_bounded_and_has_only_scripts_that_compile() {
     let node = small_node(&[]);
     let mut client = connect(&node);
     let cached = |client: &mut Client| {
@@ -248,7 +248,7 @@ fn no_client_forges_a_line_of_the_log_or_reaches_the_users_by_a_number() {
 }
 
 #[test]
-fn a_leader_that_has_stood_still_finds_out_before_it_executes_anything() {
+fn a_leader_that_was_suspended_notices_before_it_executes_anything() {
     let nodes = trio(&[]);
     let mut stale = connect(&nodes[0]);
     assert_eq!(stale.call(&["INCR", "n"]).unwrap(), Reply::Integer(1));
@@ -265,6 +265,6 @@ fn a_leader_that_has_stood_still_finds_out_before_it_executes_anything() {
         nodes[0].process.signal(Signal::CONT);
         assert_ne!(late.join().unwrap(), Reply::Simple("OK".into()));
     });
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     assert_eq!(text(nodes[0].call(&["GET", "lock"])), "new");
 }

@@ -6,10 +6,10 @@ use std::net::TcpStream;
 use rustix::process::Signal;
 use tombolo_cli::client::{Batch, Reply};
 
-use crate::common::{Node, PATIENCE, trio, wait_until, wait_until_equal, wait_until_whole};
+use crate::common::{Node, WAIT_TIMEOUT, trio, wait_until, wait_until_equal, wait_until_healthy};
 
 /// Flags with which no link ends during a test.
-const LINKS_LAST: [&str; 4] = ["--node-timeout", "10m", "--suspicion-timeout", "10m"];
+const LONG_NODE_TIMEOUTS: [&str; 4] = ["--node-timeout", "10m", "--suspicion-timeout", "10m"];
 
 fn ok() -> Reply {
     Reply::Simple("OK".into())
@@ -20,31 +20,31 @@ fn bulk(text: &str) -> Reply {
 }
 
 /// Starts three nodes, and waits until the first one leads. Its choice needs all of them.
-fn led_trio(arguments: &[&str]) -> [Node; 3] {
+fn trio_with_leader(arguments: &[&str]) -> [Node; 3] {
     let nodes = trio(arguments);
     assert_eq!(nodes[0].call(&["SET", "led", "yes"]), ok());
     nodes
 }
 
 /// A connection whose replies are read later, or never.
-struct Caller(BufReader<TcpStream>);
+struct PipelinedClient(BufReader<TcpStream>);
 
-impl Caller {
+impl PipelinedClient {
     /// Connects without a word, so that the node may be suspended.
-    fn new(node: &Node) -> Caller {
+    fn new(node: &Node) -> PipelinedClient {
         let stream = TcpStream::connect(node.resp()).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        Caller(BufReader::new(stream))
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        PipelinedClient(BufReader::new(stream))
     }
 
     /// Connects, and waits until the node serves the connection.
-    fn served(node: &Node) -> Caller {
-        let mut caller = Caller::new(node).send(&["PING"]);
-        caller.reply();
-        caller
+    fn served(node: &Node) -> PipelinedClient {
+        let mut client = PipelinedClient::new(node).send(&["PING"]);
+        client.reply();
+        client
     }
 
-    fn send(mut self, lines: &[&str]) -> Caller {
+    fn send(mut self, lines: &[&str]) -> PipelinedClient {
         for line in lines {
             self.0.get_mut().write_all(Batch::of(line.split(' ')).bytes()).unwrap();
         }
@@ -57,15 +57,15 @@ impl Caller {
 }
 
 /// Subscribes to the `expired` events of database 0.
-fn listen_for_expiries(node: &Node) -> Caller {
+fn listen_for_expiries(node: &Node) -> PipelinedClient {
     assert_eq!(node.call(&["CONFIG", "SET", "notify-keyspace-events", "Ex"]), ok());
-    let mut listener = Caller::new(node).send(&["SUBSCRIBE __keyevent@0__:expired"]);
+    let mut listener = PipelinedClient::new(node).send(&["SUBSCRIBE __keyevent@0__:expired"]);
     listener.reply();
     listener
 }
 
 /// Returns the key of the next event, or `None` if the node has closed the connection.
-fn next_expired(listener: &mut Caller) -> Option<Reply> {
+fn next_expired(listener: &mut PipelinedClient) -> Option<Reply> {
     match Reply::read(&mut listener.0) {
         Ok(Reply::Array(mut message)) => message.pop(),
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => None,
@@ -76,7 +76,7 @@ fn next_expired(listener: &mut Caller) -> Option<Reply> {
 /// Gives `count` keys a TTL of 8 s on `nodes[0]`, and suspends `nodes[1]`. After `meanwhile`, each
 /// key gets a value of `size` bytes without a TTL. `nodes[1]` wakes after the old deadlines, and
 /// must announce none of them. It may disconnect its subscriber if it has skipped writes.
-fn renew_during_pause(nodes: &[Node], count: usize, size: usize, meanwhile: impl FnOnce()) {
+fn persist_during_pause(nodes: &[Node], count: usize, size: usize, meanwhile: impl FnOnce()) {
     let mut listener = listen_for_expiries(&nodes[1]);
     let script = "for key = 1, ARGV[1] do redis.call('SET', key, unpack(ARGV, 2)) end";
     let set_all = format!("{count}");
@@ -111,7 +111,7 @@ fn pair(zones: [&str; 2], flags: &[&str]) -> [Node; 2] {
     one.wait_until_ready();
     let two = Node::start("n2", &[&["--zone", zones[1], "--join", &one.cluster()], flags].concat());
     let nodes = [one, two];
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     nodes
 }
 
@@ -123,12 +123,12 @@ fn wait_until_unlinked(node: &Node) {
 /// `meanwhile` runs before the writes.
 fn read_while_waking(nodes: &[Node; 3], meanwhile: impl FnOnce()) {
     assert_eq!(nodes[0].call(&["MSET", "a", "old", "b", "old"]), ok());
-    let early = Caller::served(&nodes[2]);
+    let early = PipelinedClient::served(&nodes[2]);
     nodes[2].process.signal(Signal::STOP);
     meanwhile();
     assert_eq!(nodes[0].call(&["SET", "a", "new"]), ok());
     assert_eq!(nodes[1].call(&["SET", "b", "new"]), ok());
-    let readers = [early, Caller::new(&nodes[2])].map(|it| it.send(&["GET a", "GET b"]));
+    let readers = [early, PipelinedClient::new(&nodes[2])].map(|it| it.send(&["GET a", "GET b"]));
     nodes[2].process.signal(Signal::CONT);
     for mut reader in readers {
         assert_eq!([reader.reply(), reader.reply()], [bulk("new"), bulk("new")]);
@@ -137,15 +137,15 @@ fn read_while_waking(nodes: &[Node; 3], meanwhile: impl FnOnce()) {
 
 #[test]
 fn writers_skip_a_suspended_follower_that_stays_linked_and_it_shows_their_writes() {
-    let nodes = led_trio(&LINKS_LAST);
+    let nodes = trio_with_leader(&LONG_NODE_TIMEOUTS);
     read_while_waking(&nodes, || {});
     nodes[0].process.wait_for_output("writes wait for its acknowledgement again");
     assert!(!nodes[0].process.output().contains("no reply for"));
 }
 
 #[test]
-fn a_follower_that_was_given_up_syncs_before_it_answers() {
-    let nodes = led_trio(&[]);
+fn a_follower_whose_links_timed_out_syncs_before_it_replies() {
+    let nodes = trio_with_leader(&[]);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     read_while_waking(&nodes, || {
         wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
@@ -154,7 +154,7 @@ fn a_follower_that_was_given_up_syncs_before_it_answers() {
 
 #[test]
 fn a_backup_of_a_node_that_wakes_has_the_writes_that_it_missed() {
-    let nodes = led_trio(&[]);
+    let nodes = trio_with_leader(&[]);
     nodes[2].process.signal(Signal::STOP);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
@@ -162,15 +162,15 @@ fn a_backup_of_a_node_that_wakes_has_the_writes_that_it_missed() {
     let mut backup = TcpStream::connect(nodes[2].http()).unwrap();
     backup.write_all(b"GET /api/v1/backup HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
     nodes[2].process.signal(Signal::CONT);
-    let mut answer = Vec::new();
-    backup.read_to_end(&mut answer).unwrap();
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.contains("meanwhile"), "{answer}");
+    let mut response = Vec::new();
+    backup.read_to_end(&mut response).unwrap();
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.contains("meanwhile"), "{response}");
 }
 
 #[test]
 fn a_node_that_wakes_serves_while_another_stays_suspended() {
-    let nodes = led_trio(&LINKS_LAST);
+    let nodes = trio_with_leader(&LONG_NODE_TIMEOUTS);
     nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
     assert_eq!(nodes[0].call(&["SET", "k", "v"]), ok());
     nodes[1].process.signal(Signal::CONT);
@@ -179,13 +179,13 @@ fn a_node_that_wakes_serves_while_another_stays_suspended() {
 
 #[test]
 fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
-    let nodes = led_trio(&LINKS_LAST);
-    let blocked = Caller::served(&nodes[2]).send(&["BLPOP jobs 0"]);
+    let nodes = trio_with_leader(&LONG_NODE_TIMEOUTS);
+    let blocked = PipelinedClient::served(&nodes[2]).send(&["BLPOP jobs 0"]);
     wait_until("it is blocked", || {
         let info = nodes[2].call(&["INFO", "clients"]);
         matches!(info, Reply::Bulk(Some(text)) if text.contains("blocked_clients:1"))
     });
-    let [single, transaction, patient] = [(); 3].map(|()| Caller::served(&nodes[2]));
+    let [single, transaction, waiting] = [(); 3].map(|()| PipelinedClient::served(&nodes[2]));
     nodes[2].process.signal(Signal::STOP);
     // The reply comes once the node is skipped, so it will know that it has paused.
     assert_eq!(nodes[0].call(&["RPUSH", "others", "x"]), Reply::Integer(1));
@@ -193,13 +193,14 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
     drop(single.send(&["SET state old"]));
     drop(transaction.send(&["MULTI", "SET state old", "LPOP jobs", "EXEC"]));
     // So many that the last ones are accepted after the node has caught up.
-    (0..400).for_each(|_| drop(Caller::new(&nodes[2]).send(&["SET state old", "LPOP jobs"])));
-    let mut patient = patient.send(&["INCR count"]);
+    (0..400)
+        .for_each(|_| drop(PipelinedClient::new(&nodes[2]).send(&["SET state old", "LPOP jobs"])));
+    let mut waiting = waiting.send(&["INCR count"]);
     assert_eq!(nodes[0].call(&["SET", "state", "new"]), ok());
     assert_eq!(nodes[0].call(&["RPUSH", "jobs", "j"]), Reply::Integer(1));
     nodes[2].process.signal(Signal::CONT);
-    assert_eq!(patient.reply(), Reply::Integer(1));
-    wait_until_whole(&nodes);
+    assert_eq!(waiting.reply(), Reply::Integer(1));
+    wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
     assert_eq!(nodes[2].call(&["GET", "state"]), bulk("new"));
     assert_eq!(nodes[2].call(&["LLEN", "jobs"]), Reply::Integer(1));
@@ -212,9 +213,9 @@ fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<R
     assert_eq!(call("CONFIG SET notify-keyspace-events Exh"), ok());
     assert_eq!(call("TOMBOLO CREATE rooms OWNER_DOWN hide INDEX 4"), ok());
     let in_rooms = |node: &Node, line: &str| {
-        let mut caller = Caller::new(node).send(&["SELECT 4", line]);
-        caller.reply();
-        caller.reply()
+        let mut client = PipelinedClient::new(node).send(&["SELECT 4", line]);
+        client.reply();
+        client.reply()
     };
     let Reply::Bulk(Some(lease)) = in_rooms(&nodes[0], "TOMBOLO LEASE GRANT 3000") else {
         panic!("no lease")
@@ -231,7 +232,7 @@ fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<R
     for line in ["SET string v", "SADD set m", "HSET hash f v", "SADD abandoned m"] {
         call(line);
     }
-    let mut subscriber = Caller::new(&nodes[2]).send(&["PSUBSCRIBE __keyevent@*expired"]);
+    let mut subscriber = PipelinedClient::new(&nodes[2]).send(&["PSUBSCRIBE __keyevent@*expired"]);
     subscriber.reply();
     renew();
     call("PEXPIRE abandoned 3000");
@@ -261,12 +262,15 @@ fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<R
 
 #[test]
 fn a_node_that_wakes_announces_only_the_keys_that_were_not_renewed_as_expired() {
-    assert_eq!(expiries_after_pause(&led_trio(&LINKS_LAST), || true), [bulk("abandoned")]);
+    assert_eq!(
+        expiries_after_pause(&trio_with_leader(&LONG_NODE_TIMEOUTS), || true),
+        [bulk("abandoned")]
+    );
 }
 
 #[test]
 fn a_node_that_wakes_and_needs_a_sync_announces_no_renewed_key_as_expired() {
-    let nodes = led_trio(&[]);
+    let nodes = trio_with_leader(&[]);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     let expired = expiries_after_pause(&nodes, || nodes[..2].iter().all(has_one_link));
     // The sync skips renewals, so the subscriber may be disconnected before the true expiry.
@@ -275,7 +279,7 @@ fn a_node_that_wakes_and_needs_a_sync_announces_no_renewed_key_as_expired() {
 
 #[test]
 fn a_leader_lacks_a_majority_as_soon_as_it_writes_without_one() {
-    let nodes = led_trio(&LINKS_LAST);
+    let nodes = trio_with_leader(&LONG_NODE_TIMEOUTS);
     let passes = || ["/ready?majority", "/ready?master"].map(|it| nodes[0].request("GET", it).code);
     for (frozen, code) in [(2, 200), (1, 503)] {
         wait_until("the leader is the master", || passes() == [200; 2]);
@@ -295,19 +299,19 @@ fn a_leader_lacks_a_majority_as_soon_as_it_writes_without_one() {
 
 #[test]
 fn a_short_pause_expires_no_renewed_key_with_a_long_ping_interval() {
-    let flags = [&LINKS_LAST[..], &["--ping-interval", "1m", "--ack", "local"]].concat();
-    renew_during_pause(&pair(["a", "b"], &flags), 10, 1, || {});
+    let flags = [&LONG_NODE_TIMEOUTS[..], &["--ping-interval", "1m", "--ack", "local"]].concat();
+    persist_during_pause(&pair(["a", "b"], &flags), 10, 1, || {});
 }
 
 #[test]
-fn a_pause_expires_no_key_whose_renewal_comes_in_a_sync_from_another_site() {
+fn a_pause_expires_no_key_that_a_sync_from_another_site_overwrites() {
     let nodes = pair(["us/a", "eu/a"], &["--consistency", "zonal", "--sync-rate", "200KB"]);
-    renew_during_pause(&nodes, 500, 2_000, || wait_until_unlinked(&nodes[0]));
+    persist_during_pause(&nodes, 500, 2_000, || wait_until_unlinked(&nodes[0]));
 }
 
 #[test]
-fn a_pause_expires_no_key_whose_renewal_comes_after_the_node_serves_again() {
+fn a_pause_expires_no_key_that_is_overwritten_after_the_node_serves_again() {
     // The sync takes 20 s, and clients wait for only 15 s.
     let nodes = pair(["a", "b"], &["--sync-rate", "100KB"]);
-    renew_during_pause(&nodes, 1_000, 2_000, || wait_until_unlinked(&nodes[0]));
+    persist_during_pause(&nodes, 1_000, 2_000, || wait_until_unlinked(&nodes[0]));
 }

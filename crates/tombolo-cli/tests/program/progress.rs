@@ -46,12 +46,15 @@ fn assert_shown(arguments: &[&str], steps: &[&str]) -> String {
 fn assert_silent(arguments: &[&str]) {
     let output = command_of(arguments).output().unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert!(!said.contains(['\r', '\x1b', '%']) && !said.contains("/s, "), "{said:?}");
+    let output_text = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        !output_text.contains(['\r', '\x1b', '%']) && !output_text.contains("/s, "),
+        "{output_text:?}"
+    );
 }
 
 /// Starts a node with 703 keys in 707 records. Its files take more than one read.
-fn filled() -> Node {
+fn node_with_data() -> Node {
     let node = Node::start("one", &[]);
     node.wait_until_ready();
     let mut pairs = vec!["MSET".to_owned()];
@@ -68,7 +71,7 @@ fn filled() -> Node {
 
 /// Returns the address of a relay to `http`. It holds each upload up in the middle, until the node
 /// has made progress and some more requests have passed.
-fn hesitating(http: String) -> String {
+fn start_slow_relay(http: String) -> String {
     const FIRST: u64 = 200_000;
     static REQUESTS: AtomicUsize = AtomicUsize::new(0);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -99,7 +102,7 @@ fn hesitating(http: String) -> String {
 fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     let folder = tempfile::tempdir().unwrap();
     let [saved, dump] = ["backup", "dump"].map(|it| format!("{}/{it}", folder.path().display()));
-    let node = filled();
+    let node = node_with_data();
     let [http, resp] = [node.http(), node.resp()];
     // With a second table, a verification has more than one step.
     assert_silent(&["set", "c", "3", "--table", "carts", "--http", &http]);
@@ -112,7 +115,7 @@ fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     assert!(backup.contains(" % of 707 records"), "{backup:?}");
     assert_eq!(BackupRecordCounter::default().feed(&std::fs::read(&saved).unwrap()), Ok(707));
     assert_silent(&["restore", &saved, "--http", &http]);
-    let relay = hesitating(node.http());
+    let relay = start_slow_relay(node.http());
     assert_shown(&["restore", &saved, "--http", &relay], &["checking", "restoring"]);
     both(&["verify", "--http", &http], &["comparing"]);
     let export = ["export", &dump, "--allow-incomplete", "--resp", &resp];

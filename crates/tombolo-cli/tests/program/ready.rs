@@ -2,10 +2,10 @@
 
 use tombolo_cli::client::{Client, request};
 
-use crate::common::{Node, PATIENCE, free_ports, trio, wait_until};
+use crate::common::{Node, WAIT_TIMEOUT, free_ports, trio, wait_until};
 
 /// The first commands of a client: on database 0, and on each table that is created on demand.
-const FIRST: [&[&str]; 6] = [
+const FIRST_COMMANDS: [&[&str]; 6] = [
     &["SET", "k", "v"],
     &["SELECT", "3"],
     &["INCR", "n"],
@@ -32,10 +32,10 @@ fn each_node_of_a_new_cluster_serves_from_its_first_sign_of_readiness() {
     std::thread::scope(|scope| {
         for (node, (path, sign)) in nodes.iter().zip(signs) {
             scope.spawn(move || {
-                let answer = || request(&node.http(), "GET", path, PATIENCE);
-                wait_until(path, || answer().is_ok_and(|it| it.body.contains(sign)));
-                let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
-                for command in FIRST {
+                let response = || request(&node.http(), "GET", path, WAIT_TIMEOUT);
+                wait_until(path, || response().is_ok_and(|it| it.body.contains(sign)));
+                let mut client = Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap();
+                for command in FIRST_COMMANDS {
                     assert_eq!(client.call(command).unwrap().error(), None, "{command:?}");
                 }
             });
@@ -44,7 +44,7 @@ fn each_node_of_a_new_cluster_serves_from_its_first_sign_of_readiness() {
 }
 
 #[test]
-fn members_that_were_killed_and_replaced_take_no_majority() {
+fn nodes_that_were_killed_and_replaced_do_not_prevent_a_majority() {
     let mut nodes = Vec::from(trio(&[]));
     for name in ["n4", "n5", "n6"] {
         // Dropping a node kills its process.

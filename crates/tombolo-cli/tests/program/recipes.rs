@@ -13,8 +13,8 @@ use tombolo_cli::client::{Client, Reply};
 
 use crate::clients::run;
 use crate::common::{
-    Node, PATIENCE, Process, free_ports, trio, wait_for, wait_until, wait_until_equal,
-    wait_until_whole,
+    Node, Process, WAIT_TIMEOUT, free_ports, trio, wait_for, wait_until, wait_until_equal,
+    wait_until_healthy,
 };
 use crate::examples::{example, file, languages};
 use crate::healing::{heal, split};
@@ -29,7 +29,7 @@ fn page(path: &str) -> String {
 
 /// Sends a command to a database.
 pub fn call(node: &Node, database: u8, line: &str) -> Reply {
-    let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
+    let mut client = Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap();
     assert_eq!(client.call(&["SELECT", &database.to_string()]).unwrap().error(), None);
     client.call(&line.split(' ').collect::<Vec<_>>()).unwrap()
 }
@@ -53,7 +53,7 @@ fn strict_trio(path: &str) -> ([Node; 3], TempDir) {
         let arguments = ["--fault-injection", "--join", &join, &disk];
         Node::start_on(ports[at], &format!("n{}", at + 1), &arguments)
     });
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     set_up(path, &nodes);
     wait_until("three voters", || {
         let group = nodes[0].status().and_then(|status| status.strict).unwrap_or_default();
@@ -111,11 +111,11 @@ fn a_program_that_cannot_select_its_database_writes_nothing() {
 fn sessions_work_on_both_sides_and_a_logout_wins_after_the_heal() {
     let nodes = trio(&["--fault-injection"]);
     set_up("how-to/recipes/session-store.md", &nodes);
-    let ask = |ending: &str, at: usize, words: &str| {
-        run(example(&format!("sessions.{ending}"), &nodes[at..=at], words)).trim().to_owned()
+    let run_program = |ending: &str, at: usize, args: &str| {
+        run(example(&format!("sessions.{ending}"), &nodes[at..=at], args)).trim().to_owned()
     };
-    let whoami = |ending, at, token: &str| ask(ending, at, &format!("whoami {token}"));
-    let adas: Vec<_> = languages().map(|it| (it, ask(it, MAJORITY, "login ada"))).collect();
+    let whoami = |ending, at, token: &str| run_program(ending, at, &format!("whoami {token}"));
+    let adas: Vec<_> = languages().map(|it| (it, run_program(it, MAJORITY, "login ada"))).collect();
     for (ending, ada) in &adas {
         assert_eq!(call(&nodes[0], 1, &format!("EXPIRE session:{ada} 600")), Reply::Integer(1));
         assert_eq!(whoami(*ending, 1, ada), "ada");
@@ -127,15 +127,15 @@ fn sessions_work_on_both_sides_and_a_logout_wins_after_the_heal() {
     split(&nodes);
     let mut bobs = Vec::new();
     for (ending, ada) in &adas {
-        let bob = ask(ending, MINORITY, "login bob");
+        let bob = run_program(ending, MINORITY, "login bob");
         assert_eq!(whoami(*ending, MAJORITY, &bob), "not logged in");
-        assert_eq!(ask(ending, MAJORITY, &format!("logout {ada}")), "logged out");
+        assert_eq!(run_program(ending, MAJORITY, &format!("logout {ada}")), "logged out");
         assert_eq!(whoami(*ending, MINORITY, ada), "ada");
         bobs.push(bob);
     }
 
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     for ((ending, ada), bob) in adas.iter().zip(&bobs) {
         let exists = |node, token| call(node, 1, &format!("EXISTS session:{token}"));
         let has_merged =
@@ -151,8 +151,8 @@ fn the_limit_is_exact_but_holds_for_each_side_of_a_partition() {
     let nodes = trio(&["--fault-injection"]);
     set_up("how-to/recipes/rate-limiter.md", &nodes);
     let start = |ending: &str, at: usize, user: &str, requests: usize| {
-        let words = format!("{user}-{ending} {requests}");
-        Process::start(example(&format!("limiter.{ending}"), &nodes[at..=at], &words))
+        let args = format!("{user}-{ending} {requests}");
+        Process::start(example(&format!("limiter.{ending}"), &nodes[at..=at], &args))
     };
     let allowed = |mut program: Process| {
         assert!(program.wait().success());
@@ -178,7 +178,7 @@ fn the_limit_is_exact_but_holds_for_each_side_of_a_partition() {
     }
 
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     for ending in languages() {
         let count = |node| call(node, 2, &format!("GET limit:bob-{ending}"));
         wait_until("the sum", || nodes.iter().all(|node| count(node).bytes() == Some(b"10")));
@@ -223,7 +223,7 @@ fn only_the_majority_grants_the_lock_and_an_old_token_is_refused() {
     cut_off.into_iter().for_each(assert_refused);
 
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_served(&nodes[MINORITY], 3);
     // The slow holders must neither overwrite the report, nor release the lock of another holder.
     assert_eq!(call(&nodes[0], 3, "SET lock:report other").error(), None);
@@ -243,8 +243,8 @@ fn a_job_survives_a_crashed_worker_and_a_partition() {
     let create_group = "XGROUP CREATE jobs workers 0 MKSTREAM";
     assert!(page(path).contains(&format!("-n 7 {create_group}\n")));
     assert_eq!(call(&nodes[0], 7, create_group).error(), None);
-    let jobs = |ending: &str, at: usize, words: &str| {
-        example(&format!("jobs.{ending}"), &nodes[at..=at], words)
+    let jobs = |ending: &str, at: usize, args: &str| {
+        example(&format!("jobs.{ending}"), &nodes[at..=at], args)
     };
     // Each of these workers takes a job, and is killed in the middle of it.
     for ending in languages() {
@@ -256,7 +256,7 @@ fn a_job_survives_a_crashed_worker_and_a_partition() {
     drop(crashing);
 
     split(&nodes);
-    let start = |at, words| languages().map(|it| Process::start(jobs(it, at, words))).collect();
+    let start = |at, args| languages().map(|it| Process::start(jobs(it, at, args))).collect();
     let refused: Vec<Process> = start(MINORITY, "add refused");
     let cut_off: Vec<Process> = start(MINORITY, "work cut-off 0");
     wait_until_served(&nodes[MAJORITY], 7);
@@ -279,7 +279,7 @@ fn a_job_survives_a_crashed_worker_and_a_partition() {
     }
 
     heal(&nodes);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     wait_until_served(&nodes[MINORITY], 7);
     for (ending, worker) in languages().zip(cut_off.iter()) {
         // The workers compete, so add jobs until this one has had its turn.
@@ -333,7 +333,7 @@ fn users_are_present_for_as_long_as_their_server_lives() {
     all_show(&nodes[2..], &["bob", "eve"]);
     heal(&nodes);
     all_show(&nodes, &["ada", "bob", "eve"]);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
 
     // The first servers move to n2. They learn there that their leases have ended.
     let leases: Vec<String> = first.iter().map(latest_lease).collect();

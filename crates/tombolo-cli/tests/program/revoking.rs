@@ -61,7 +61,7 @@ fn each_revocation_outlasts_a_crash_right_after_its_reply() {
 }
 
 #[test]
-fn a_node_saves_what_another_has_changed_and_names_the_settings_that_this_overrules() {
+fn a_node_saves_the_changes_of_its_peer_and_logs_the_settings_that_they_override() {
     let machines = [Machine::new(), Machine::new()];
     fs::write(machines[1].path("acl"), "user ada on >old").unwrap();
     let policy = ["--maxmemory-policy", "allkeys-lru"];
@@ -91,9 +91,9 @@ fn a_node_saves_what_another_has_changed_and_names_the_settings_that_this_overru
 fn a_restore_brings_back_a_deleted_user_only_on_request() {
     let machine = Machine::new();
     let node = machine.start("n1", &[]);
-    let tool = |words: &[&str]| {
+    let tool = |args: &[&str]| {
         let place = [&machine.path("backup"), "--http", &node.http()];
-        let output = tombolo().args(words).args(place).output().unwrap();
+        let output = tombolo().args(args).args(place).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
@@ -107,7 +107,7 @@ fn a_restore_brings_back_a_deleted_user_only_on_request() {
 }
 
 #[test]
-fn an_acl_file_that_hangs_is_given_up() {
+fn loading_an_acl_file_that_hangs_times_out() {
     let machine = Machine::new();
     let node = machine.start("n1", &[]);
     fs::remove_file(machine.path("acl")).unwrap();

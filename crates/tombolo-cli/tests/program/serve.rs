@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Stdio;
 
-use crate::common::{Node, PATIENCE, Process, addresses, free_ports, tombolo, wait_until};
+use crate::common::{Node, Process, WAIT_TIMEOUT, addresses, free_ports, tombolo, wait_until};
 use rustix::process::Signal;
 use tombolo_cli::client::{Client, Reply};
 
@@ -18,7 +18,7 @@ fn refused(arguments: &[String]) -> (i32, String) {
 }
 
 #[test]
-fn a_single_node_serves_clients_and_leaves_in_order() {
+fn a_single_node_serves_clients_and_shuts_down_cleanly() {
     let mut node = Node::start("solo", &[]);
     node.wait_until_ready();
     assert_eq!(node.call(&["SET", "greeting", "hello"]), Reply::Simple("OK".into()));
@@ -36,8 +36,11 @@ fn a_single_node_serves_clients_and_leaves_in_order() {
     assert_eq!((unknown.code, unknown.body.contains("/metrics")), (404, true));
     let wrong = node.request("POST", "/health");
     assert_eq!((wrong.code, wrong.body.contains("accepts only GET")), (405, true));
-    let drill = node.request("POST", "/api/v1/fault-injection/heal");
-    assert_eq!((drill.code, drill.body.contains("--fault-injection")), (403, true));
+    let fault_injection = node.request("POST", "/api/v1/fault-injection/heal");
+    assert_eq!(
+        (fault_injection.code, fault_injection.body.contains("--fault-injection")),
+        (403, true)
+    );
 
     node.process.signal(Signal::TERM);
     assert_eq!(node.process.wait().code(), Some(0));
@@ -90,7 +93,7 @@ fn a_sentinel_of_a_node_on_every_address_names_the_host_that_other_nodes_dial() 
     process.wait_for_output("serves RESP");
     let named = ["localhost".to_owned(), ports.to_string()].map(|word| Reply::Bulk(Some(word)));
     let sentinel = format!("127.0.0.1:{}", ports + 3);
-    let mut client = Client::connect(&sentinel, PATIENCE).unwrap();
+    let mut client = Client::connect(&sentinel, WAIT_TIMEOUT).unwrap();
     wait_until("the node is named", || {
         let reply = client.call(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "tombolo"]).unwrap();
         reply == Reply::Array(named.to_vec())
@@ -185,10 +188,10 @@ fn serve_with(stderr: Stdio) {
     command.arg("serve").args(addresses(ports)).args(["--log", "trace"]);
     let mut child = command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     let address = format!("127.0.0.1:{ports}");
-    wait_until("RESP", || Client::connect(&address, crate::common::PATIENCE).is_ok());
+    wait_until("RESP", || Client::connect(&address, crate::common::WAIT_TIMEOUT).is_ok());
     // Produces more lines than the log's queue and a pipe's buffer can hold.
     for _ in 0..2_000 {
-        let mut client = Client::connect(&address, crate::common::PATIENCE).unwrap();
+        let mut client = Client::connect(&address, crate::common::WAIT_TIMEOUT).unwrap();
         assert_eq!(client.call(&["SET", "a", "b"]).unwrap(), Reply::Simple("OK".into()));
     }
     let pid = rustix::process::Pid::from_child(&child);
@@ -229,7 +232,7 @@ fn systemd_learns_when_the_ports_are_open_and_when_the_node_serves() {
     ];
     for (name, address) in sockets {
         let socket = UnixDatagram::bind_addr(&address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let report = || {
             let mut bytes = [0; 256];
             let length = socket.recv(&mut bytes).unwrap();
@@ -253,14 +256,14 @@ fn systemd_learns_when_the_ports_are_open_and_when_the_node_serves() {
 }
 
 #[test]
-fn a_node_creates_its_declared_tables_and_warns_if_the_cluster_differs() {
+fn a_node_creates_its_configured_tables_and_warns_if_the_cluster_differs() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("node.toml");
     std::fs::write(&file, "[tables.rooms]\nkind = 'bag'\nindex = 4").unwrap();
     let node = Node::start("solo", &["--config", file.to_str().unwrap()]);
     node.wait_until_ready();
-    let create = |words: &[&str]| {
-        let output = tombolo().arg("create").args(words).args(["--http", &node.http()]).output();
+    let create = |args: &[&str]| {
+        let output = tombolo().arg("create").args(args).args(["--http", &node.http()]).output();
         let output = output.unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::common::{Node, free_ports, tombolo, trio, wait_for, wait_until, wait_until_whole};
+use crate::common::{Node, free_ports, tombolo, trio, wait_for, wait_until, wait_until_healthy};
 use rustix::process::Signal;
 use tombolo_cli::client::{Client, Reply};
 
@@ -38,7 +38,7 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
     let ports = free_ports(3);
     let node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
-    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
     // More than are checked: the size of a snapshot does not tell the exact number of its values.
     for number in 0..320u64 {
         let key = number.to_string();
@@ -52,7 +52,7 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
     wait_for("a snapshot of the first 300", saved);
     let mut node = node;
     loop {
-        let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+        let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
         let unfinished = wait_for("a snapshot that is being written", || {
             assert_eq!(client.call(&["SET", "more", &noise(7, 100)]).unwrap(), ok());
             file(folder.path(), ".tmp")
@@ -92,7 +92,7 @@ fn a_node_writes_a_last_snapshot_when_it_is_stopped() {
 }
 
 #[test]
-fn forgetting_a_dead_machine_lets_the_others_begin_despite_expect() {
+fn forgetting_a_dead_machine_lets_the_others_bootstrap_despite_expect() {
     let folder = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| free_ports(3));
     let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
@@ -103,7 +103,7 @@ fn forgetting_a_dead_machine_lets_the_others_begin_despite_expect() {
         Node::start_on(ports[at], &name, &[&usual[..], &[dir.to_str().unwrap()]].concat())
     };
     let nodes = [0, 1, 2].map(start);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     let saved = |node: &Node| Some(node.status()?.snapshots?.tables.get("default")?.bytes);
     assert_eq!(nodes[0].call(&["SET", "k", &noise(1, 5_000)]), ok());
     wait_until("snapshots", || nodes.iter().all(|node| saved(node) > Some(5_000)));
@@ -144,7 +144,7 @@ fn only_the_node_that_stops_with_the_last_copy_says_that_data_is_lost() {
 }
 
 #[test]
-fn a_last_snapshot_that_fails_is_told_by_the_exit_status() {
+fn a_last_snapshot_that_fails_is_reported_by_the_exit_status() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("snapshots");
     let arguments = ["--data-dir", dir.to_str().unwrap(), "--snapshot-every", "1h"];
@@ -195,33 +195,33 @@ fn a_backup_is_taken_and_restored() {
     let path = path.to_str().unwrap();
     let node = Node::start("one", &[]);
     node.wait_until_ready();
-    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
     for number in 0..40u64 {
         let value = noise(number, 60_000);
         assert_eq!(client.call(&["SET", &number.to_string(), &value]).unwrap(), ok());
     }
     assert_eq!(run(&node, &["create", "objects", "--kind", "bag"]).0, 0);
-    let (code, said) = run(&node, &["backup", path]);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("MiB to"), "{said}");
+    let (code, output_text) = run(&node, &["backup", path]);
+    assert_eq!(code, 0, "{output_text}");
+    assert!(output_text.contains("MiB to"), "{output_text}");
     assert_eq!(run(&node, &["backup", path, "--table", "none"]).0, 1);
 
     client.call(&["DEL", "7"]).unwrap();
     client.call(&["SET", "8", "changed"]).unwrap();
-    let (code, said) = run(&node, &["restore", path, "--dry-run"]);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("A restore would do this"), "{said}");
+    let (code, output_text) = run(&node, &["restore", path, "--dry-run"]);
+    assert_eq!(code, 0, "{output_text}");
+    assert!(output_text.contains("A restore would do this"), "{output_text}");
     let line = "table default: 1 added, 1 changed, 38 unchanged, 0 expired";
-    assert!(said.contains(line), "{said}");
+    assert!(output_text.contains(line), "{output_text}");
     assert_eq!(node.call(&["EXISTS", "7"]), Reply::Integer(0));
-    let (code, said) = run(&node, &["restore", path, "--table", "default"]);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains(line) && !said.contains("objects"), "{said}");
+    let (code, output_text) = run(&node, &["restore", path, "--table", "default"]);
+    assert_eq!(code, 0, "{output_text}");
+    assert!(output_text.contains(line) && !output_text.contains("objects"), "{output_text}");
     assert_eq!(node.call(&["GET", "8"]), Reply::Bulk(Some(noise(8, 60_000))));
-    let (code, said) = run(&node, &["restore", path, "--table", "none"]);
-    assert!(code == 1 && said.contains("has no table \"none\""), "{said}");
-    let (code, said) = run(&node, &["restore", "/dev/null"]);
-    assert!(code == 1 && said.contains("not a regular file"), "{said}");
+    let (code, output_text) = run(&node, &["restore", path, "--table", "none"]);
+    assert!(code == 1 && output_text.contains("has no table \"none\""), "{output_text}");
+    let (code, output_text) = run(&node, &["restore", "/dev/null"]);
+    assert!(code == 1 && output_text.contains("not a regular file"), "{output_text}");
 
     let mut bytes = std::fs::read(path).unwrap();
     let middle = bytes.len() / 2;
@@ -229,9 +229,9 @@ fn a_backup_is_taken_and_restored() {
     std::fs::write(path, &bytes).unwrap();
     let other = Node::start("two", &[]);
     other.wait_until_ready();
-    let (code, said) = run(&other, &["restore", path]);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("checksum"), "{said}");
+    let (code, output_text) = run(&other, &["restore", path]);
+    assert_eq!(code, 1, "{output_text}");
+    assert!(output_text.contains("checksum"), "{output_text}");
     assert_eq!(other.call(&["DBSIZE"]), Reply::Integer(0));
     bytes[middle] ^= 1;
     std::fs::write(path, &bytes).unwrap();
@@ -253,9 +253,9 @@ fn a_backup_to_a_full_disk_names_the_disk_and_not_the_node() {
         .args(["--http", &node.http()])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("cannot write"), "{said}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{output_text}");
+    assert!(output_text.contains("cannot write"), "{output_text}");
     assert!(!path.exists());
 }
 
@@ -263,7 +263,7 @@ const JOBS: i64 = 3_000;
 
 /// Moves jobs and money in transactions, until the node is gone or `is_over`.
 fn transfer(address: &str, is_over: &AtomicBool) -> std::io::Result<()> {
-    let mut client = Client::connect(address, crate::common::PATIENCE)?;
+    let mut client = Client::connect(address, crate::common::WAIT_TIMEOUT)?;
     for round in (0..JOBS).cycle().take_while(|_| !is_over.load(Relaxed)) {
         let lists = if round < JOBS / 2 { ["waiting", "active"] } else { ["active", "waiting"] };
         client.call(&["MULTI"])?;
@@ -276,7 +276,7 @@ fn transfer(address: &str, is_over: &AtomicBool) -> std::io::Result<()> {
 }
 
 /// Checks that no job and no money was lost or doubled.
-fn assert_whole(node: &Node) {
+fn assert_no_partial_transaction(node: &Node) {
     let count = "local jobs, count, money = {}, 0, 0
         for _, list in ipairs{'waiting', 'active'} do
             for _, job in ipairs(redis.call('LRANGE', list, 0, -1)) do
@@ -291,7 +291,7 @@ fn assert_whole(node: &Node) {
 }
 
 #[test]
-fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
+fn snapshots_and_backups_under_load_contain_only_complete_transactions() {
     let folder = tempfile::tempdir().unwrap();
     let [dir, backup] = ["snapshots", "backup"].map(|name| folder.path().join(name));
     let [dir, backup] = [&dir, &backup].map(|path| path.to_str().unwrap());
@@ -320,12 +320,12 @@ fn snapshots_and_backups_of_a_node_under_transfers_hold_whole_transactions() {
         node.process.wait();
         node = Node::start_on(ports, "solo", &arguments);
         node.wait_until_ready();
-        assert_whole(&node);
+        assert_no_partial_transaction(&node);
         assert_eq!(node.call(&["SET", "newer", "1"]), ok());
-        let (status, said) = run(&node, &["restore", backup, "--exact"]);
-        assert!(status == 0 && said.contains(" deleted"), "{said}");
+        let (status, output_text) = run(&node, &["restore", backup, "--exact"]);
+        assert!(status == 0 && output_text.contains(" deleted"), "{output_text}");
         assert_eq!(node.call(&["EXISTS", "newer"]), Reply::Integer(0));
-        assert_whole(&node);
+        assert_no_partial_transaction(&node);
     }
 }
 
@@ -342,7 +342,7 @@ fn an_exact_restore_leaves_the_users_and_the_settings() {
     assert_eq!(node.call(&["ACL", "SETUSER", "ada", "on", ">secret", "+ping"]), ok());
     assert_eq!(run(&node, &["restore", backup, "--exact"]).0, 0);
     assert_eq!(node.call(&["AUTH", "ada", "secret"]), ok());
-    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
     assert_eq!(client.call(&["SELECT", "9"]).unwrap(), ok());
     let policy = format!("{:?}", client.call(&["CONFIG", "GET", "maxmemory-policy"]).unwrap());
     assert!(policy.contains("volatile-ttl"), "{policy}");
@@ -352,7 +352,7 @@ fn an_exact_restore_leaves_the_users_and_the_settings() {
 fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
     let node = Node::start("one", &["--max-memory", "200MiB"]);
     node.wait_until_ready();
-    let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
     let value = noise(1, 1 << 20);
     let mut rewrite = || {
         (0..64).for_each(|key| {
@@ -363,13 +363,13 @@ fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
     let mut stalled = std::net::TcpStream::connect(node.http()).unwrap();
     let request = "GET /api/v1/backup HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
     stalled.write_all(request.as_bytes()).unwrap();
-    let mut answer = vec![0; 12];
-    stalled.read_exact(&mut answer).unwrap();
-    assert_eq!(answer, b"HTTP/1.1 200");
+    let mut response = vec![0; 12];
+    stalled.read_exact(&mut response).unwrap();
+    assert_eq!(response, b"HTTP/1.1 200");
     rewrite();
     // The node may end the connection in either way.
-    let _ = stalled.read_to_end(&mut answer);
-    assert!(!answer.ends_with(b"\r\n0\r\n\r\n"), "the answer must not look complete");
+    let _ = stalled.read_to_end(&mut response);
+    assert!(!response.ends_with(b"\r\n0\r\n\r\n"), "the answer must not look complete");
     node.process.wait_for_output("the backup was cancelled");
 }
 
@@ -386,18 +386,18 @@ fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
     assert!(run(&old, &["backup", folder.path().to_str().unwrap()]).1.contains("is a directory"));
 
     let nodes = crate::common::trio(&[]);
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     let [one, two, three] = nodes;
     let select = || {
-        let mut client = Client::connect(&two.resp(), crate::common::PATIENCE).unwrap();
+        let mut client = Client::connect(&two.resp(), crate::common::WAIT_TIMEOUT).unwrap();
         assert_eq!(client.call(&["SELECT", "7"]).unwrap(), ok());
         client
     };
     let mut early = select();
     drop(three);
     wait_until("n3 is away", || one.status().is_some_and(|it| it.unavailable == ["n3"]));
-    let (code, said) = run(&one, &["restore", path]);
-    assert!(code == 1 && said.contains("n3 is down"), "{said}");
+    let (code, output_text) = run(&one, &["restore", path]);
+    assert!(code == 1 && output_text.contains("n3 is down"), "{output_text}");
     wait_until("n3 is forgotten", || run(&one, &["forget", "n3"]).0 == 0);
     assert_eq!(run(&one, &["restore", path]).0, 0);
     // Nobody has written to `db7`, so the early client follows its number to the restored table.

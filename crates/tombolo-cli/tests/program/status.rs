@@ -4,7 +4,7 @@ use rustix::process::Signal;
 use tombolo_node::Status;
 
 use crate::common::{Node, Process, free_ports, tombolo, trio, wait_until};
-use crate::data::{done, run};
+use crate::data::{run, run_ok};
 
 /// Returns the exit statuses of the checks `alive`, `synced` and `healthy`.
 fn exit_statuses(node: &Node) -> [i32; 3] {
@@ -65,7 +65,7 @@ fn a_wait_follows_an_initial_sync_and_then_prints_the_status() {
     assert!(status.lines().any(is_complete), "{output}");
     let view: Status = serde_json::from_str(&json.output()).unwrap();
     assert!(view.tables.iter().any(|table| table.records == 1_500 && table.complete));
-    done(&second, &["status", "--check", "synced"]);
+    run_ok(&second, &["status", "--check", "synced"]);
 }
 
 #[test]

@@ -8,9 +8,9 @@ use crate::common::{Node, tombolo, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 /// Runs `tombolo certs`, and returns whether it succeeded.
-fn certs(dir: &Path, words: &[&str]) -> bool {
+fn certs(dir: &Path, args: &[&str]) -> bool {
     let mut command = tombolo();
-    command.arg("certs").args(words).arg("--dir").arg(dir);
+    command.arg("certs").args(args).arg("--dir").arg(dir);
     let output = command.output().unwrap();
     assert!(!output.stdout.contains(&b'?'), "a line break is printed as `?`: {output:?}");
     output.status.success()
@@ -23,13 +23,13 @@ fn curl(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn an_authority_gets_no_key_that_does_not_fit_it() {
+fn certs_writes_no_new_key_beside_an_existing_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name);
     assert!(certs(folder.path(), &["init"]) && certs(folder.path(), &["issue", "n1"]));
-    for (key, words) in [("ca-key.pem", &["init"][..]), ("n1-key.pem", &["issue", "n1"])] {
+    for (key, args) in [("ca-key.pem", &["init"][..]), ("n1-key.pem", &["issue", "n1"])] {
         std::fs::rename(file(key), file("elsewhere")).unwrap();
-        assert!(!certs(folder.path(), words));
+        assert!(!certs(folder.path(), args));
         assert!(!file(key).exists(), "{key} does not fit its certificate");
         std::fs::rename(file("elsewhere"), file(key)).unwrap();
     }
@@ -49,12 +49,12 @@ fn clients_are_served_with_and_without_tls_and_a_new_certificate_is_taken_over()
         curl(&[&format!("http://{}/ready", node.http())]).contains("true")
     });
 
-    let authority = file("ca.pem");
+    let ca_file = file("ca.pem");
     let port = node.http().rsplit_once(':').unwrap().1.to_owned();
     let over_tls = |host: &str| {
         let resolve = format!("{host}:{port}:127.0.0.1");
         let url = format!("https://{host}:{port}/health");
-        curl(&["--cacert", &authority, "--resolve", &resolve, &url])
+        curl(&["--cacert", &ca_file, "--resolve", &resolve, &url])
     };
     assert_eq!(over_tls("localhost"), "alive\n");
     assert!(over_tls("other.example").contains("other.example"), "the name is not certified");
@@ -74,9 +74,9 @@ fn commands_reach_a_node_over_tls_and_check_its_certificate() {
     let flags = ["--tls-cert", &file("n1.pem"), "--tls-key", &file("n1-key.pem")];
     let node = Node::start("n1", &flags);
     node.wait_until_ready();
-    let run = |words: &[&str], authority: &Path| {
+    let run = |args: &[&str], ca_file: &Path| {
         let mut command = tombolo();
-        command.args(words).arg("--ca").arg(authority.join("ca.pem"));
+        command.args(args).arg("--ca").arg(ca_file.join("ca.pem"));
         let output = command.output().unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&text).into_owned())
@@ -146,13 +146,13 @@ fn a_certificate_that_expires_soon_is_reported_everywhere() {
 }
 
 #[test]
-fn an_authority_that_expires_soon_is_reported_everywhere() {
+fn a_ca_that_expires_soon_is_reported_everywhere() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).display().to_string();
     let output = |command: &mut Command| {
         String::from_utf8_lossy(&command.output().unwrap().stdout).into_owned()
     };
-    let certs = |words: &[&str]| output(tombolo().args(["certs", "--dir", &file("")]).args(words));
+    let certs = |args: &[&str]| output(tombolo().args(["certs", "--dir", &file("")]).args(args));
     certs(&["init"]);
     assert!(certs(&["issue", "n1"]).starts_with("issued a certificate, valid for 365 days"));
     let end = SystemTime::now() + Duration::from_secs(73 * 3_600);
@@ -160,14 +160,14 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_after = end.into();
     let ending = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
-    let [authority, own, key, chain] = ["ca.pem", "n1.pem", "n1-key.pem", "chain.pem"].map(file);
-    for (from, to) in [(&authority, &authority), (&own, &chain)] {
+    let [ca_file, own, key, chain] = ["ca.pem", "n1.pem", "n1-key.pem", "chain.pem"].map(file);
+    for (from, to) in [(&ca_file, &ca_file), (&own, &chain)] {
         std::fs::write(to, std::fs::read_to_string(from).unwrap() + &ending).unwrap();
     }
     assert!(certs(&["issue", "n2"]).starts_with("issued a certificate, valid for 3 days"));
 
     let clients = ["--tls-cert", &chain, "--tls-key", &key];
-    let nodes = ["--link-cert", &own, "--link-key", &key, "--link-ca", &authority];
+    let nodes = ["--link-cert", &own, "--link-key", &key, "--link-ca", &ca_file];
     let flags = [clients.as_slice(), nodes.as_slice()].concat();
     let node = Node::start("n1", &flags);
     node.wait_until_ready();
@@ -176,7 +176,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
     let check = output(tombolo().arg("check").args(&flags));
     let seconds = end.duration_since(UNIX_EPOCH).unwrap().as_secs();
     let cases = [
-        ("CA certificate for nodes", &authority, r#"{shown_to="nodes",ca="true"}"#),
+        ("CA certificate for nodes", &ca_file, r#"{shown_to="nodes",ca="true"}"#),
         ("certificate for clients", &chain, r#"{shown_to="clients"}"#),
     ];
     for (what, file, labels) in cases {
@@ -189,7 +189,7 @@ fn an_authority_that_expires_soon_is_reported_everywhere() {
 }
 
 #[test]
-fn half_a_certificate_is_refused_with_a_clear_error() {
+fn a_certificate_without_its_key_is_refused_with_a_clear_error() {
     let output = tombolo().args(["serve", "--tls-cert", "n1.pem"]).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     let error = String::from_utf8_lossy(&output.stderr);
@@ -197,7 +197,7 @@ fn half_a_certificate_is_refused_with_a_clear_error() {
 }
 
 #[test]
-fn a_new_authority_shuts_out_a_node_that_is_linked_already() {
+fn replacing_the_ca_disconnects_a_node_with_an_old_certificate() {
     let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let [first, second, stolen] = folders.each_ref().map(tempfile::TempDir::path);
     let files = ["n.pem", "n-key.pem", "ca.pem"];
@@ -209,15 +209,15 @@ fn a_new_authority_shuts_out_a_node_that_is_linked_already() {
     }
     copy(first, stolen);
     let start = |name, folder: &Path, more: &[&str]| {
-        let [own, key, authority] = files.map(|file| folder.join(file).display().to_string());
-        let flags = ["--link-cert", &own, "--link-key", &key, "--link-ca", &authority];
+        let [own, key, ca_file] = files.map(|file| folder.join(file).display().to_string());
+        let flags = ["--link-cert", &own, "--link-key", &key, "--link-ca", &ca_file];
         Node::start(name, &[&flags, more].concat())
     };
     let one = start("n1", first, &[]);
     one.wait_until_ready();
     let join = ["--join", &one.cluster()];
     let nodes = [start("n2", first, &join), start("thief", stolen, &join), one];
-    crate::common::wait_until_whole(&nodes);
+    crate::common::wait_until_healthy(&nodes);
     copy(second, first);
     let peers = |node: &Node| {
         let links = node.status().map(|status| status.links).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Transactions stay whole when processes are killed under load.
 
-use crate::common::{Node, PATIENCE, free_ports, trio, wait_until, wait_until_whole};
+use crate::common::{Node, WAIT_TIMEOUT, free_ports, trio, wait_until, wait_until_healthy};
 use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::SystemTime;
@@ -10,10 +10,10 @@ const JOBS: usize = 2_000;
 const ACCOUNTS: usize = 200;
 
 fn connect(node: &Node) -> Client {
-    Client::connect(&node.resp(), PATIENCE).unwrap()
+    Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap()
 }
 
-fn words(line: &str) -> Vec<String> {
+fn args(line: &str) -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
@@ -30,7 +30,7 @@ fn texts(reply: &Reply) -> Vec<String> {
 fn fill(node: &Node) {
     let jobs = (0..JOBS).map(|job| format!(" {job}")).collect::<String>();
     let accounts = (0..ACCOUNTS).map(|account| format!(" a{account} 100")).collect::<String>();
-    let commands = [words(&format!("RPUSH waiting{jobs}")), words(&format!("MSET{accounts}"))];
+    let commands = [args(&format!("RPUSH waiting{jobs}")), args(&format!("MSET{accounts}"))];
     let replies = connect(node).pipeline(&commands).unwrap();
     assert_eq!(replies[0], Reply::Integer(JOBS as i64));
 }
@@ -48,7 +48,7 @@ fn work(node: &Node, over: &AtomicBool, rounds: &AtomicUsize) {
             format!("INCRBY a{} 3", round * 13 % ACCOUNTS),
             "EXEC".to_owned(),
         ];
-        if client.pipeline(&commands.map(|line| words(&line))).is_err() {
+        if client.pipeline(&commands.map(|line| args(&line))).is_err() {
             return;
         }
     }
@@ -57,7 +57,7 @@ fn work(node: &Node, over: &AtomicBool, rounds: &AtomicUsize) {
 /// Returns the money in all accounts.
 fn total(client: &mut Client) -> i64 {
     let keys = (0..ACCOUNTS).map(|account| format!(" a{account}")).collect::<String>();
-    let amounts = texts(&client.call(&words(&format!("MGET{keys}"))).unwrap());
+    let amounts = texts(&client.call(&args(&format!("MGET{keys}"))).unwrap());
     amounts.iter().map(|amount| amount.parse::<i64>().unwrap()).sum()
 }
 
@@ -74,7 +74,7 @@ fn a_cluster_that_is_killed_under_load_returns_with_every_job_and_all_money() {
         Node::start_on(ports[at], &format!("n{at}"), &arguments)
     };
     let mut nodes = [0, 1, 2].map(start);
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     fill(&nodes[0]);
     for order in [[2, 1, 0], [0, 2, 1]] {
         let over = AtomicBool::new(false);
@@ -93,7 +93,7 @@ fn a_cluster_that_is_killed_under_load_returns_with_every_job_and_all_money() {
         });
         drop(nodes);
         nodes = order.map(start);
-        wait_until_whole(&nodes);
+        wait_until_healthy(&nodes);
         for node in &nodes {
             let list = |key| texts(&node.call(&["LRANGE", key, "0", "-1"]));
             let jobs = [list("waiting"), list("active")].concat();
@@ -107,7 +107,7 @@ fn a_cluster_that_is_killed_under_load_returns_with_every_job_and_all_money() {
 }
 
 #[test]
-fn readers_see_whole_transfers_while_the_leader_is_killed() {
+fn readers_see_only_complete_transfers_while_the_leader_is_killed() {
     let nodes = trio(&[]);
     fill(&nodes[0]);
     let over = AtomicBool::new(false);
@@ -133,12 +133,12 @@ fn readers_see_whole_transfers_while_the_leader_is_killed() {
         for node in &nodes[1..] {
             scope.spawn(|| read(node));
         }
-        let story = scope.spawn(|| {
+        let scenario = scope.spawn(|| {
             more_work();
             nodes[0].process.signal(Signal::KILL);
             more_work();
         });
-        let ended = story.join();
+        let ended = scenario.join();
         over.store(true, Relaxed);
         ended.unwrap();
     });

@@ -5,8 +5,8 @@ use tokio::runtime::Runtime;
 use tombolo::{Bag, Definition, Kind, Table, TableConfig};
 use tombolo_cli::client::{Client, Reply};
 
-use crate::common::{Node, PATIENCE, Process, tombolo, wait_until};
-use crate::data::{done, run};
+use crate::common::{Node, Process, WAIT_TIMEOUT, tombolo, wait_until};
+use crate::data::{run, run_ok};
 
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
 struct Flag {
@@ -15,75 +15,75 @@ struct Flag {
 }
 
 /// Starts a daemon, and a program that has joined it.
-fn beside() -> (Node, tombolo::Node, Runtime) {
-    let daemon = Node::start("n1", &[]);
-    daemon.wait_until_ready();
+fn start_server_and_application() -> (Node, tombolo::Node, Runtime) {
+    let server = Node::start("n1", &[]);
+    server.wait_until_ready();
     let runtime = Runtime::new().unwrap();
     let builder = tombolo::Node::builder().name("program").listen("127.0.0.1:0".parse().unwrap());
-    let program = runtime.block_on(builder.join([daemon.cluster()]).start()).unwrap();
-    (daemon, program, runtime)
+    let application = runtime.block_on(builder.join([server.cluster()]).start()).unwrap();
+    (server, application, runtime)
 }
 
 /// Waits until the daemon has a record of the table, and takes writes to it.
-fn wait_for_record(daemon: &Node, table: &str) {
-    wait_until("the daemon has it", || !run(daemon, &["scan", "--table", table]).stdout.is_empty());
+fn wait_for_record(server: &Node, table: &str) {
+    wait_until("the daemon has it", || !run(server, &["scan", "--table", table]).stdout.is_empty());
 }
 
 #[test]
 fn the_commands_for_records_show_and_take_json() {
-    let (daemon, program, runtime) = beside();
-    let flags = runtime.block_on(program.open::<Table<String, Flag>>("flags")).unwrap();
+    let (server, application, runtime) = start_server_and_application();
+    let flags = runtime.block_on(application.open::<Table<String, Flag>>("flags")).unwrap();
     runtime.block_on(flags.insert("signup", &Flag { percent: 25, note: None })).unwrap();
-    wait_for_record(&daemon, "flags");
-    let ask = |words: &[&str]| done(&daemon, &[words, &["--table", "flags"]].concat());
+    wait_for_record(&server, "flags");
+    let run_program = |args: &[&str]| run_ok(&server, &[args, &["--table", "flags"]].concat());
     let mut command = tombolo();
-    command.args(["watch", "sign*", "--table", "flags", "--http", &daemon.http()]);
+    command.args(["watch", "sign*", "--table", "flags", "--http", &server.http()]);
     let watch = Process::start(command);
     watch.wait_for_output("insert\t\"signup\"\t{\"percent\":25,\"note\":null}\n");
 
-    assert_eq!(ask(&["get", "signup"]), "{\"percent\":25,\"note\":null}\n");
-    ask(&["set", "\"signup\"", r#"{"note": "slowly", "percent": 5}"#]);
+    assert_eq!(run_program(&["get", "signup"]), "{\"percent\":25,\"note\":null}\n");
+    run_program(&["set", "\"signup\"", r#"{"note": "slowly", "percent": 5}"#]);
     let slowly = Some(Flag { percent: 5, note: Some("slowly".into()) });
     wait_until("the program reads it", || flags.get("signup").unwrap() == slowly);
     watch.wait_for_output("update\t\"signup\"\t{\"percent\":5,\"note\":\"slowly\"}\n");
-    assert_eq!(ask(&["scan", "sign*"]), "\"signup\"\n");
-    let refused = run(&daemon, &["set", "signup", "five", "--table", "flags"]);
+    assert_eq!(run_program(&["scan", "sign*"]), "\"signup\"\n");
+    let refused = run(&server, &["set", "signup", "five", "--table", "flags"]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("values must be JSON"));
-    ask(&["del", "signup"]);
+    run_program(&["del", "signup"]);
     wait_until("the program has lost it", || flags.is_empty());
 }
 
 #[test]
 fn ordered_tables_and_bags_show_and_take_json() {
-    let (daemon, program, runtime) = beside();
+    let (server, application, runtime) = start_server_and_application();
     let ordered = TableConfig { kind: Kind::OrderedSet, ..TableConfig::last_writer_wins() };
     let seats =
-        program.open::<Table<(String, u32), String>>(Definition::from_config("seats", ordered));
+        application.open::<Table<(String, u32), String>>(Definition::from_config("seats", ordered));
     let seats = runtime.block_on(seats).unwrap();
     runtime.block_on(seats.insert(&("hall".to_owned(), 10), "ada")).unwrap();
-    wait_for_record(&daemon, "seats");
-    done(&daemon, &["set", r#"["hall", 9]"#, r#""bob""#, "--table", "seats"]);
-    let listed = done(&daemon, &["scan", r#"?"hall",*"#, "--values", "--table", "seats"]);
+    wait_for_record(&server, "seats");
+    run_ok(&server, &["set", r#"["hall", 9]"#, r#""bob""#, "--table", "seats"]);
+    let listed = run_ok(&server, &["scan", r#"?"hall",*"#, "--values", "--table", "seats"]);
     assert_eq!(listed, "[\"hall\",9]\t\"bob\"\n[\"hall\",10]\t\"ada\"\n");
     wait_until("the program reads it", || seats.contains(&("hall".to_owned(), 9)));
 
-    let tags = runtime.block_on(program.open::<Bag<u32, String>>("tags")).unwrap();
+    let tags = runtime.block_on(application.open::<Bag<u32, String>>("tags")).unwrap();
     runtime.block_on(tags.insert(&7, "new")).unwrap();
-    wait_for_record(&daemon, "tags");
-    done(&daemon, &["set", "8", r#""old""#, "--table", "tags"]);
-    done(&daemon, &["del", "7", "--table", "tags"]);
-    assert_eq!(done(&daemon, &["scan", "--values", "--table", "tags"]), "8\t\"old\"\n");
+    wait_for_record(&server, "tags");
+    run_ok(&server, &["set", "8", r#""old""#, "--table", "tags"]);
+    run_ok(&server, &["del", "7", "--table", "tags"]);
+    assert_eq!(run_ok(&server, &["scan", "--values", "--table", "tags"]), "8\t\"old\"\n");
     wait_until("the program reads it", || tags.contains_object(&8, "old"));
 }
 
 #[test]
 fn other_bytes_are_refused_over_both_protocols() {
-    let daemon = Node::start("n1", &[]);
-    daemon.wait_until_ready();
-    done(&daemon, &["create", "flags", "--encoding", "typed"]);
-    done(&daemon, &["set", "signup", "25", "--table", "flags"]);
-    let mut client = Client::connect(&daemon.resp(), PATIENCE).unwrap();
+    let server = Node::start("n1", &[]);
+    server.wait_until_ready();
+    run_ok(&server, &["create", "flags", "--encoding", "typed"]);
+    run_ok(&server, &["set", "signup", "25", "--table", "flags"]);
+    let mut client = Client::connect(&server.resp(), WAIT_TIMEOUT).unwrap();
     client.call(&["select", "flags"]).unwrap();
     let commands: [&[&str]; 7] = [
         &["set", "signup", "5"],
@@ -101,8 +101,8 @@ fn other_bytes_are_refused_over_both_protocols() {
     }
     // The value is the text `five`.
     let path = "/api/v1/records/set?table=flags&key=signup&value_base64=Zml2ZQ%3D%3D";
-    let refused = daemon.request("POST", path);
+    let refused = server.request("POST", path);
     assert!(refused.code == 400 && refused.body.contains("table is typed"), "{}", refused.body);
-    assert_eq!(daemon.request("POST", "/api/v1/tables/alter?name=flags&encoding=bytes").code, 409);
-    assert_eq!(done(&daemon, &["scan", "--values", "--table", "flags"]), "\"signup\"\t25\n");
+    assert_eq!(server.request("POST", "/api/v1/tables/alter?name=flags&encoding=bytes").code, 409);
+    assert_eq!(run_ok(&server, &["scan", "--values", "--table", "flags"]), "\"signup\"\t25\n");
 }

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tombolo_cli::client::Reply;
 use tombolo_node::status::StrictStatus;
 
-use crate::common::{Node, free_ports, tombolo, wait_for, wait_until, wait_until_whole};
+use crate::common::{Node, free_ports, tombolo, wait_for, wait_until, wait_until_healthy};
 
 /// The ports and disks of four machines. The nodes of the first three name each other in `--join`.
 struct Machines {
@@ -43,7 +43,7 @@ impl Machines {
     /// Starts three nodes that all vote.
     fn trio(&self) -> [Node; 3] {
         let nodes = [0, 1, 2].map(|at| self.start(at));
-        wait_until_whole(&nodes);
+        wait_until_healthy(&nodes);
         set(&nodes[0], "first", "kept from the beginning");
         wait_for_voters(&nodes.each_ref(), "n1 n2 n3");
         nodes
@@ -65,23 +65,23 @@ fn wait_for_voters(nodes: &[&Node], names: &str) {
 }
 
 /// Repeats a command that does no harm twice, until the node has a majority for it.
-fn served(node: &Node, command: &[&str]) -> Reply {
+fn call_retrying(node: &Node, command: &[&str]) -> Reply {
     node.wait_until_ready();
     let is_served = |reply: &Reply| !matches!(reply, Reply::Error(_));
     wait_for(&command.join(" "), || Some(node.call(command)).filter(is_served))
 }
 
 fn set(node: &Node, key: &str, value: &str) {
-    assert_eq!(served(node, &["SET", key, value]), Reply::Simple("OK".into()));
+    assert_eq!(call_retrying(node, &["SET", key, value]), Reply::Simple("OK".into()));
 }
 
 fn assert_value(node: &Node, key: &str, value: &str) {
-    assert_eq!(served(node, &["GET", key]), Reply::Bulk(Some(value.into())), "{key}");
+    assert_eq!(call_retrying(node, &["GET", key]), Reply::Bulk(Some(value.into())), "{key}");
 }
 
 /// Runs a command of `tombolo` against a node. Returns its exit status and all that it printed.
-fn operate(node: &Node, words: &[&str]) -> (i32, String) {
-    let output = tombolo().args(words).args(["--http", &node.http()]).output().unwrap();
+fn operate(node: &Node, args: &[&str]) -> (i32, String) {
+    let output = tombolo().args(args).args(["--http", &node.http()]).output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.code().unwrap(), text)
 }
@@ -207,7 +207,7 @@ fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
 }
 
 #[test]
-fn two_groups_that_meet_stay_apart_and_raise_an_alarm() {
+fn two_raft_groups_that_meet_do_not_merge_and_raise_an_alarm() {
     let machines = Machines::new();
     let [one, two] = [0, 1].map(|at| machines.start_with(at, &[]));
     set(&one, "owner", "n1");
@@ -286,25 +286,25 @@ fn a_restore_takes_no_number_from_a_strict_table_and_gives_a_new_cluster_its_num
     let [one, other] = [0, 1].map(|at| machines.start_with(at, &[]));
     let [older, newer] = ["older", "newer"].map(|name| machines.folder.path().join(name));
     let [older, newer] = [&older, &newer].map(|path| path.to_str().unwrap());
-    let run = |node: &Node, words: &[&str]| {
-        let (code, text) = operate(node, words);
-        assert_eq!(code, 0, "{words:?}: {text}");
+    let run = |node: &Node, args: &[&str]| {
+        let (code, text) = operate(node, args);
+        assert_eq!(code, 0, "{args:?}: {text}");
     };
-    served(&one, &["TOMBOLO", "CREATE", "cache", "INDEX", "1"]);
+    call_retrying(&one, &["TOMBOLO", "CREATE", "cache", "INDEX", "1"]);
     run(&one, &["backup", older]);
-    served(&one, &["TOMBOLO", "CREATE", "locks", "CONSISTENCY", "strict", "INDEX", "7"]);
+    call_retrying(&one, &["TOMBOLO", "CREATE", "locks", "CONSISTENCY", "strict", "INDEX", "7"]);
     run(&one, &["backup", newer]);
     run(&one, &["restore", older, "--exact"]);
     other.wait_until_ready();
     run(&other, &["restore", newer]);
     for node in [&one, &other] {
-        served(node, &["SELECT", "7"]);
+        call_retrying(node, &["SELECT", "7"]);
         assert!(node.status().unwrap().tables.iter().all(|table| table.name != "db7"));
     }
 }
 
 fn create(node: &Node, name: &str) {
-    served(node, &["TOMBOLO", "CREATE", name, "CONSISTENCY", "strict", "INDEX", "7"]);
+    call_retrying(node, &["TOMBOLO", "CREATE", name, "CONSISTENCY", "strict", "INDEX", "7"]);
 }
 
 #[test]
@@ -317,10 +317,13 @@ fn a_drop_frees_a_number_through_a_crash_and_a_restore_says_that_it_is_taken() {
     node.process.signal(Signal::TERM);
     node.process.wait();
     let node = machines.start_with(0, &[]);
-    served(&node, &["TOMBOLO", "DROP", "locks"]);
+    call_retrying(&node, &["TOMBOLO", "DROP", "locks"]);
     drop(node);
     let node = machines.start_with(0, &[]);
     create(&node, "jobs");
-    let (code, said) = operate(&node, &["restore", &backup]);
-    assert!(code == 1 && said.contains("database 7 is the strict table jobs"), "{said}");
+    let (code, output_text) = operate(&node, &["restore", &backup]);
+    assert!(
+        code == 1 && output_text.contains("database 7 is the strict table jobs"),
+        "{output_text}"
+    );
 }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_must_be_there() {
+    fn an_address_needs_a_port() {
         for address in ["", "localhost", "[::1]", "[::1]7381", "10.0.0.1"] {
             let error = check_address(address).unwrap_err();
             assert!(matches!(error, AddressError::NoPort { .. }), "{error}");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_stands_in_brackets() {
+    fn an_ipv6_address_needs_brackets() {
         for address in ["::1:7381", "fd00::2", "a:b:1"] {
             let error = check_address(address).unwrap_err();
             assert!(matches!(error, AddressError::NoBrackets { .. }), "{error}");

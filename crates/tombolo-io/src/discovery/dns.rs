@@ -16,7 +16,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::discovery::{Discovery, DiscoveryError, Found, Problem};
+use crate::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Problem};
 
 /// Finds the nodes by a DNS name, such as that of a headless service in Kubernetes.
 ///
@@ -61,14 +61,14 @@ impl Discovery for Dns {
         format!("the DNS name {}", self.name)
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         // Only a name without a port is a service: SRV records have the ports.
         let is_service = !self.name.contains(':');
         let nodes = if is_service { self.services() } else { self.addresses() };
         let mut nodes = nodes.map_err(|error| self.failed(error))?;
         // Sort, because DNS servers rotate their answers, which must not look like a change.
         nodes.sort_unstable();
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         if is_service && nodes.is_empty() {
             let text = format!("{} has no SRV record yet; the lookup will be repeated", self.name);
             found.problems.push(Problem::Other(text));

@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use crate::discovery::{AddressError, Discovery, DiscoveryError, Found, Problem};
+use crate::discovery::{AddressError, DiscoveredNodes, Discovery, DiscoveryError, Problem};
 
 /// The size of the largest file that is read, in bytes. That is enough for tens of thousands of
 /// addresses, and limits the cost of a wrong path.
@@ -44,7 +44,7 @@ pub struct File {
 #[derive(Debug)]
 struct CachedFile {
     file_version: FileVersion,
-    found: Found,
+    found: DiscoveredNodes,
 }
 
 impl File {
@@ -54,7 +54,7 @@ impl File {
     }
 
     /// Reads the file, unless the last result is still valid.
-    fn read_if_changed(&mut self) -> Result<Found, DiscoveryError> {
+    fn read_if_changed(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         let path = &self.path;
         let unreadable = |source| DiscoveryError::Unreadable { path: path.clone(), source };
         // Check the file type before opening, because opening a pipe would wait for its writer.
@@ -87,24 +87,24 @@ impl Discovery for File {
         format!("the file {}", self.path.display())
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         match self.read_if_changed() {
             // Deployments may start a node before they write the file, so this is not an error.
             Err(DiscoveryError::Unreadable { path, source })
                 if source.kind() == io::ErrorKind::NotFound =>
             {
                 let problems = vec![Problem::NotThereYet { path }];
-                Ok(Found { addresses: Vec::new(), problems })
+                Ok(DiscoveredNodes { addresses: Vec::new(), problems })
             }
             result => result,
         }
     }
 }
 
-fn read_lines(path: &Path, bytes: &[u8]) -> Found {
+fn read_lines(path: &Path, bytes: &[u8]) -> DiscoveredNodes {
     // Editors on Windows begin UTF-8 files with a byte order mark.
     let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-    let mut found = Found::default();
+    let mut found = DiscoveredNodes::default();
     for (index, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
         if let Err(error) = read_line(line, &mut found) {
             let path = path.to_owned();
@@ -114,7 +114,7 @@ fn read_lines(path: &Path, bytes: &[u8]) -> Found {
     found
 }
 
-fn read_line(line: &[u8], found: &mut Found) -> Result<(), AddressError> {
+fn read_line(line: &[u8], found: &mut DiscoveredNodes) -> Result<(), AddressError> {
     // Comments are removed first, so that they may have any encoding.
     let before_comment = line.split(|byte| *byte == b'#').next().unwrap_or(line);
     // Trimming also removes the carriage return of a Windows line end.

@@ -88,14 +88,14 @@ pub trait Discovery: Send + 'static {
 
     /// Returns all addresses that are known now, not only new ones.
     ///
-    /// Return problems with a part of the source in [`Found::problems`], so that the valid
+    /// Return problems with a part of the source in [`DiscoveredNodes::problems`], so that the valid
     /// addresses are not lost.
     ///
     /// # Errors
     ///
     /// [`DiscoveryError`] if the source cannot be read at all. The caller then continues with the
     /// addresses of the last successful call.
-    fn nodes(&mut self) -> Result<Found, DiscoveryError>;
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError>;
 }
 
 impl Discovery for Box<dyn Discovery> {
@@ -111,7 +111,7 @@ impl Discovery for Box<dyn Discovery> {
         self.as_mut().init()
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         self.as_mut().nodes()
     }
 }
@@ -119,7 +119,7 @@ impl Discovery for Box<dyn Discovery> {
 /// The result of a discovery request: the valid addresses, and any problems with the rest of the
 /// source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct DiscoveredNodes {
     /// The addresses, `HOST:PORT`, without duplicates, in the order of the source.
     pub addresses: Vec<String>,
     /// Problems that the operator should know about. A lasting problem appears in every result and
@@ -127,7 +127,7 @@ pub struct Found {
     pub problems: Vec<Problem>,
 }
 
-impl Found {
+impl DiscoveredNodes {
     /// Adds an address, unless it is in the list already.
     ///
     /// # Errors
@@ -218,7 +218,7 @@ pub enum DiscoveryError {
 /// A list of addresses that never changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Static {
-    found: Found,
+    found: DiscoveredNodes,
 }
 
 impl Static {
@@ -232,7 +232,7 @@ impl Static {
     pub fn new<A: AsRef<str>>(
         addresses: impl IntoIterator<Item = A>,
     ) -> Result<Self, AddressError> {
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         for address in addresses {
             found.add(address.as_ref())?;
         }
@@ -245,7 +245,7 @@ impl Discovery for Static {
         "the list of addresses to join".to_owned()
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         Ok(self.found.clone())
     }
 }
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn an_address_is_added_once_and_a_wrong_one_never() {
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add("a:1").unwrap();
         found.add("b:1").unwrap();
         found.add("a:1").unwrap();
@@ -292,8 +292,8 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_is_a_list() {
-        assert_eq!(Static::new([""; 0]).unwrap().nodes().unwrap(), Found::default());
+    fn an_empty_list_is_accepted() {
+        assert_eq!(Static::new([""; 0]).unwrap().nodes().unwrap(), DiscoveredNodes::default());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, Config};
 
 use self::tls::{CertificateCheck, TlsFactory};
-use crate::discovery::{Discovery, DiscoveryError, Found, Problem, Registration};
+use crate::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Problem, Registration};
 
 /// The timeout of one lookup, including connecting. An unreachable database should show up as an
 /// error soon.
@@ -80,7 +80,7 @@ impl Postgres {
         Ok(Self { config, check, node: Registration::default(), client: None })
     }
 
-    async fn look_up(&mut self) -> Result<Found, DiscoveryError> {
+    async fn look_up(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         // Take the client out, so that a connection that fails or hangs is not used again.
         let client = match self.client.take() {
             Some(client) => client,
@@ -109,7 +109,7 @@ impl Postgres {
     }
 
     /// Registers this node and finds the others.
-    async fn exchange(&self, client: &Client) -> Result<Found, tokio_postgres::Error> {
+    async fn exchange(&self, client: &Client) -> Result<DiscoveredNodes, tokio_postgres::Error> {
         let Registration { clusters, name, address } = &self.node;
         // A node registers only under its preferred cluster name, but finds the nodes of all names
         // that it accepts.
@@ -117,7 +117,7 @@ impl Postgres {
             client.execute(REGISTER_SQL, &[cluster, name, address]).await?;
             client.execute(DELETE_STALE_SQL, &[]).await?;
         }
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         for row in client.query(FIND_NODES_SQL, &[clusters, name]).await? {
             // A row may have been written by hand. A wrong one must not hide the others.
             if let Err(error) = found.add(row.get(0)) {
@@ -154,7 +154,7 @@ impl Discovery for Postgres {
         self.node = node.clone();
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         let runtime = Handle::try_current().map_err(|error| self.failure(&error.to_string()))?;
         let result = runtime.block_on(async { timeout(LOOKUP_TIMEOUT, self.look_up()).await });
         result.unwrap_or_else(|_| {

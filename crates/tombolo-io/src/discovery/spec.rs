@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     #[cfg(feature = "postgres")]
-    fn a_password_is_in_no_text() {
+    fn names_and_errors_contain_no_password() {
         let database = parse("postgres://me:geheim@db.example/shop").unwrap();
         assert_eq!(database.name(), "the database shop at db.example");
         let message = refusal("postgres://me:geheim@db.example:port/shop");

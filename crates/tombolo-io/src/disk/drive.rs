@@ -70,13 +70,13 @@ struct Inode {
 
 impl Drive {
     /// Returns the file system for a new process, and releases the file locks of earlier processes.
-    /// `guard` is called before each operation, and may block or make the operation fail.
+    /// `hook` is called before each operation, and may block or make the operation fail.
     pub fn mount(
         &self,
-        guard: impl Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync + 'static,
+        hook: impl Fn(&Path, Operation<'_>) -> io::Result<()> + Send + Sync + 'static,
     ) -> Arc<dyn Disk> {
         self.0.lock().inodes().for_each(|(_, inode)| inode.lock().is_locked = false);
-        Arc::new(MountedDrive { drive: self.clone(), guard: Arc::new(guard) })
+        Arc::new(MountedDrive { drive: self.clone(), hook: Arc::new(hook) })
     }
 
     /// Simulates a power cut. A random subset of the unflushed changes survives. A sector with an
@@ -85,7 +85,7 @@ impl Drive {
         let names = &mut *self.0.lock();
         for change in mem::take(&mut names.pending) {
             if rng.random() {
-                relink(&mut names.durable, &change);
+                apply_change(&mut names.durable, &change);
             }
         }
         // Drop entries whose directory was lost. The paths are sorted, so a directory comes before
@@ -97,7 +97,7 @@ impl Drive {
             }
         }
         names.durable = names.visible.clone();
-        names.inodes().for_each(|(_, inode)| inode.lock().tear(rng));
+        names.inodes().for_each(|(_, inode)| inode.lock().lose_unflushed_writes(rng));
     }
 
     /// Returns the paths of all files.
@@ -147,12 +147,12 @@ impl Namespace {
     }
 
     fn change(&mut self, change: Vec<(PathBuf, Option<Entry>)>) {
-        relink(&mut self.visible, &change);
+        apply_change(&mut self.visible, &change);
         self.pending.push(change);
     }
 }
 
-fn relink(names: &mut BTreeMap<PathBuf, Entry>, change: &[(PathBuf, Option<Entry>)]) {
+fn apply_change(names: &mut BTreeMap<PathBuf, Entry>, change: &[(PathBuf, Option<Entry>)]) {
     for (path, entry) in change {
         match entry {
             Some(entry) => _ = names.insert(path.clone(), entry.clone()),
@@ -162,7 +162,7 @@ fn relink(names: &mut BTreeMap<PathBuf, Entry>, change: &[(PathBuf, Option<Entry
 }
 
 impl Inode {
-    fn tear(&mut self, rng: &mut impl Rng) {
+    fn lose_unflushed_writes(&mut self, rng: &mut impl Rng) {
         if self.dirty.is_empty() {
             return;
         }
@@ -170,8 +170,8 @@ impl Inode {
         let flushed_len = self.durable.len();
         self.durable.resize(self.bytes.len(), 0);
         for range in mem::take(&mut self.dirty) {
-            for at in (range.start / SECTOR * SECTOR..range.end).step_by(SECTOR) {
-                let sector = at..self.bytes.len().min(at + SECTOR);
+            for position in (range.start / SECTOR * SECTOR..range.end).step_by(SECTOR) {
+                let sector = position..self.bytes.len().min(position + SECTOR);
                 match (rng.random_bool(loss), rng.random_range(0..3)) {
                     (false, _) => self.durable[sector.clone()].copy_from_slice(&self.bytes[sector]),
                     (true, 0) => rng.fill_bytes(&mut self.durable[sector]),
@@ -189,19 +189,19 @@ impl Inode {
 
 struct MountedDrive {
     drive: Drive,
-    guard: Arc<OperationHook>,
+    hook: Arc<OperationHook>,
 }
 
 impl MountedDrive {
     fn handle(&self, path: &Path, inode: Arc<Mutex<Inode>>) -> Box<dyn File> {
-        let guard = Arc::clone(&self.guard);
-        Box::new(OpenFile { guard, path: path.to_owned(), inode, at: 0, has_lock: false })
+        let hook = Arc::clone(&self.hook);
+        Box::new(OpenFile { hook, path: path.to_owned(), inode, position: 0, has_lock: false })
     }
 }
 
 impl Disk for MountedDrive {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        (self.guard)(path, Operation::Name)?;
+        (self.hook)(path, Operation::Name)?;
         let mut names = self.drive.0.lock();
         names.check_parent(path)?;
         let inode = names.inode(path).unwrap_or_default();
@@ -212,7 +212,7 @@ impl Disk for MountedDrive {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        (self.guard)(path, Operation::Read)?;
+        (self.hook)(path, Operation::Read)?;
         Ok(self.handle(path, self.drive.0.lock().inode(path)?))
     }
 
@@ -221,7 +221,7 @@ impl Disk for MountedDrive {
     }
 
     fn create_dir(&self, path: &Path, _: u32) -> io::Result<()> {
-        (self.guard)(path, Operation::Name)?;
+        (self.hook)(path, Operation::Name)?;
         let mut names = self.drive.0.lock();
         names.check_parent(path)?;
         names.change(vec![(path.to_owned(), Some(Entry::Directory))]);
@@ -229,7 +229,7 @@ impl Disk for MountedDrive {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        (self.guard)(to, Operation::Name)?;
+        (self.hook)(to, Operation::Name)?;
         let mut names = self.drive.0.lock();
         let entry = Entry::File(names.inode(from)?);
         names.change(vec![(from.to_owned(), None), (to.to_owned(), Some(entry))]);
@@ -237,7 +237,7 @@ impl Disk for MountedDrive {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        (self.guard)(path, Operation::Remove)?;
+        (self.hook)(path, Operation::Remove)?;
         let mut names = self.drive.0.lock();
         names.inode(path)?;
         names.change(vec![(path.to_owned(), None)]);
@@ -245,7 +245,7 @@ impl Disk for MountedDrive {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        (self.guard)(path, Operation::Remove)?;
+        (self.hook)(path, Operation::Remove)?;
         let mut names = self.drive.0.lock();
         names.check_dir(path)?;
         names.change(vec![(path.to_owned(), None)]);
@@ -253,17 +253,17 @@ impl Disk for MountedDrive {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        (self.guard)(path, Operation::Sync)?;
+        (self.hook)(path, Operation::Sync)?;
         let names = &mut *self.drive.0.lock();
         names.check_dir(path)?;
         for change in names.pending.extract_if(.., |change| change[0].0.parent() == Some(path)) {
-            relink(&mut names.durable, &change);
+            apply_change(&mut names.durable, &change);
         }
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        (self.guard)(dir, Operation::Read)?;
+        (self.hook)(dir, Operation::Read)?;
         let names = self.drive.0.lock();
         names.check_dir(dir)?;
         Ok(names.visible.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
@@ -283,30 +283,30 @@ impl Disk for MountedDrive {
 }
 
 struct OpenFile {
-    guard: Arc<OperationHook>,
+    hook: Arc<OperationHook>,
     path: PathBuf,
     inode: Arc<Mutex<Inode>>,
-    at: usize,
+    position: usize,
     has_lock: bool,
 }
 
 impl Read for OpenFile {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        (self.guard)(&self.path, Operation::Read)?;
-        let count = self.inode.lock().bytes.get(self.at..).unwrap_or_default().read(into)?;
-        self.at += count;
+        (self.hook)(&self.path, Operation::Read)?;
+        let count = self.inode.lock().bytes.get(self.position..).unwrap_or_default().read(into)?;
+        self.position += count;
         Ok(count)
     }
 }
 
 impl Write for OpenFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let allowed = (self.guard)(&self.path, Operation::Write(bytes));
+        let allowed = (self.hook)(&self.path, Operation::Write(bytes));
         let count = if allowed.is_ok() { bytes.len() } else { bytes.len() / 2 };
         let mut inode = self.inode.lock();
-        overwrite(&mut inode.bytes, self.at, &bytes[..count]);
-        inode.dirty.push(self.at..self.at + count);
-        self.at += count;
+        overwrite(&mut inode.bytes, self.position, &bytes[..count]);
+        inode.dirty.push(self.position..self.position + count);
+        self.position += count;
         allowed.map(|()| count)
     }
 
@@ -318,18 +318,19 @@ impl Write for OpenFile {
 impl Seek for OpenFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let (base, offset) = match to {
-            SeekFrom::Start(at) => (at as usize, 0),
-            SeekFrom::Current(offset) => (self.at, offset),
+            SeekFrom::Start(position) => (position as usize, 0),
+            SeekFrom::Current(offset) => (self.position, offset),
             SeekFrom::End(offset) => (self.inode.lock().bytes.len(), offset),
         };
-        self.at = base.checked_add_signed(offset as isize).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.at as u64)
+        self.position =
+            base.checked_add_signed(offset as isize).ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position as u64)
     }
 }
 
 impl File for OpenFile {
     fn sync(&mut self) -> io::Result<()> {
-        (self.guard)(&self.path, Operation::Sync)?;
+        (self.hook)(&self.path, Operation::Sync)?;
         let inode = &mut *self.inode.lock();
         for range in mem::take(&mut inode.dirty) {
             overwrite(&mut inode.durable, range.start, &inode.bytes[range]);
@@ -358,9 +359,9 @@ impl Drop for OpenFile {
     }
 }
 
-fn overwrite(file: &mut Vec<u8>, at: usize, bytes: &[u8]) {
-    file.resize(file.len().max(at), 0);
-    let (inside, beyond) = bytes.split_at(bytes.len().min(file.len() - at));
-    file[at..at + inside.len()].copy_from_slice(inside);
+fn overwrite(file: &mut Vec<u8>, position: usize, bytes: &[u8]) {
+    file.resize(file.len().max(position), 0);
+    let (inside, beyond) = bytes.split_at(bytes.len().min(file.len() - position));
+    file[position..position + inside.len()].copy_from_slice(inside);
     file.extend_from_slice(beyond);
 }

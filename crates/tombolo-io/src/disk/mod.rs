@@ -148,7 +148,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn an_abandoned_file_harms_no_other_writer_of_the_path() {
+    fn an_abandoned_file_does_not_affect_another_writer_of_the_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let mut first = NewFile::create(&path).unwrap();

@@ -1,6 +1,6 @@
 //! Certificates that are loaded from files, and reloaded while the node runs.
 //!
-//! Certificates expire, and replacing one must not need a restart. So [`Certificate::follow`] reads
+//! Certificates expire, and replacing one must not need a restart. So [`Certificate::watch_files`] reads
 //! the files every 5 s. For example, an operator overwrites the certificate, and a moment later the
 //! key. In between the two do not match, so the node logs an error and keeps the old pair. At the
 //! next read it loads the new pair, and uses it for new connections.
@@ -39,7 +39,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(SECONDS_PER_DAY);
 
 /// Returns a phrase such as "expires in 3 days", if the certificate has expired or will within 14
 /// days. Both times are in seconds since the Unix epoch.
-fn ending(expires: u64, now: u64) -> Option<String> {
+fn expiry_phrase(expires: u64, now: u64) -> Option<String> {
     match expires.checked_sub(now).map(|left| left / SECONDS_PER_DAY) {
         None => Some("has expired".to_owned()),
         Some(0) => Some("expires within a day".to_owned()),
@@ -49,51 +49,58 @@ fn ending(expires: u64, now: u64) -> Option<String> {
 
 /// Converts the expiries of certificate files into entries of the node's status. `shown_to` says
 /// who gets the certificate: `nodes` or `clients`.
-pub fn statuses(shown_to: &str, ends: Vec<End>) -> Vec<CertificateStatus> {
-    let status = |end: End| CertificateStatus {
+pub fn certificate_statuses(
+    shown_to: &str,
+    expiries: Vec<CertificateExpiry>,
+) -> Vec<CertificateStatus> {
+    let status = |expiry: CertificateExpiry| CertificateStatus {
         shown_to: shown_to.to_owned(),
-        file: end.file,
-        is_ca: end.is_authority,
-        expires: UNIX_EPOCH + Duration::from_secs(end.expires),
+        file: expiry.file,
+        is_ca: expiry.is_ca,
+        expires: UNIX_EPOCH + Duration::from_secs(expiry.expires),
     };
-    ends.into_iter().map(status).collect()
+    expiries.into_iter().map(status).collect()
 }
 
 /// Returns a warning to replace the certificate, starting 14 days before its expiry.
-pub fn warning(certificate: &CertificateStatus, now: SystemTime) -> Option<String> {
+pub fn expiry_warning(certificate: &CertificateStatus, now: SystemTime) -> Option<String> {
     let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let ending = ending(seconds(certificate.expires), seconds(now))?;
-    let whom = &certificate.shown_to;
+    let phrase = expiry_phrase(seconds(certificate.expires), seconds(now))?;
+    let shown_to = &certificate.shown_to;
     let what = if certificate.is_ca { "CA certificate" } else { "certificate" };
-    Some(format!("the {what} for {whom} {ending}: replace {}", certificate.file.display()))
+    Some(format!("the {what} for {shown_to} {phrase}: replace {}", certificate.file.display()))
 }
 
 /// The expiry of a certificate file: the earliest one, if the file has several certificates.
 #[derive(Clone, Debug)]
-pub struct End {
+pub struct CertificateExpiry {
     /// The file.
     pub file: PathBuf,
     /// True if the file has CA certificates, and false if it has the node's own.
-    pub is_authority: bool,
+    pub is_ca: bool,
     /// The expiry, in seconds since the Unix epoch.
     pub expires: u64,
 }
 
-impl End {
+impl CertificateExpiry {
     /// Reads the expiry of a CA file. Returns `None` if the expiry of none of its certificates can
     /// be parsed.
     ///
     /// # Errors
     ///
     /// If the file cannot be read, or has no certificate.
-    pub fn of_authority(file: &Path) -> Result<Option<End>, TlsError> {
-        Ok(End::of(file, &certificates(file, &read(file)?)?, true))
+    pub fn of_ca_file(file: &Path) -> Result<Option<CertificateExpiry>, TlsError> {
+        Ok(CertificateExpiry::of(file, &certificates(file, &read(file)?)?, true))
     }
 
-    fn of(file: &Path, certificates: &[CertificateDer<'_>], is_authority: bool) -> Option<End> {
+    fn of(
+        file: &Path,
+        certificates: &[CertificateDer<'_>],
+        is_ca: bool,
+    ) -> Option<CertificateExpiry> {
         // Peers refuse a certificate as soon as one of its issuers has expired.
-        let expires = certificates.iter().filter_map(expiry).min()?;
-        Some(End { file: file.to_owned(), is_authority, expires })
+        let expires = certificates.iter().filter_map(parse_expiry).min()?;
+        Some(CertificateExpiry { file: file.to_owned(), is_ca, expires })
     }
 }
 
@@ -103,7 +110,7 @@ pub(crate) struct ParsedFiles {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     /// The CA certificates. Empty if no CA file was given.
-    pub(crate) authority: Vec<CertificateDer<'static>>,
+    pub(crate) ca: Vec<CertificateDer<'static>>,
 }
 
 /// A certificate that is loaded from files, and the TLS configuration `C` that is built from it.
@@ -120,17 +127,13 @@ type Configure<C> = fn(ParsedFiles) -> Result<C, rustls::Error>;
 struct CertificatePaths {
     certificate: PathBuf,
     key: PathBuf,
-    authority: Option<PathBuf>,
+    ca: Option<PathBuf>,
 }
 
 impl CertificatePaths {
     /// Reads the files in the order of the fields.
     fn read(&self) -> Result<Vec<Vec<u8>>, TlsError> {
-        [&self.certificate, &self.key]
-            .into_iter()
-            .chain(&self.authority)
-            .map(|it| read(it))
-            .collect()
+        [&self.certificate, &self.key].into_iter().chain(&self.ca).map(|it| read(it)).collect()
     }
 }
 
@@ -138,7 +141,7 @@ struct LoadedCertificate<C> {
     /// The raw content of the files, to detect a change.
     bytes: Vec<Vec<u8>>,
     configuration: C,
-    ends: Vec<End>,
+    expiries: Vec<CertificateExpiry>,
     /// The CA certificates, to detect that one was removed.
     trusted: Vec<CertificateDer<'static>>,
 }
@@ -153,23 +156,20 @@ impl<C: Clone> Certificate<C> {
     pub(crate) fn load(
         certificate: &Path,
         key: &Path,
-        authority: Option<&Path>,
+        ca: Option<&Path>,
         configure: Configure<C>,
     ) -> Result<Self, TlsError> {
-        let authority = authority.map(Path::to_owned);
-        let files = CertificatePaths {
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
-            authority,
-        };
+        let ca = ca.map(Path::to_owned);
+        let files =
+            CertificatePaths { certificate: certificate.to_owned(), key: key.to_owned(), ca };
         // The node must not start with a certificate that cannot be used.
         let current = LoadedCertificate::new(&files, files.read()?, configure)?;
         Ok(Certificate { files: Arc::new(files), configure, current: Arc::new(current.into()) })
     }
 
     /// Returns the expiry of the certificate file, and that of the CA file if there is one.
-    pub fn ends(&self) -> Vec<End> {
-        self.current().ends.clone()
+    pub fn expiries(&self) -> Vec<CertificateExpiry> {
+        self.current().expiries.clone()
     }
 
     pub(crate) fn configuration(&self) -> C {
@@ -180,9 +180,9 @@ impl<C: Clone> Certificate<C> {
     /// While the files are unusable, the last good certificate stays in use. Also logs a warning
     /// once a day if a certificate expires soon.
     ///
-    /// `distrust` is called when a certificate was removed from the CA file, so that the caller can
+    /// `on_ca_removed` is called when a certificate was removed from the CA file, so that the caller can
     /// close connections that relied on it.
-    pub async fn follow(&self, shutdown: CancellationToken, distrust: impl Fn()) {
+    pub async fn watch_files(&self, shutdown: CancellationToken, on_ca_removed: impl Fn()) {
         let mut last_error = String::new();
         let mut warned = None;
         loop {
@@ -196,7 +196,7 @@ impl<C: Clone> Certificate<C> {
                 return;
             }
             // The files are read every few seconds, but an error that stays is logged once.
-            let error = self.reload(&distrust).err();
+            let error = self.reload(&on_ca_removed).err();
             let error = error.map(|error| error.to_string()).unwrap_or_default();
             if !error.is_empty() && error != last_error {
                 tracing::error!(
@@ -212,30 +212,30 @@ impl<C: Clone> Certificate<C> {
     fn warn(&self) -> bool {
         let now = crate::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut has_warned = false;
-        for end in self.ends() {
-            let Some(ending) = ending(end.expires, now) else { continue };
-            tracing::warn!("the certificate in {} {ending}: replace it", end.file.display());
+        for expiry in self.expiries() {
+            let Some(phrase) = expiry_phrase(expiry.expires, now) else { continue };
+            tracing::warn!("the certificate in {} {phrase}: replace it", expiry.file.display());
             has_warned = true;
         }
         has_warned
     }
 
-    fn reload(&self, distrust: impl Fn()) -> Result<(), TlsError> {
+    fn reload(&self, on_ca_removed: impl Fn()) -> Result<(), TlsError> {
         let bytes = self.files.read()?;
         if self.current().bytes == bytes {
             return Ok(());
         }
         // An error returns before the assignment, so the last good certificate stays.
         let new = LoadedCertificate::new(&self.files, bytes, self.configure)?;
-        let trusts_less = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
+        let is_ca_removed = self.current().trusted.iter().any(|old| !new.trusted.contains(old));
         *self.current() = new;
         let file = self.files.certificate.display();
         tracing::info!("new connections get the new certificate in {file}");
-        if trusts_less {
+        if is_ca_removed {
             tracing::info!(
                 "a CA is no longer trusted, so the certificates of all peers are checked again"
             );
-            distrust();
+            on_ca_removed();
         }
         Ok(())
     }
@@ -252,28 +252,30 @@ impl<C> LoadedCertificate<C> {
         bytes: Vec<Vec<u8>>,
         configure: Configure<C>,
     ) -> Result<Self, TlsError> {
-        let CertificatePaths { certificate: file, key, authority } = files;
+        let CertificatePaths { certificate: file, key, ca } = files;
         // `CertificatePaths::read` returns the certificate first, then the key, and the authority
         // last.
         let chain = certificates(file, &bytes[0])?;
         let content = ParsedFiles {
             chain,
             key: private_key(key, &bytes[1])?,
-            authority: match authority {
-                Some(authority) => certificates(authority, &bytes[2])?,
+            ca: match ca {
+                Some(ca) => certificates(ca, &bytes[2])?,
                 None => Vec::new(),
             },
         };
-        let of_authority =
-            authority.as_ref().and_then(|file| End::of(file, &content.authority, true));
-        let ends = End::of(file, &content.chain, false).into_iter().chain(of_authority).collect();
-        let trusted = content.authority.clone();
-        let configuration = configure(content).map_err(|error| TlsError::Unfit {
+        let ca_expiry = ca.as_ref().and_then(|file| CertificateExpiry::of(file, &content.ca, true));
+        let expiries = CertificateExpiry::of(file, &content.chain, false)
+            .into_iter()
+            .chain(ca_expiry)
+            .collect();
+        let trusted = content.ca.clone();
+        let configuration = configure(content).map_err(|error| TlsError::UnusablePair {
             certificate: file.to_owned(),
             key: key.to_owned(),
             error,
         })?;
-        Ok(LoadedCertificate { bytes, configuration, ends, trusted })
+        Ok(LoadedCertificate { bytes, configuration, expiries, trusted })
     }
 }
 
@@ -282,8 +284,8 @@ pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 pub(crate) fn private_key(file: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let wrong = |error| TlsError::Pem { file: file.to_owned(), what: "private key", error };
-    PrivateKeyDer::from_pem_slice(bytes).map_err(wrong)
+    let invalid = |error| TlsError::Pem { file: file.to_owned(), what: "private key", error };
+    PrivateKeyDer::from_pem_slice(bytes).map_err(invalid)
 }
 
 /// Parses the certificates in a file. There is at least one.
@@ -291,15 +293,15 @@ pub(crate) fn certificates(
     file: &Path,
     bytes: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error| TlsError::Pem { file: file.to_owned(), what: "certificate", error };
+    let invalid = |error| TlsError::Pem { file: file.to_owned(), what: "certificate", error };
     // Other parts of the file, such as a private key, are skipped.
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-    let chain = chain.map_err(wrong)?;
-    if chain.is_empty() { Err(wrong(pem::Error::NoItemsFound)) } else { Ok(chain) }
+    let chain = chain.map_err(invalid)?;
+    if chain.is_empty() { Err(invalid(pem::Error::NoItemsFound)) } else { Ok(chain) }
 }
 
 /// Returns the expiry of a certificate in seconds since the Unix epoch, if rustls can parse it.
-fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+fn parse_expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
     // rustls reveals the expiry only in the error for an expired certificate. So verify it at the
     // end of time. The time is checked first, so no CA and no algorithm is needed.
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
@@ -339,7 +341,7 @@ pub enum TlsError {
     },
     /// A CA certificate cannot be used.
     #[error("{}: {error}", .file.display())]
-    Authority {
+    InvalidCa {
         /// The file.
         file: PathBuf,
         /// The cause.
@@ -347,7 +349,7 @@ pub enum TlsError {
     },
     /// The key does not match the certificate, or one of the files has an unsupported format.
     #[error("{} and {} cannot be used together: {error}", .certificate.display(), .key.display())]
-    Unfit {
+    UnusablePair {
         /// The file of the certificate.
         certificate: PathBuf,
         /// The file of the key.

@@ -19,55 +19,58 @@ use crate::tls::mutual::CaVerifier;
 use crate::tls::{TlsError, provider};
 
 /// A connection to a node over TLS.
-pub type Secured = StreamOwned<ClientConnection, TcpStream>;
+pub type ClientTlsStream = StreamOwned<ClientConnection, TcpStream>;
 
 /// The TLS configuration of a client: the CAs against which it checks a server's certificate.
 #[derive(Clone, Debug)]
-pub struct Trust(Arc<ClientConfig>);
+pub struct ClientTls(Arc<ClientConfig>);
 
-impl Trust {
+impl ClientTls {
     /// Trusts the CAs in `file`, or without a file, those that the system trusts. The server's
     /// certificate must name its host.
     ///
     /// # Errors
     ///
     /// If the file cannot be read, or has no certificate.
-    pub fn open(file: Option<&Path>) -> Result<Trust, TlsError> {
-        Ok(Trust(Arc::new(by_name(file)?.with_no_client_auth())))
+    pub fn open(file: Option<&Path>) -> Result<ClientTls, TlsError> {
+        Ok(ClientTls(Arc::new(verifying_host_name(file)?.with_no_client_auth())))
     }
 
     /// Trusts a Redis primary as a Redis replica would: accepts any certificate from the CA in
-    /// `file`, whichever host it names. Without a file, checks as [`Trust::open`] does. `own` has
+    /// `file`, whichever host it names. Without a file, checks as [`ClientTls::open`] does. `identity` has
     /// the files of a client certificate and its key, if the primary requires one.
     ///
     /// # Errors
     ///
     /// If a file cannot be read, or the files do not fit together.
-    pub fn of_replica(file: Option<&Path>, own: Option<(&Path, &Path)>) -> Result<Trust, TlsError> {
+    pub fn of_replica(
+        file: Option<&Path>,
+        identity: Option<(&Path, &Path)>,
+    ) -> Result<ClientTls, TlsError> {
         let builder = match file {
-            None => by_name(None)?,
+            None => verifying_host_name(None)?,
             Some(file) => {
                 let verifier = CaVerifier::new(certificates(file, &read(file)?)?)
-                    .map_err(|error| TlsError::Authority { file: file.to_owned(), error })?;
+                    .map_err(|error| TlsError::InvalidCa { file: file.to_owned(), error })?;
                 // Only the check of the host name is skipped, because certificates for Redis often
                 // name no host.
                 builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier))
             }
         };
-        let Some((certificate, key)) = own else {
-            return Ok(Trust(Arc::new(builder.with_no_client_auth())));
+        let Some((certificate, key)) = identity else {
+            return Ok(ClientTls(Arc::new(builder.with_no_client_auth())));
         };
         let chain = certificates(certificate, &read(certificate)?)?;
         let private = provider().key_provider.load_private_key(private_key(key, &read(key)?)?);
-        let private = private.map_err(|error| TlsError::Unfit {
+        let private = private.map_err(|error| TlsError::UnusablePair {
             certificate: certificate.to_owned(),
             key: key.to_owned(),
             error,
         })?;
         // Do not parse the certificate, so that an X.509 version 1 certificate works too, as with
         // OpenSSL.
-        let own = SingleCertAndKey::from(CertifiedKey::new(chain, private));
-        Ok(Trust(Arc::new(builder.with_client_cert_resolver(Arc::new(own)))))
+        let identity = SingleCertAndKey::from(CertifiedKey::new(chain, private));
+        Ok(ClientTls(Arc::new(builder.with_client_cert_resolver(Arc::new(identity)))))
     }
 
     /// Wraps `stream` in TLS. `host` is the server's host name or IP address. The handshake happens
@@ -76,7 +79,7 @@ impl Trust {
     /// # Errors
     ///
     /// If `host` is neither a valid host name nor an IP address.
-    pub fn connect(&self, host: &str, stream: TcpStream) -> Result<Secured, rustls::Error> {
+    pub fn connect(&self, host: &str, stream: TcpStream) -> Result<ClientTlsStream, rustls::Error> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|error| rustls::Error::General(format!("{host}: {error}")))?;
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
@@ -84,10 +87,10 @@ impl Trust {
     }
 }
 
-/// Returns true if a [`Secured`] connection has failed because the server's reply is not TLS at
+/// Returns true if a [`ClientTlsStream`] connection has failed because the server's reply is not TLS at
 /// all.
 #[must_use]
-pub fn is_plain_answer(error: &io::Error) -> bool {
+pub fn is_plaintext_reply(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
@@ -100,14 +103,16 @@ fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
 
 /// Returns a configuration that checks the host name in a certificate, and its issuer against the
 /// CAs in `file` or those of the system.
-fn by_name(file: Option<&Path>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
-    let authorities = match file {
+fn verifying_host_name(
+    file: Option<&Path>,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
+    let cas = match file {
         Some(file) => certificates(file, &read(file)?)?,
         // Unreadable files are skipped. If one has the CA that is needed, the handshake fails.
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
     // Systems also have old certificates that rustls cannot read.
-    roots.add_parsable_certificates(authorities);
+    roots.add_parsable_certificates(cas);
     Ok(builder().with_root_certificates(roots))
 }

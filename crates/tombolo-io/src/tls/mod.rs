@@ -5,9 +5,9 @@
 //!
 //! | type | side |
 //! |---|---|
-//! | [`Tls`] | a node, towards its clients |
+//! | [`ServerTls`] | a node, towards its clients |
 //! | [`MutualTls`] | a node, towards other nodes, in both directions |
-//! | [`Trust`] | a client, towards a node |
+//! | [`ClientTls`] | a client, towards a node |
 //!
 //! After the handshake, [`split`] lets a caller do the socket I/O of a connection by itself.
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -17,9 +17,11 @@ mod client;
 mod mutual;
 mod records;
 
-pub use certificate::{Certificate, End, TlsError, statuses, warning};
-pub use client::{Secured, Trust, is_plain_answer};
-pub use mutual::{MutualTls, describe};
+pub use certificate::{
+    Certificate, CertificateExpiry, TlsError, certificate_statuses, expiry_warning,
+};
+pub use client::{ClientTls, ClientTlsStream, is_plaintext_reply};
+pub use mutual::{MutualTls, explain_error};
 pub use records::{Opener, Sealer, split};
 
 use std::io;
@@ -45,17 +47,17 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The certificate that a node presents to clients. Clones share their state.
-pub type Tls = Certificate<TlsAcceptor>;
+pub type ServerTls = Certificate<TlsAcceptor>;
 
-impl Tls {
+impl ServerTls {
     /// Loads the node's certificate chain (its own certificate first) and its private key, both in
     /// the PEM format.
     ///
     /// # Errors
     ///
     /// If a file cannot be read, or the two do not fit together.
-    pub fn open(certificate: &Path, key: &Path) -> Result<Tls, TlsError> {
-        Tls::load(certificate, key, None, configure)
+    pub fn open(certificate: &Path, key: &Path) -> Result<ServerTls, TlsError> {
+        ServerTls::load(certificate, key, None, configure)
     }
 
     /// Does the TLS handshake of a connection that a client opened.

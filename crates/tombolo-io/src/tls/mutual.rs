@@ -48,15 +48,15 @@ impl MutualTls {
     /// # Errors
     ///
     /// If a file cannot be read, or the files do not fit together.
-    pub fn open(certificate: &Path, key: &Path, authority: &Path) -> Result<MutualTls, TlsError> {
-        MutualTls::load(certificate, key, Some(authority), configure)
+    pub fn open(certificate: &Path, key: &Path, ca: &Path) -> Result<MutualTls, TlsError> {
+        MutualTls::load(certificate, key, Some(ca), configure)
     }
 
     /// Does the TLS handshake of a connection that another node opened.
     ///
     /// # Errors
     ///
-    /// If the connection breaks, or a certificate is refused. [`describe`] says what to do.
+    /// If the connection breaks, or a certificate is refused. [`explain_error`] says what to do.
     pub async fn accept(&self, stream: Stream) -> io::Result<TlsStream<Stream>> {
         self.configuration().acceptor.accept(stream).await.map(TlsStream::from)
     }
@@ -76,19 +76,19 @@ impl MutualTls {
 }
 
 /// Explains an error of a connection between nodes, with a remedy, if TLS is the cause.
-pub fn describe(error: &io::Error) -> Option<String> {
+pub fn explain_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    let same = "issue the certificates of all nodes from one CA, and pass the CA's certificate \
+    let advice = "issue the certificates of all nodes from one CA, and pass the CA's certificate \
                 with --link-ca";
     Some(match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(other)) => {
-            format!("{}: {same}", other.0)
+            format!("{}: {advice}", other.0)
         }
         rustls::Error::NoCertificatesPresented => {
-            format!("the other node presented no certificate: {same}")
+            format!("the other node presented no certificate: {advice}")
         }
         rustls::Error::AlertReceived(alert) => {
-            format!("the other node rejected this node's certificate ({alert:?}): {same}")
+            format!("the other node rejected this node's certificate ({alert:?}): {advice}")
         }
         // The other node's first message was not TLS, or not TLS 1.3.
         rustls::Error::InvalidMessage(_) | rustls::Error::PeerIncompatible(_) => {
@@ -99,7 +99,7 @@ pub fn describe(error: &io::Error) -> Option<String> {
 }
 
 fn configure(content: ParsedFiles) -> Result<NodeTlsConfig, rustls::Error> {
-    let verifier = Arc::new(CaVerifier::new(content.authority)?);
+    let verifier = Arc::new(CaVerifier::new(content.ca)?);
     let ParsedFiles { chain, key, .. } = content;
     let mut server = ServerConfig::builder_with_provider(provider())
         // Both ends are nodes, so none needs an older version.
@@ -134,15 +134,15 @@ pub(crate) struct CaVerifier {
 /// The error for a certificate that the CA has not issued, or that is no longer valid.
 #[derive(Debug, thiserror::Error)]
 #[error("the certificate of {names:?} is refused: {cause}")]
-struct Refused {
+struct CertificateRefused {
     names: String,
     cause: rustls::Error,
 }
 
 impl CaVerifier {
-    pub(crate) fn new(authority: Vec<CertificateDer<'static>>) -> Result<Self, rustls::Error> {
+    pub(crate) fn new(ca: Vec<CertificateDer<'static>>) -> Result<Self, rustls::Error> {
         let mut roots = RootCertStore::empty();
-        for certificate in authority {
+        for certificate in ca {
             roots.add(certificate)?;
         }
         let roots = Arc::new(roots);
@@ -158,7 +158,7 @@ impl CaVerifier {
 fn refused(certificate: &CertificateDer<'_>, cause: rustls::Error) -> rustls::Error {
     let parsed = webpki::EndEntityCert::try_from(certificate);
     let names = parsed.map(|parsed| parsed.valid_dns_names().collect::<Vec<_>>().join(", "));
-    let refused = Refused { names: names.unwrap_or_default(), cause };
+    let refused = CertificateRefused { names: names.unwrap_or_default(), cause };
     CertificateError::Other(OtherError(Arc::new(refused))).into()
 }
 

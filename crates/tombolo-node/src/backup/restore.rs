@@ -398,7 +398,7 @@ impl Restore {
         let tables = tables.filter(|table| !table.is_strict());
         let wanted: Vec<_> =
             tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
-        let begun = current().steady();
+        let begun = current().monotonic();
         loop {
             let mut lacking = self.node.engine().driver().other_nodes();
             lacking
@@ -411,7 +411,7 @@ impl Restore {
             if nodes.is_empty() {
                 return Ok(down);
             }
-            if current().steady() - begun >= RESTORE_ACK_TIMEOUT {
+            if current().monotonic() - begun >= RESTORE_ACK_TIMEOUT {
                 return Err(self.unconfirmed(targets, nodes));
             }
             timer::sleep(RESTORE_ACK_POLL_INTERVAL).await;

@@ -162,9 +162,9 @@ impl TableRestore {
     /// value that the cluster has replaced, and the key would be skipped.
     pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
         let Some(table) = &self.table else { return Ok(()) };
-        let begun = current().steady();
+        let begun = current().monotonic();
         while !table.is_dropped() && (!table.is_writable() || table.is_catching_up()) {
-            if current().steady() - begun >= RESTORE_CATCH_UP_TIMEOUT {
+            if current().monotonic() - begun >= RESTORE_CATCH_UP_TIMEOUT {
                 return Err(self.failure(WriteError::NotReady));
             }
             timer::sleep(Duration::from_millis(10)).await;

@@ -59,7 +59,7 @@ pub(crate) fn start(
         // Only a handshake checks a certificate. So close all links, and let the peers whose
         // certificates are still valid link again.
         let relink = move || mesh.links().iter().for_each(|link| link.close());
-        engine.spawn_vital(async move { certificate.follow(running, relink).await });
+        engine.spawn_vital(async move { certificate.watch_files(running, relink).await });
     }
     let receiver = Arc::clone(engine);
     let report = move |event| receiver.handle(event);

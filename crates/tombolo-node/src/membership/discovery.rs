@@ -35,9 +35,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Event, NodeId};
-use tombolo_io::discovery::{Discovery, DiscoveryError, Found, Registration};
+use tombolo_io::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Registration};
 use tombolo_io::task::{self, Runtime};
-use tombolo_status::{BackendStatus, DiscoveryPhase, Reach};
+use tombolo_status::{BackendStatus, DiscoveryPhase, Reachability};
 use tombolo_wire::hello::Refusal;
 
 /// Number of consecutive replies without another node after which this node believes that it is
@@ -61,7 +61,7 @@ pub(crate) struct DiscoveryState {
     recheck: watch::Sender<u64>,
     /// For each address, the result of dialling it. The flag is true for a refusal that only a
     /// change of settings can end.
-    dial_results: Mutex<BTreeMap<String, (Reach, bool)>>,
+    dial_results: Mutex<BTreeMap<String, (Reachability, bool)>>,
     /// See [`NodeBuilder::bootstrap_timeout`](crate::NodeBuilder::bootstrap_timeout).
     bootstrap_timeout: Option<Duration>,
 }
@@ -172,11 +172,11 @@ impl DiscoveryState {
     }
 
     /// Returns the result of the last attempt to dial an address.
-    pub(crate) fn dial_result(&self, address: &str) -> Reach {
+    pub(crate) fn dial_result(&self, address: &str) -> Reachability {
         self.dial_results
             .lock()
             .get(address)
-            .map_or(Reach::Unknown, |(dial_result, _)| dial_result.clone())
+            .map_or(Reachability::Unknown, |(dial_result, _)| dial_result.clone())
     }
 
     /// Returns true if the link to `address` was refused for a reason that no retry can fix:
@@ -188,15 +188,17 @@ impl DiscoveryState {
     /// Records the result of an attempt to dial an address.
     pub(crate) fn dialled(&self, address: &str, outcome: &Result<NodeId, HandshakeError>) {
         let dial_result = match outcome {
-            Ok(peer) => Reach::Node(peer.name.clone()),
+            Ok(peer) => Reachability::Node(peer.name.clone()),
             Err(error) => match (error.refusal(), error) {
-                (Some(refusal @ Refusal::NotTombolo), _) => Reach::NotTombolo(refusal.to_string()),
-                (Some(_), _) => Reach::Refused(error.to_string()),
-                (None, HandshakeError::Unreachable(cause)) => Reach::Nobody(cause.clone()),
-                (None, HandshakeError::Closed(error)) => Reach::Nobody(error.to_string()),
-                (None, HandshakeError::Timeout) => Reach::Nobody(error.to_string()),
-                (None, HandshakeError::LargePackets) => Reach::Refused(error.to_string()),
-                (None, _) => Reach::NotTombolo(error.to_string()),
+                (Some(refusal @ Refusal::NotTombolo), _) => {
+                    Reachability::NotTombolo(refusal.to_string())
+                }
+                (Some(_), _) => Reachability::Refused(error.to_string()),
+                (None, HandshakeError::Unreachable(cause)) => Reachability::Nobody(cause.clone()),
+                (None, HandshakeError::Closed(error)) => Reachability::Nobody(error.to_string()),
+                (None, HandshakeError::Timeout) => Reachability::Nobody(error.to_string()),
+                (None, HandshakeError::LargePackets) => Reachability::Refused(error.to_string()),
+                (None, _) => Reachability::NotTombolo(error.to_string()),
             },
         };
         let lasts =
@@ -250,7 +252,7 @@ fn spawn(context: &Arc<DiscoveryContext>, backends: Vec<Box<dyn Discovery>>) {
 }
 
 /// Result of a query. The inner error is the back-end's own, the outer one is its panic.
-type QueryResult = Result<Result<Found, DiscoveryError>, String>;
+type QueryResult = Result<Result<DiscoveredNodes, DiscoveryError>, String>;
 
 /// Queries one back-end again and again, and records its replies.
 async fn poll_backend(

@@ -41,7 +41,7 @@ const MIN_LOAN_LIMIT: usize = 512 << 20;
 /// Returns the number of bytes that are allocated for records in this process.
 #[inline]
 fn records() -> usize {
-    tombolo_io::current().own_records(allocated_records())
+    tombolo_io::current().own_record_bytes(allocated_records())
 }
 
 /// The memory limit of a node, which all its tables check.

@@ -36,7 +36,7 @@ use tombolo_core::{
 use tombolo_status::{
     ClockOffset, ClockStatus, ClusterState, DiscoveredStatus, DiscoveryStatus, LinkStatus,
     MissingMemory, NodeStatus, PathStatus, PeerTables, PendingMerge, PreviewStatus, ProgressStatus,
-    Reach, SiteStatus, Status, StrictStatus, TableStatus,
+    Reachability, SiteStatus, Status, StrictStatus, TableStatus,
 };
 
 /// Response time in milliseconds at which a peer counts as slow.
@@ -417,14 +417,14 @@ fn discovery_status(engine: &Engine, members: &[NodeStatus]) -> DiscoveryStatus 
         let there = members.iter().find(|node| node.address == *address);
         let reach = match (there, engine.discovery().dial_result(address)) {
             // The peer may have dialled this node, which then never dials the peer's address.
-            (Some(node), _) if is_linked(&node.name) => Reach::Node(node.name.clone()),
+            (Some(node), _) if is_linked(&node.name) => Reachability::Node(node.name.clone()),
             // This node has not dialled the address, but has learned from its peers which node
             // advertises it.
-            (Some(node), Reach::Unknown) => Reach::Node(node.name.clone()),
+            (Some(node), Reachability::Unknown) => Reachability::Node(node.name.clone()),
             (_, reach) => reach,
         };
         match reach {
-            Reach::Node(name) if is_linked(&name) => Reach::Linked(name),
+            Reachability::Node(name) if is_linked(&name) => Reachability::Linked(name),
             reach => reach,
         }
     };

@@ -12,7 +12,7 @@ use crate::timeouts::{JOIN_FAILURE_TIMEOUT, JOIN_POLL_INTERVAL, JOIN_REFUSAL_TIM
 use std::time::Duration;
 use tombolo_core::{TableId, TableView, UnreadyReason};
 use tombolo_io::{current, timer};
-use tombolo_status::{ProgressStatus, Reach};
+use tombolo_status::{ProgressStatus, Reachability};
 
 /// Maximum number of reasons that are listed. A joining node may lack thousands of tables.
 const MAX_REASONS: usize = 20;
@@ -31,7 +31,7 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
         UnreadyReason::Discovery => discovery.discovered().error.map(|_| failing),
         _ => None,
     };
-    let mut since = current().steady();
+    let mut since = current().monotonic();
     loop {
         timer::sleep(JOIN_POLL_INTERVAL).await;
         let obstacles = engine.driver().lock().obstacles(crate::clock::monotonic());
@@ -39,8 +39,8 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
         let will_restart =
             obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
         match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
-            None => since = current().steady(),
-            Some(limit) if current().steady() - since >= limit => {
+            None => since = current().monotonic(),
+            Some(limit) if current().monotonic() - since >= limit => {
                 return missing(engine, false).join("; ");
             }
             Some(_) => {}
@@ -88,7 +88,9 @@ fn text(engine: &Engine, unready: &UnreadyReason) -> String {
         },
         UnreadyReason::Address { address, met } => {
             let cause = match engine.discovery().dial_result(address) {
-                Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
+                Reachability::Refused(cause)
+                | Reachability::NotTombolo(cause)
+                | Reachability::Nobody(cause) => cause,
                 _ => "still connecting".to_owned(),
             };
             let who = if *met { "the process at " } else { "" };

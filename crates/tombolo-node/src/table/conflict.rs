@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
 use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
-use tombolo_status::{Conflict, ConflictLogStatus, KeyEvent, Unresolved};
+use tombolo_status::{Conflict, ConflictLogStatus, KeyVersion, Unresolved};
 
 /// Bytes of values at which a list of unresolved keys is cut off, because the values are copied
 /// under the table's lock.
@@ -32,7 +32,7 @@ const MAX_UNRESOLVED_LIST_BYTES: usize = 16 << 20;
 /// How [`RawTable::resolve`] resolves a key that has a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice<'a> {
-    /// Keep the sibling with this dot; see [`KeyEvent::dot`].
+    /// Keep the sibling with this dot; see [`KeyVersion::dot`].
     Take(&'a str),
     /// Write this value. It gets the latest expiry of the values that it replaces, or none if one
     /// of them has none.
@@ -158,7 +158,7 @@ impl RawTable {
 
     /// Returns the visible values of a key, newest last. There are several if they were written
     /// concurrently.
-    pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
+    pub fn siblings(&self, key: &[u8]) -> Vec<KeyVersion> {
         let formatter = self.formatter();
         let entries = self.with_core(|core| core.visible(key, self.now()));
         entries.iter().map(|entry| formatter.version(key, entry)).collect()
@@ -414,7 +414,7 @@ impl VersionFormatter<'_> {
         }
     }
 
-    fn version(&self, record: &[u8], entry: &Entry) -> KeyEvent {
+    fn version(&self, record: &[u8], entry: &Entry) -> KeyVersion {
         let subject = Subject::of(record);
         let value = entry.value.as_deref().map(|value| subject.value(value));
         let fields = value
@@ -422,7 +422,7 @@ impl VersionFormatter<'_> {
             .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
         let value = fields.as_deref().or(value);
         let offset = self.table.clock_offset();
-        KeyEvent {
+        KeyVersion {
             dot: self.dot(entry),
             written: offset.shown(entry.as_ref().original().timestamp.millis()),
             value_text: value.map(|value| self.table.show_value(value, usize::MAX)),

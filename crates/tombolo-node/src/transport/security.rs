@@ -134,8 +134,8 @@ pub(crate) async fn accept(
 /// Describes this node's certificate for links, and its CA, for the status.
 #[cfg(feature = "tls")]
 pub(crate) fn certificates(local: &HandshakeConfig) -> Vec<CertificateStatus> {
-    let ends = local.certificate.iter().flat_map(|it| it.ends());
-    tombolo_io::tls::statuses("nodes", ends.collect())
+    let expiries = local.certificate.iter().flat_map(|it| it.expiries());
+    tombolo_io::tls::certificate_statuses("nodes", expiries.collect())
 }
 
 #[cfg(not(feature = "tls"))]

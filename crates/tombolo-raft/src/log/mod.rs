@@ -93,7 +93,7 @@ impl Log {
     /// longer.
     pub(crate) fn hangs(&self) -> bool {
         let since = self.0.shared.state.lock().writing;
-        since.is_some_and(|since| current().steady().saturating_sub(since) >= DISK_HANG_TIMEOUT)
+        since.is_some_and(|since| current().monotonic().saturating_sub(since) >= DISK_HANG_TIMEOUT)
     }
 
     /// Returns when everything is flushed or has failed, and no thread writes to the files any
@@ -312,7 +312,7 @@ impl WriterShared {
             let has_ended = state.ended.is_some();
             let is_frame_due = state.is_frame_due;
             if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
-                state.writing = Some(current().steady());
+                state.writing = Some(current().monotonic());
                 return Some(state.pending_batch());
             }
             state.writing = None;

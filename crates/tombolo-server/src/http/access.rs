@@ -100,7 +100,7 @@ impl ApiState {
 /// until the node has caught up with its peers. Fails if the client has disconnected meanwhile,
 /// because the client may have sent a newer request to another node.
 async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
-    let now = current().steady();
+    let now = current().monotonic();
     if !node.may_have_delayed(now, now) {
         return Ok(());
     }

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tombolo_io::net::{Listener, Stream};
 use tombolo_io::task;
-use tombolo_io::tls::Tls;
+use tombolo_io::tls::ServerTls;
 use tombolo_node::Node;
 use tracing::debug;
 
@@ -74,7 +74,7 @@ pub(super) async fn serve(
     listener: Listener,
     node: Node,
     router: Router,
-    tls: Option<Tls>,
+    tls: Option<ServerTls>,
     max_connections: usize,
     shutdown: CancellationToken,
 ) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tombolo_io::tls::Tls;
+use tombolo_io::tls::ServerTls;
 use tombolo_node::{Node, Status};
 
 use super::metrics::{History, MetricsCache};
@@ -89,7 +89,9 @@ impl ApiState {
     pub(super) fn status(&self) -> Status {
         let mut status = crate::databases::status(&self.node);
         if let Some(tls) = &self.settings.tls {
-            status.certificates.extend(tombolo_io::tls::statuses("clients", tls.ends()));
+            status
+                .certificates
+                .extend(tombolo_io::tls::certificate_statuses("clients", tls.expiries()));
         }
         status.risks.extend(crate::databases::hidden_databases(&self.node));
         status.risks.extend(risky_uses::risks(&self.node));
@@ -124,7 +126,7 @@ pub struct Settings {
     /// Rules for requests other than those for health, readiness and metrics.
     pub access: Access,
     /// Certificate for clients. With one, clients on other machines must use TLS.
-    pub tls: Option<Tls>,
+    pub tls: Option<ServerTls>,
     /// Whether requests may cut and restore links, to practise a partition. Default: false.
     pub fault_injection: bool,
     /// Maximum number of open connections. At the limit, the longest-idle connection is closed in

@@ -5,7 +5,7 @@ use tombolo_node::status::{
     DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, DownReason, Evidence, FaultStatus,
     Freshness, Latencies, LinkStatus, LongTask, MemoryStatus, NodeDown, NodeFreshness, NodeState,
     NodeStatus, PathStatus, PauseStatus, PeerTables, PendingMerge, PreviewStatus, ProgressStatus,
-    Reach, Refusal, Risk, SiteStatus, SnapshotStatus, StrictNode, StrictStatus, SyncStatus,
+    Reachability, Refusal, Risk, SiteStatus, SnapshotStatus, StrictNode, StrictStatus, SyncStatus,
     TableSnapshot, TableStatus,
 };
 use tombolo_node::{Kind, Status, TableConfig};
@@ -204,9 +204,9 @@ fn fill_discovery(status: &mut Status) {
         build!(DiscoveredStatus { address: "a:1".into(), resolved: Some("b".into()), reach })
     };
     status.discovery.nodes = vec![
-        reach(Reach::Unknown),
-        reach(Reach::Linked("n".into())),
-        reach(Reach::NotTombolo("x".into())),
+        reach(Reachability::Unknown),
+        reach(Reachability::Linked("n".into())),
+        reach(Reachability::NotTombolo("x".into())),
     ];
     status.discovery.backends = vec![build!(BackendStatus {
         name: "b".into(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tombolo_io::tls::Tls;
+use tombolo_io::tls::ServerTls;
 use tombolo_node::{Ack, Consistency, Evict};
 
 use super::acl::{AclFile, AclLog};
@@ -27,7 +27,7 @@ pub struct Settings {
     pub open: bool,
     /// The certificate for clients. With one, clients on other machines must use TLS. Default:
     /// none.
-    pub tls: Option<Tls>,
+    pub tls: Option<ServerTls>,
     /// Maximum number of open connections. At the limit, the oldest unauthenticated connection is
     /// closed in favour of a new one. If there is none, the new connection is refused. Default:
     /// 16,384.

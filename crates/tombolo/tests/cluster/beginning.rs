@@ -7,7 +7,7 @@ use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
-use tombolo::discovery::{Discovery, DiscoveryError, File, Found};
+use tombolo::discovery::{DiscoveredNodes, Discovery, DiscoveryError, File};
 use tombolo::status::ClusterState;
 use tombolo::{Database, Node, Table, TableConfig};
 use tombolo_world::{apply, simulated};
@@ -74,8 +74,8 @@ async fn a_table_fails_while_the_discovery_file_is_missing_and_opens_once_it_is_
 struct EmptyAtFirst(usize, Vec<String>);
 
 impl Discovery for EmptyAtFirst {
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        let mut found = Found::default();
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
+        let mut found = DiscoveredNodes::default();
         self.0 = self.0.saturating_sub(1);
         self.1.iter().filter(|_| self.0 == 0).for_each(|address| found.add(address).unwrap());
         Ok(found)
@@ -126,11 +126,11 @@ impl Discovery for Late {
         "late".to_owned()
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         if !self.0.load(SeqCst) {
             return Err(DiscoveryError::Other("the database is starting".into()));
         }
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add(&self.1).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     }
@@ -166,8 +166,8 @@ struct Registry {
 }
 
 impl Discovery for Registry {
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        let mut found = Found::default();
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
+        let mut found = DiscoveredNodes::default();
         let others = if self.answers > 0 { &self.others[..] } else { &[] };
         self.answers += 1;
         for address in others.iter().chain([&self.own]) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
-use tombolo::discovery::{Discovery, DiscoveryError, Found};
+use tombolo::discovery::{DiscoveredNodes, Discovery, DiscoveryError};
 use tombolo::status::DiscoveryPhase;
 use tombolo::{Ack, Node, NodeEvent, Policy, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
@@ -211,12 +211,12 @@ async fn a_resolver_that_panics_is_told_once_with_its_table() {
 /// A back-end that calls a function of the test for each answer.
 struct Acts<F>(F);
 
-impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery for Acts<F> {
+impl<F: FnMut() -> Result<DiscoveredNodes, DiscoveryError> + Send + 'static> Discovery for Acts<F> {
     fn name(&self) -> String {
         "acts".to_owned()
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         (self.0)()
     }
 }
@@ -229,7 +229,7 @@ async fn a_back_end_that_panics_is_asked_again() {
     let acts = Acts(move || {
         asked += 1;
         assert!(asked > 2, "the registry is not there");
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     });
@@ -258,7 +258,7 @@ async fn a_back_end_that_blocks_is_named_and_the_others_are_heard() {
     let blocks = gate.clone();
     let acts = Acts(move || {
         blocks.wait();
-        Ok(Found::default())
+        Ok(DiscoveredNodes::default())
     });
     let one = builder("n1").join([other.status().address]).discovery(acts).start().await.unwrap();
     whole(&[one.clone(), other.clone()]).await;
@@ -283,7 +283,7 @@ async fn a_back_end_is_asked_at_once_when_a_node_comes_or_goes() {
     let address = one.status().address;
     let acts = Acts(move || {
         count.fetch_add(1, SeqCst);
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     });

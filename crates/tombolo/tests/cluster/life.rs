@@ -3,7 +3,7 @@
 use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, tables, until, whole};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
-use tombolo::status::{DownReason, Reach};
+use tombolo::status::{DownReason, Reachability};
 use tombolo::{Kind, NodeEvent, PingError, TableConfig};
 
 #[tokio::test(flavor = "current_thread")]
@@ -188,11 +188,12 @@ async fn addresses_without_tombolo_are_told_apart() {
     until("each address is known for what it is", || {
         let nodes = b.status().discovery.nodes;
         let at = |address: &str| nodes.iter().find(|node| node.address == address).cloned();
-        let is =
-            |address: &str, is: fn(&Reach) -> bool| at(address).is_some_and(|node| is(&node.reach));
-        is(&strange, |reach| matches!(reach, Reach::NotTombolo(_)))
-            && is(&empty, |reach| matches!(reach, Reach::Nobody(_)))
-            && is(&there, |reach| *reach == Reach::Linked("a".to_owned()))
+        let is = |address: &str, is: fn(&Reachability) -> bool| {
+            at(address).is_some_and(|node| is(&node.reach))
+        };
+        is(&strange, |reach| matches!(reach, Reachability::NotTombolo(_)))
+            && is(&empty, |reach| matches!(reach, Reachability::Nobody(_)))
+            && is(&there, |reach| *reach == Reachability::Linked("a".to_owned()))
             && at(&strange).is_some_and(|node| node.is_without_tombolo())
     })
     .await;

@@ -127,9 +127,11 @@ async fn a_node_on_the_callers_runtime_is_one_like_any_other() {
 struct Stuck;
 
 impl tombolo::discovery::Discovery for Stuck {
-    fn nodes(&mut self) -> Result<tombolo::discovery::Found, tombolo::discovery::DiscoveryError> {
+    fn nodes(
+        &mut self,
+    ) -> Result<tombolo::discovery::DiscoveredNodes, tombolo::discovery::DiscoveryError> {
         tombolo_io::task::sleep(Duration::from_secs(3));
-        Ok(tombolo::discovery::Found::default())
+        Ok(tombolo::discovery::DiscoveredNodes::default())
     }
 }
 
@@ -203,7 +205,7 @@ async fn nodes_without_reconnects_stay_apart_until_they_are_told() {
         .await;
     // A dial of b would have been refused.
     let reaches = nodes[1].status().discovery.nodes;
-    assert!(matches!(reaches[0].reach, tombolo::status::Reach::Node(_)), "{reaches:?}");
+    assert!(matches!(reaches[0].reach, tombolo::status::Reachability::Node(_)), "{reaches:?}");
     nodes[0].admin().heal();
     whole(&nodes).await;
 }

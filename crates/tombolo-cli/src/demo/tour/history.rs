@@ -27,11 +27,11 @@ pub(super) enum Op {
 impl Op {
     /// Returns the Redis command that makes this change to `key`.
     pub(super) fn command(&self, key: &str) -> Vec<String> {
-        let words = match self {
+        let arguments = match self {
             Op::Set(value) => vec!["SET", key, value],
             Op::Delete => vec!["DEL", key],
         };
-        words.into_iter().map(str::to_owned).collect()
+        arguments.into_iter().map(str::to_owned).collect()
     }
 
     /// The value that the key has afterwards.
@@ -94,7 +94,7 @@ pub(super) struct KeyOutcome {
 }
 
 impl History {
-    pub(super) fn note(&mut self, at: Duration, node: usize, key: &str, op: Op) {
+    pub(super) fn record(&mut self, at: Duration, node: usize, key: &str, op: Op) {
         self.changes.push(Change { at, node, key: key.to_owned(), op });
     }
 
@@ -142,7 +142,7 @@ impl History {
     ) -> Vec<KeyOutcome> {
         let key_outcome = |key: &&str| {
             let sides = self.last_of_sides(key);
-            let (winner, rival) = merge_winner(sides)?;
+            let (winner, loser) = merge_winner(sides)?;
             let existed =
                 self.changes[..self.partition.start].iter().any(|change| change.key == *key);
             let text = |change: &Change| {
@@ -152,7 +152,7 @@ impl History {
                 key: (*key).to_owned(),
                 sides: sides.map(|change| change.map(text)),
                 now: winner.op.value(),
-                why: why(winner, rival, existed, &name),
+                why: why(winner, loser, existed, &name),
             })
         };
         keys.iter().filter_map(key_outcome).collect()
@@ -173,26 +173,26 @@ fn merge_winner(sides: [Option<&Change>; 2]) -> Option<(&Change, Option<&Change>
 
 fn why(
     winner: &Change,
-    rival: Option<&Change>,
+    loser: Option<&Change>,
     existed: bool,
     name: impl Fn(usize) -> String,
 ) -> String {
     let by = name(winner.node);
     // Only one side has changed the key.
-    let Some(rival) = rival else {
+    let Some(loser) = loser else {
         return match (&winner.op, existed) {
             (Op::Set(_), false) => format!("only {by} wrote it, so all nodes have that value"),
             (Op::Set(_), true) => format!("only {by} changed it, the old value does not return"),
             (Op::Delete, _) => format!("only {by} deleted it, the old copies do not revive it"),
         };
     };
-    match (&winner.op, &rival.op) {
+    match (&winner.op, &loser.op) {
         (Op::Set(_), Op::Set(_)) => {
-            let later = measured(winner.at.saturating_sub(rival.at));
+            let later = measured(winner.at.saturating_sub(loser.at));
             format!("both wrote, {by} {later} later: the later wins")
         }
         (Op::Set(_), Op::Delete) => {
-            format!("{}'s delete had not seen {by}'s write: the write stays", name(rival.node))
+            format!("{}'s delete had not seen {by}'s write: the write stays", name(loser.node))
         }
         (Op::Delete, _) => "both deleted it".to_owned(),
     }
@@ -205,25 +205,25 @@ mod tests {
     fn history() -> History {
         let mut history = History::default();
         let mut at = 0;
-        let mut note = |history: &mut History, node, key: &str, op| {
+        let mut record = |history: &mut History, node, key: &str, op| {
             at += 10;
-            history.note(Duration::from_millis(at), node, key, op);
+            history.record(Duration::from_millis(at), node, key, op);
         };
-        note(&mut history, 0, "old", Op::Set("1"));
+        record(&mut history, 0, "old", Op::Set("1"));
         history.start_partition(1);
-        note(&mut history, 0, "both", Op::Set("left"));
-        note(&mut history, 1, "both", Op::Set("right"));
-        note(&mut history, 1, "old", Op::Delete);
-        note(&mut history, 1, "new", Op::Set("2"));
-        note(&mut history, 0, "new", Op::Delete);
+        record(&mut history, 0, "both", Op::Set("left"));
+        record(&mut history, 1, "both", Op::Set("right"));
+        record(&mut history, 1, "old", Op::Delete);
+        record(&mut history, 1, "new", Op::Set("2"));
+        record(&mut history, 0, "new", Op::Delete);
         history.end_partition();
-        note(&mut history, 0, "later", Op::Set("3"));
-        note(&mut history, 1, "later", Op::Delete);
+        record(&mut history, 0, "later", Op::Set("3"));
+        record(&mut history, 1, "later", Op::Delete);
         history
     }
 
     #[test]
-    fn the_last_event_counts_but_a_delete_removes_only_what_it_saw() {
+    fn the_last_change_wins_but_a_delete_removes_only_what_it_saw() {
         let history = history();
         let expected: Vec<_> = history.expected().into_iter().collect();
         let right = [("both", Some("right")), ("later", None), ("new", Some("2")), ("old", None)];
@@ -243,8 +243,8 @@ mod tests {
         };
         assert_eq!(outcomes[0], both);
         assert_eq!(outcomes[1].why, "only n2 deleted it, the old copies do not revive it");
-        let words = "n1's delete had not seen n2's write: the write stays";
-        assert_eq!((outcomes[2].now, outcomes[2].why.as_str()), (Some("2"), words));
+        let reason = "n1's delete had not seen n2's write: the write stays";
+        assert_eq!((outcomes[2].now, outcomes[2].why.as_str()), (Some("2"), reason));
         assert_eq!(outcomes.len(), 3);
     }
 }

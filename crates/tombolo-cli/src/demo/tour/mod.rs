@@ -149,7 +149,7 @@ impl Tour<'_> {
                 let checked = op.check(&reply);
                 checked.with_context(|| format!("{op} {key} on {}", self.name(node)))?;
                 // Record the change only after success, because a refused command changed nothing.
-                self.history.note(at, node, key, op.clone());
+                self.history.record(at, node, key, op.clone());
             }
         }
         Ok(took)
@@ -247,9 +247,9 @@ fn default_table(status: &Status) -> Option<&TableStatus> {
 /// True if all nodes have the same number of records and the same fingerprint.
 fn are_equal(statuses: &[Status]) -> bool {
     // The fingerprint covers all values, so it and the record count are enough to compare tables.
-    let prints: Option<Vec<_>> = statuses
+    let fingerprints: Option<Vec<_>> = statuses
         .iter()
         .map(|status| default_table(status).map(|table| (table.records, table.fingerprint)))
         .collect();
-    prints.is_some_and(|prints| prints.windows(2).all(|pair| pair[0] == pair[1]))
+    fingerprints.is_some_and(|fingerprints| fingerprints.windows(2).all(|pair| pair[0] == pair[1]))
 }

@@ -463,9 +463,10 @@ pub(super) fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
         unresolved(statuses).all(|count| count == 1)
     })?;
     tour.wait_until("entry of what the newest value replaced", |statuses| {
-        let noted = |view| table(view, BY_TIME.table).is_some_and(|it| it.conflict_log.noted > 0);
+        let has_entry =
+            |view| table(view, BY_TIME.table).is_some_and(|it| it.conflict_log.noted > 0);
         // A node that syncs after the merge never meets the value that lost.
-        statuses.iter().any(noted)
+        statuses.iter().any(has_entry)
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
     let text = conflicts::render(&view, std::time::SystemTime::now(), "", wants_colours());
@@ -486,12 +487,13 @@ fn unresolved(statuses: &[Status]) -> impl Iterator<Item = usize> {
 /// Resolves the conflict with the value that is not shown now, which makes the change visible.
 fn resolve(tour: &mut Tour<'_>, view: &ConflictsView) -> Result<()> {
     let [wanted, _] = BY_HAND.sides;
-    let waits = view
+    let conflict = view
         .unresolved
         .iter()
         .find(|one| one.table == BY_HAND.table && one.key == CONFLICT_KEY.as_bytes());
-    let waits = waits.context("the unresolved key is not listed")?;
-    let sibling = waits.siblings.iter().find(|one| one.value.as_deref() == Some(wanted.as_bytes()));
+    let conflict = conflict.context("the unresolved key is not listed")?;
+    let sibling =
+        conflict.siblings.iter().find(|one| one.value.as_deref() == Some(wanted.as_bytes()));
     let dot = &sibling.with_context(|| format!("no sibling holds {wanted}"))?.dot;
     let body = json!({ "table": BY_HAND.table, "key": CONFLICT_KEY, "take": dot });
     tour.api(0).post("conflicts/resolve", &body).context("resolve")?;

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client, HttpResponse, Reply, request};
 
 /// Time limit of every wait. Generous, for a machine that is busy with other tests.
-pub const PATIENCE: Duration = Duration::from_secs(40);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Finds `count` consecutive free ports and returns the first. The range lies below the system's
 /// ephemeral ports, and each test process starts at another place in it.
@@ -32,21 +32,21 @@ pub fn free_ports(count: u16) -> u16 {
     panic!("no free ports");
 }
 
-/// Waits until `look` returns something. `what` appears in the message of a timeout.
-pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Waits until `poll` returns something. `what` appears in the message of a timeout.
+pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < deadline, "{what}: not in {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "{what}: not in {WAIT_TIMEOUT:?}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Waits until `holds` returns true.
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    wait_for(what, || holds().then_some(()));
+/// Waits until `condition` returns true.
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, || condition().then_some(()));
 }
 
 /// The binary, without any variable in its environment that would configure it.
@@ -90,7 +90,7 @@ impl Process {
 
     /// Waits until the output contains `text`.
     pub fn wait_for_output(&self, text: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !self.output().contains(text) {
             assert!(Instant::now() < deadline, "no `{text}` in\n{}", self.output());
             thread::sleep(Duration::from_millis(20));
@@ -115,7 +115,7 @@ impl Process {
 
     /// Waits for the end of the process.
     pub fn wait(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status;
@@ -168,11 +168,11 @@ impl Node {
     }
 
     pub fn request(&self, method: &str, path: &str) -> HttpResponse {
-        request(&self.http(), method, path, PATIENCE).unwrap()
+        request(&self.http(), method, path, WAIT_TIMEOUT).unwrap()
     }
 
     pub fn status(&self) -> Option<Status> {
-        Api::new(&self.http()).status(PATIENCE).ok()
+        Api::new(&self.http()).status(WAIT_TIMEOUT).ok()
     }
 
     pub fn wait_until_ready(&self) {
@@ -180,7 +180,7 @@ impl Node {
     }
 
     pub fn call(&self, command: &[&str]) -> Reply {
-        Client::connect(&self.resp(), PATIENCE).unwrap().call(command).unwrap()
+        Client::connect(&self.resp(), WAIT_TIMEOUT).unwrap().call(command).unwrap()
     }
 }
 
@@ -197,12 +197,12 @@ pub fn trio(arguments: &[&str]) -> [Node; 3] {
     let all: Vec<&str> = ["--join", &join].into_iter().chain(arguments.iter().copied()).collect();
     let nodes =
         [0, 1, 2].map(|index| Node::start_on(ports[index], &format!("n{}", index + 1), &all));
-    wait_until_whole(&nodes);
+    wait_until_healthy(&nodes);
     nodes
 }
 
 /// Waits until all nodes are linked to each other and all tables are complete.
-pub fn wait_until_whole(nodes: &[Node]) {
+pub fn wait_until_healthy(nodes: &[Node]) {
     let up = |view: &Status| view.nodes.iter().filter(|it| it.state == NodeState::Up).count();
     let mut reported = None;
     wait_until("whole", || {
@@ -224,13 +224,13 @@ pub fn wait_until_whole(nodes: &[Node]) {
 /// Waits until all tables of all nodes are equal. Returns their names, sizes and fingerprints.
 pub fn wait_until_equal(nodes: &[Node]) -> Vec<(String, usize, u64)> {
     wait_for("equal tables", || {
-        let prints = nodes.iter().map(|node| {
+        let fingerprints = nodes.iter().map(|node| {
             let tables = node.status()?.tables.into_iter();
             Some(tables.map(|it| (it.name, it.records, it.fingerprint)).collect::<Vec<_>>())
         });
-        let prints: Option<Vec<_>> = prints.collect();
-        let prints = prints?;
-        let equal = prints.windows(2).all(|pair| pair[0] == pair[1]);
-        equal.then(|| prints[0].clone())
+        let fingerprints: Option<Vec<_>> = fingerprints.collect();
+        let fingerprints = fingerprints?;
+        let equal = fingerprints.windows(2).all(|pair| pair[0] == pair[1]);
+        equal.then(|| fingerprints[0].clone())
     })
 }

@@ -36,11 +36,11 @@ impl Fixture {
         fs::write(&self.path, content).unwrap();
     }
 
-    fn found(&mut self) -> Found {
+    fn found(&mut self) -> DiscoveredNodes {
         self.discovery.nodes().unwrap()
     }
 
-    fn wrong_lines(&mut self) -> Vec<usize> {
+    fn invalid_lines(&mut self) -> Vec<usize> {
         let line = |problem| match problem {
             Problem::WrongLine { line, path, .. } if path == self.path => line,
             other => panic!("{other:?}"),
@@ -61,22 +61,22 @@ fn comments_blank_lines_and_repeats_are_ignored() {
 
 #[test]
 fn an_empty_file_is_an_empty_list_without_a_problem() {
-    assert_eq!(Fixture::with("").found(), Found::default());
-    assert_eq!(Fixture::with("# later\n").found(), Found::default());
+    assert_eq!(Fixture::with("").found(), DiscoveredNodes::default());
+    assert_eq!(Fixture::with("# later\n").found(), DiscoveredNodes::default());
 }
 
 #[test]
 fn a_wrong_line_is_reported_by_number_and_the_good_ones_count() {
     let mut fixture = Fixture::with("a:1\nno port here\n# fine\nb:99999\nc:3\nd:4 e:5\n");
     assert_eq!(fixture.found().addresses, ["a:1", "c:3"]);
-    assert_eq!(fixture.wrong_lines(), [2, 4, 6]);
+    assert_eq!(fixture.invalid_lines(), [2, 4, 6]);
 }
 
 #[test]
-fn a_line_that_is_no_text_costs_only_itself() {
+fn a_line_that_is_not_utf8_is_skipped() {
     let mut fixture = Fixture::with(b"a:1\n\xFF\xFE:2\nb:2 # gr\xFC\xDFe\n");
     assert_eq!(fixture.found().addresses, ["a:1", "b:2"]);
-    assert_eq!(fixture.wrong_lines(), [2]);
+    assert_eq!(fixture.invalid_lines(), [2]);
     let message = fixture.found().problems[0].to_string();
     assert!(
         message.ends_with(
@@ -93,10 +93,10 @@ fn a_byte_order_mark_is_no_part_of_the_first_address() {
 }
 
 #[test]
-fn a_file_that_is_not_there_yet_is_read_when_it_comes() {
+fn a_missing_file_is_read_once_it_exists() {
     let mut fixture = Fixture::new();
     fixture.discovery.init().unwrap();
-    let absent = Found {
+    let absent = DiscoveredNodes {
         addresses: vec![],
         problems: vec![Problem::NotThereYet { path: fixture.path.clone() }],
     };
@@ -111,7 +111,7 @@ fn a_file_that_is_not_there_yet_is_read_when_it_comes() {
 }
 
 #[test]
-fn a_missing_directory_is_not_there_yet_either() {
+fn a_missing_directory_counts_as_a_missing_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("later").join("nodes");
     let found = File::new(&path).nodes().unwrap();
@@ -222,7 +222,7 @@ fn an_unreadable_path_is_an_error_with_its_cause() {
 fn the_size_is_bounded() {
     let limit = usize::try_from(MAX_FILE_BYTES).unwrap();
     let mut fixture = Fixture::with(vec![b'\n'; limit]);
-    assert_eq!(fixture.found(), Found::default());
+    assert_eq!(fixture.found(), DiscoveredNodes::default());
     fixture.write(vec![b'\n'; limit + 1]);
     let error = fixture.discovery.nodes().unwrap_err();
     assert!(matches!(error, DiscoveryError::TooLarge { limit: MAX_FILE_BYTES, .. }), "{error}");

@@ -255,7 +255,7 @@ impl HandshakeError {
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> HandshakeError {
         #[cfg(feature = "tls")]
-        if let Some(why) = tombolo_io::tls::describe(&error) {
+        if let Some(why) = tombolo_io::tls::explain_error(&error) {
             return HandshakeError::Tls(why);
         }
         HandshakeError::Io(error)

@@ -4,7 +4,7 @@
 //! HTTP uses too.
 
 use tombolo_node::Choice;
-use tombolo_node::status::{Conflict, KeyEvent, Unresolved};
+use tombolo_node::status::{Conflict, KeyVersion, Unresolved};
 use tombolo_redis::protocol::{Args, Failure, Reply, name_from_arg, parse_i64, quoted};
 use tombolo_redis::spec::{Access, Category, CommandResult, Group, Keys, READ, Scope, Spec};
 
@@ -120,7 +120,7 @@ fn unresolved(reply: &mut Reply, unresolved: &Unresolved) {
     reply.field("siblings").each(&unresolved.siblings, version);
 }
 
-fn version(reply: &mut Reply, version: &KeyEvent) {
+fn version(reply: &mut Reply, version: &KeyVersion) {
     reply.map(5);
     reply.field("dot").text(&version.dot);
     reply.field("written").unsigned(millis(version.written));

@@ -895,7 +895,7 @@ impl Connection {
     /// [`Connection::wait_out_process_pause`] must then run first.
     #[inline]
     fn may_be_stale(&mut self) -> bool {
-        let now = current().steady();
+        let now = current().monotonic();
         self.session.server().node().may_have_delayed(*self.input_seen_at.get_or_insert(now), now)
     }
 
@@ -915,7 +915,7 @@ impl Connection {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         session.meter_mut().restart();
-        self.input_seen_at = Some(current().steady());
+        self.input_seen_at = Some(current().monotonic());
         self.charge_memory()
     }
 

@@ -5,8 +5,8 @@ use crate::common::{PATIENCE, builder, equal, heal_all, silent_port, start, tabl
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
-use tombolo::discovery::{Discovery, DiscoveryError, Found};
-use tombolo::status::{DiscoveryPhase, DownReason, Reach};
+use tombolo::discovery::{DiscoveredNodes, Discovery, DiscoveryError};
+use tombolo::status::{DiscoveryPhase, DownReason, Reachability};
 use tombolo::{Node, NodeBuilder, NodeEvent, TableConfig};
 use tombolo_world::{apply, simulated};
 
@@ -28,9 +28,9 @@ impl Registry {
         *self.says.lock().unwrap() = addresses;
     }
 
-    fn found(&self) -> Result<Found, DiscoveryError> {
+    fn found(&self) -> Result<DiscoveredNodes, DiscoveryError> {
         let says = self.says.lock().unwrap().clone();
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         for address in says.map_err(|error| DiscoveryError::Other(error.into()))? {
             found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         }
@@ -51,7 +51,7 @@ impl Discovery for Registry {
         failed
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         self.asked.fetch_add(1, SeqCst);
         self.found()
     }
@@ -114,7 +114,7 @@ struct Hanging {
 }
 
 impl Discovery for Hanging {
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         if self.asked {
             let _ = self.until.recv();
         }
@@ -190,20 +190,20 @@ async fn an_address_where_nobody_is_holds_up_nobody_and_goes_with_the_registrys_
         let nodes = second.status().discovery.nodes;
         nodes.into_iter().find(|node| node.address == address).map(|node| node.reach)
     };
-    until("it is known", || matches!(at(&bad), Some(Reach::Nobody(_)))).await;
+    until("it is known", || matches!(at(&bad), Some(Reachability::Nobody(_)))).await;
     let status = second.status();
     assert!(status.discovery.works, "the back-end did what it could");
     assert_eq!((status.available, status.joined), (vec!["n1".to_owned()], vec!["n1".to_owned()]));
     assert!(status.unavailable.is_empty(), "nobody was ever a member there");
     registry.say(Ok(addresses(&[&first])));
     until("it is forgotten", || at(&bad).is_none()).await;
-    assert_eq!(at(&first.status().address), Some(Reach::Linked("n1".to_owned())));
+    assert_eq!(at(&first.status().address), Some(Reachability::Linked("n1".to_owned())));
     // A node that is started at this address later is found.
     registry.say(Ok([addresses(&[&first]), vec![bad.clone()]].concat()));
     let third = Node::builder().name("n3").listen(bad.parse().unwrap()).start().await.unwrap();
     let nodes = [first, second.clone(), third];
     whole(&nodes).await;
-    until("it is named", || at(&bad) == Some(Reach::Linked("n3".to_owned()))).await;
+    until("it is named", || at(&bad) == Some(Reachability::Linked("n3".to_owned()))).await;
 }
 
 #[apply(simulated)]

@@ -19,8 +19,8 @@ use tombolo_io::disk;
 use tombolo_redis::lua::{Library, resolve_conflict};
 
 use crate::exit::{Exit, status_of};
-use crate::misuse::Misuse;
 use crate::terminal::print_line;
+use crate::usage_error::UsageError;
 
 /// Arguments of `tombolo try-function`.
 #[derive(Args, Debug)]
@@ -44,16 +44,16 @@ struct Term {
     text: String,
 }
 
-type Merge<'m> = &'m dyn Fn(&[&Term]) -> Result<Term, String>;
+type MergeFn<'m> = &'m dyn Fn(&[&Term]) -> Result<Term, String>;
 
 /// Runs `tombolo try-function`.
 pub fn run(args: &TryFunctionArgs) -> Exit {
     let TryFunctionArgs { file, function, values, key } = args;
     let source =
         disk::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let library = Library::load(source.as_bytes(), None).map_err(Misuse)?;
+    let library = Library::load(source.as_bytes(), None).map_err(UsageError)?;
     if !library.functions.iter().any(|it| it.name.eq_ignore_ascii_case(function)) {
-        return Err(Misuse(format!("the library has no function {function:?}")).into());
+        return Err(UsageError(format!("the library has no function {function:?}")).into());
     }
     let merge = |terms: &[&Term]| {
         let texts: Vec<_> = terms.iter().map(|term| term.text.as_str()).collect();
@@ -69,28 +69,31 @@ pub fn run(args: &TryFunctionArgs) -> Exit {
     };
     let terms: Vec<_> =
         values.iter().map(|it| Term { value: Some(it.clone().into()), text: it.clone() }).collect();
-    let mut all_hold = true;
-    for (law, broken) in broken_laws(&terms, &merge) {
-        all_hold &= broken.is_none();
-        print_line(format!("{law}: {}", broken.as_deref().unwrap_or("holds for these values")));
+    let mut obeys_all_laws = true;
+    for (law, counterexample) in broken_laws(&terms, &merge) {
+        obeys_all_laws &= counterexample.is_none();
+        print_line(format!(
+            "{law}: {}",
+            counterexample.as_deref().unwrap_or("holds for these values")
+        ));
     }
-    Ok(status_of(all_hold))
+    Ok(status_of(obeys_all_laws))
 }
 
 /// Returns each law with the first example that breaks it.
-fn broken_laws(terms: &[Term], merge: Merge<'_>) -> [(&'static str, Option<String>); 3] {
+fn broken_laws(terms: &[Term], merge: MergeFn<'_>) -> [(&'static str, Option<String>); 3] {
     let pairs = || terms.iter().flat_map(|a| terms.iter().map(move |b| (a, b)));
     let pairs = || pairs().filter(|(a, b)| a.value != b.value);
-    let order = |(a, b)| same(&merge(&[a, b])?, &merge(&[b, a])?);
+    let order = |(a, b)| check_equal(&merge(&[a, b])?, &merge(&[b, a])?);
     let repeats = |(a, b)| {
         let both = merge(&[a, b])?;
-        same(&both, &merge(&[&both, a])?)?;
-        same(&both, &merge(&[b, &both])?)
+        check_equal(&both, &merge(&[&both, a])?)?;
+        check_equal(&both, &merge(&[b, &both])?)
     };
     let grouping = |((a, b), c)| {
         let all = merge(&[a, b, c])?;
-        same(&all, &merge(&[&merge(&[a, b])?, c])?)?;
-        same(&all, &merge(&[a, &merge(&[b, c])?])?)
+        check_equal(&all, &merge(&[&merge(&[a, b])?, c])?)?;
+        check_equal(&all, &merge(&[a, &merge(&[b, c])?])?)
     };
     let triples = pairs().flat_map(|pair| terms.iter().map(move |c| (pair, c)));
     [
@@ -100,7 +103,7 @@ fn broken_laws(terms: &[Term], merge: Merge<'_>) -> [(&'static str, Option<Strin
     ]
 }
 
-fn same(one: &Term, other: &Term) -> Result<(), String> {
+fn check_equal(one: &Term, other: &Term) -> Result<(), String> {
     let shown = |term: &Term| match &term.value {
         Some(value) => format!("{} is {}", term.text, String::from_utf8_lossy(value)),
         None => format!("{} deletes the key", term.text),

@@ -3,4 +3,4 @@
 /// A wrong flag, variable or file. Nothing was done.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Misuse(pub String);
+pub struct UsageError(pub String);
