@@ -1,4 +1,5 @@
-//! Tells the program how it was optimised, which Cargo reveals only to a build script.
+//! Passes the optimisation level to the compiler as `OPT_LEVEL`, so that `tombolo demo` can warn of
+//! a slow build. Cargo reveals the level only to a build script.
 
 fn main() {
     let level = std::env::var("OPT_LEVEL").expect("Cargo sets OPT_LEVEL for every build script");

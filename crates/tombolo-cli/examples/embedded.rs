@@ -1,4 +1,5 @@
-//! A Rust program as a node among daemons, for `soak/upgrade`: `embedded CLUSTER SEED...`.
+//! An embedded node that joins a cluster of servers, for `soak/upgrade`: `embedded CLUSTER
+//! SEED...`.
 //!
 //! It writes to a typed table and to two databases until its input ends, and prints the table and
 //! the key of each write that was acknowledged.
@@ -18,7 +19,8 @@ async fn main() -> anyhow::Result<()> {
     let strict = node.open::<Database>("strict").await?;
 
     let input = std::thread::spawn(|| std::io::stdin().lines().count());
-    // The numbers go on from those of the earlier processes, so a lost record repeats one.
+    // Continue the numbering of earlier processes. If a record was lost, a number is then printed
+    // twice.
     let mut number = numbers.len();
     while !input.is_finished() {
         if numbers.insert(&number, &number).await.is_ok() {

@@ -39,12 +39,12 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
-    /// TLS towards the nodes that a command asks.
+    /// The TLS options for connections to nodes.
     #[command(flatten)]
     pub tls: TlsArgs,
 }
 
-/// Options of every command that asks a node.
+/// Options of every command that connects to a node.
 #[derive(Args, Clone, Debug)]
 pub struct TlsArgs {
     /// Uses TLS, and verifies the node with the system's CAs.
@@ -279,13 +279,13 @@ pub enum StatusCheck {
     Healthy,
 }
 
-/// Options of a subcommand that asks one node.
+/// Options of a subcommand that connects to one node.
 #[derive(Args, Clone, Debug)]
 pub struct AtNode<T: Args> {
     /// The subcommand's own options.
     #[command(flatten)]
     pub args: T,
-    /// The node to ask.
+    /// The node to connect to.
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -297,7 +297,7 @@ impl<T: Args> AtNode<T> {
     }
 }
 
-/// Option of every subcommand that asks one node.
+/// Option of every subcommand that connects to one node.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
     /// HTTP address of the node.
@@ -430,7 +430,7 @@ pub struct ResolveArgs {
 
 /// New content of a key in conflict.
 #[derive(Args, Clone, Debug)]
-// With this group, clap asks for exactly one of the three.
+// With this group, clap requires exactly one of the three.
 #[group(required = true, multiple = false)]
 pub struct ChoiceArgs {
     /// Keeps the value of this write, as listed by `tombolo conflicts`.
@@ -544,7 +544,7 @@ pub struct CreateArgs {
     /// Removed in 0.4.0. It is parsed only to tell users so.
     #[arg(long, hide = true, value_parser = refuse_fragments)]
     pub fragments: Option<String>,
-    /// The rest of the declaration.
+    /// The rest of the table's configuration.
     #[command(flatten)]
     pub config: TableConfigArgs,
 }
@@ -593,7 +593,7 @@ pub struct RestoreArgs {
     pub table: Option<String>,
 }
 
-/// Fields of a declaration that can be altered later.
+/// The settings of a table that can be altered later.
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
 pub struct TableConfigArgs {
     /// Conflict policy, which decides between concurrent writes to a key.

@@ -91,8 +91,9 @@ fn warn_of_missing_source(table: &TableStatus) -> bool {
 /// Prints a warning if the backup has only one of several concurrent values of some keys.
 fn warn_of_unresolved_keys(table: &TableStatus) {
     let keys = match table.config.policy {
-        // With these policies, a server resolves no conflict by itself. Its count of
-        // unresolved keys can be 0 while a node is down, so count all keys with siblings instead.
+        // With these policies, a server cannot resolve a conflict by itself. But
+        // `conflict_log.unresolved` can still be 0 while a node is down, so count all keys with
+        // siblings instead.
         Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
         _ => table.conflict_log.unresolved,
     };
@@ -203,7 +204,8 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
             "these nodes are down, and get the restored data when they return: {down}"
         ));
     }
-    // A table that was skipped, or that lacks its Lua text, needs an operator.
+    // A table that was skipped, or that lacks the source of its Lua conflict function, needs an
+    // operator.
     Ok(status_of(
         view.tables.iter().all(|table| table.refused.is_none() && !table.lacks_lua_text)
             && !view.tables.is_empty(),

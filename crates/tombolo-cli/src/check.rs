@@ -64,7 +64,7 @@ pub fn run(args: &ServeArgs) -> Exit {
         config.acl_file.as_deref(),
     ];
     warnings.extend(private.into_iter().flatten().filter_map(readable_by_others));
-    // A node would not start with these files.
+    // The following errors would keep a node from starting, so they end the check.
     let unusable = |error| UsageError(format!("{error:#}"));
     if let Some(dir) = &config.data_dir {
         tombolo_node::check_data_dir(dir).map_err(|error| UsageError(error.to_string()))?;

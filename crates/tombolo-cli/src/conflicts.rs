@@ -198,7 +198,7 @@ fn key_argument(unresolved_key: &Unresolved) -> (String, &'static str) {
 
 fn conflict_log(conflicts: &[Conflict], now: SystemTime) -> Grid<&Conflict> {
     let open = |one: &&Conflict| one.outcome == Outcome::Unresolved && one.settled.is_none();
-    // Open conflicts come first, whatever their age, because they need a decision.
+    // Unresolved conflicts come first, whatever their age, because they need a decision.
     let first = conflicts.iter().filter(open);
     let rest = conflicts.iter().filter(|one| !open(one));
     Grid::of(first.chain(rest))

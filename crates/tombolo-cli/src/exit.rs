@@ -21,8 +21,8 @@ pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))
 }
 
-/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`UsageError`] or an unreachable
-/// node, otherwise 1.
+/// Prints an error, and returns its exit status: [`NOT_STARTED`] for a [`UsageError`] or an
+/// unreachable node, otherwise 1.
 pub fn report(error: &anyhow::Error) -> ExitCode {
     print_error(format!("{error:#}"));
     let is_unreachable = matches!(error.downcast_ref(), Some(ApiError::NoNode(_)));

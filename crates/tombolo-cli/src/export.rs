@@ -47,7 +47,7 @@ pub struct ExportArgs {
     /// or without this option.
     #[arg(long)]
     pub allow_incomplete: bool,
-    /// The node to ask.
+    /// The node to export from.
     #[command(flatten)]
     pub node: NodeAddress,
 }

@@ -34,7 +34,7 @@ impl Interrupt {
 /// Makes a signal remove an unfinished file, and end this process.
 pub(crate) fn remove_on_signal(file: PathBuf) -> std::io::Result<()> {
     on_signal(false, move || {
-        // A finished file has another name by now.
+        // If the file was finished, it has been renamed, and this call fails harmlessly.
         let _ = std::fs::remove_file(file);
         std::process::exit(i32::from(INTERRUPTED));
     })

@@ -166,7 +166,7 @@ fn key_text(key: &[u8]) -> String {
 /// Adds the commands that end the blocked merge of `table`.
 fn add_next_commands(table: &TableStatus, status: &Status, hint: &str, page: &mut Page) {
     let name = shell_word(&table.name);
-    // A table with the policy `ignore` always waits for a choice.
+    // A table with the policy `ignore` cannot be merged, so only `choose` applies.
     if table.config.policy != Policy::Ignore {
         page.line(format!("  to merge: tombolo approve {name}{hint}"));
     }

@@ -19,7 +19,7 @@ use crate::timeouts::REDRAW_INTERVAL;
 /// A bar and its text. `wide_msg` cuts the text at the edge of the terminal, so it never wraps.
 const BAR_TEMPLATE: &str = "[{bar:16}] {wide_msg}";
 
-/// All live lines of this process.
+/// All progress bars and status lines that this process currently shows.
 static LINES: LazyLock<MultiProgress> =
     LazyLock::new(|| MultiProgress::with_draw_target(ProgressDrawTarget::stdout()));
 
@@ -46,7 +46,7 @@ fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("the template is valid").progress_chars("#.")
 }
 
-/// A line that is drawn again in its place. Dropping it clears it.
+/// A line of the terminal that is redrawn in place. Dropping the value erases the line.
 pub(crate) struct LiveLine(ProgressBar);
 
 impl LiveLine {

@@ -17,7 +17,7 @@ pub fn is_unprintable(letter: char) -> bool {
     letter.is_control() || matches!(letter, '\u{2028}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Replaces each harmful character by `?`.
+/// Replaces each character for which [`is_unprintable`] is true by `?`.
 pub fn printable(text: impl Display) -> String {
     text.to_string().replace(is_unprintable, "?")
 }
@@ -37,7 +37,8 @@ pub fn print_fields(fields: &[&dyn Display]) {
     write(fields.iter().map(printable).collect::<Vec<_>>().join("\t") + "\n");
 }
 
-/// Prints JSON. Harmful characters can only be in its strings, where they have an escape.
+/// Prints JSON. Unprintable characters can occur only inside its strings, so they are written as
+/// `\u` escapes.
 pub fn print_json(json: &str) {
     let mut text = String::new();
     for letter in json.trim_end().chars() {

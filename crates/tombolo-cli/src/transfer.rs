@@ -27,7 +27,8 @@ pub(crate) fn keys_in(info: &Reply) -> Option<u64> {
     Some(str::from_utf8(info.bytes()?).ok()?.lines().filter_map(keys).fold(0, u64::saturating_add))
 }
 
-/// Asks a server for the number of its keys, if there is a progress to show.
+/// Returns the number of the server's keys, or `None` if no progress bar is shown or the server
+/// refuses.
 pub(crate) fn expected_keys(client: &mut Client) -> io::Result<Option<u64>> {
     if !progress::is_shown() {
         return Ok(None);

@@ -1,17 +1,19 @@
-//! Everything that a node takes from its surroundings: time, randomness, tasks, sockets and disks.
+//! A node's access to the outside world: time, randomness, tasks, sockets, disks, TLS and
+//! discovery.
 //!
 //! The node simulator runs entire nodes deterministically, with simulated networks, disks and
-//! clocks. That is possible only if a node never calls the operating system directly. So it calls
-//! the functions of this crate, and Clippy forbids the alternatives in the crates of a node.
+//! clocks. That is possible only if a node never calls the operating system directly. So a node
+//! calls the functions of this crate instead. In the crates that a node consists of, Clippy forbids
+//! direct calls such as `SystemTime::now`.
 //!
 //! Each function passes the call to the thread's [`current`] [`Platform`]. Normally that is the
 //! operating system. A simulator [enters](enter) a platform of its own whenever it runs code of a
 //! simulated node. For example, [`wall`] then returns that node's clock, which may be wrong on
-//! purpose. So the simulated node is the node that ships, in the same build.
+//! purpose. A simulated node therefore runs the same compiled code as a real node.
 //!
 //! Timers and `Instant`s are those of Tokio, whose clock a simulator pauses.
 //!
-//! Two more modules connect a node to its surroundings. [`discovery`] finds the addresses of other
+//! Two more modules connect a node to other machines. [`discovery`] finds the addresses of other
 //! nodes. Its backends call the operating system directly, and are not simulated. `tls`, behind the
 //! feature of that name, loads certificates and encrypts connections.
 
@@ -47,7 +49,7 @@ pub type Output = Box<dyn Any + Send>;
 /// A closure to run on a thread that may block.
 pub type Work = Box<dyn FnOnce() -> Output + Send>;
 
-/// The surroundings of one process on one machine: the real ones, or simulated ones.
+/// The operating system as one process sees it: either the real one, or a simulated machine.
 pub trait Platform: Sync {
     /// Returns the machine's clock, which may jump.
     fn wall(&self) -> SystemTime;
@@ -56,8 +58,9 @@ pub trait Platform: Sync {
     /// the time since.
     fn monotonic(&self) -> Duration;
 
-    /// Returns the cell with the process's clock correction: the milliseconds to add to
-    /// [`monotonic`](Platform::steady) to get the cluster time. It is 0 at first.
+    /// Returns the variable that stores this process's clock correction: the milliseconds to add to
+    /// [`monotonic`](Platform::monotonic) to get the time on which the cluster agrees. It is 0 at
+    /// first.
     fn correction(&self) -> &AtomicI64;
 
     /// Returns 64 random bits, which are cryptographically secure outside a simulator.
@@ -97,8 +100,8 @@ pub trait Platform: Sync {
     /// Returns the file system.
     fn disk(&self) -> Arc<dyn Disk>;
 
-    /// Given the bytes that the allocator counts for all records, returns the part that belongs to
-    /// this process. That is all of them, except in a simulator, whose nodes share one allocator.
+    /// Returns the bytes that this process uses for records. `allocated` is the allocator's count
+    /// for all records. The two differ only in a simulator, whose nodes share one allocator.
     fn own_record_bytes(&self, allocated: usize) -> usize;
 }
 

@@ -52,8 +52,9 @@ pub trait Socket: Debug + Send + Sync {
     fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()>;
 
     /// Makes writes fail with `WouldBlock` while about this many `bytes` wait to be sent, as
-    /// `TCP_NOTSENT_LOWAT` does. Bytes that are on their way do not count, so a long path still
-    /// gets its full bandwidth. A platform without such a limit does nothing.
+    /// `TCP_NOTSENT_LOWAT` does. Bytes that were sent but not yet acknowledged do not count, so a
+    /// connection with a long round trip still gets its full bandwidth. A platform without such a
+    /// limit does nothing.
     fn limit_unsent(&self, _bytes: u32) -> io::Result<()> {
         Ok(())
     }

@@ -1,4 +1,8 @@
-//! The [`Platform`] that ships: it passes each call to the operating system or to Tokio.
+//! The real [`Platform`], which passes each call to the operating system or to Tokio.
+//!
+//! [`Os`] is the current platform of every thread, unless a simulator has entered another one. For
+//! example, `Os::connect` opens a Tokio `TcpStream`, and wraps it in an [`OsSocket`]. [`OsPort`]
+//! likewise wraps a listening socket, and [`FileSystem`] wraps `std::fs`.
 
 use crate::file_system::{Disk, File, Kind};
 use crate::net::{Keepalive, Listener, Port, Socket, Stream};
@@ -64,7 +68,7 @@ impl Platform for Os {
         let handle = runtime.handle().clone();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             runtime.block_on(end);
-            // Without a limit, work that blocks would keep the thread alive.
+            // Without a time limit, a blocking task could keep this thread alive for ever.
             runtime.shutdown_timeout(Duration::from_millis(100));
         })?;
         Ok(handle)
@@ -122,6 +126,7 @@ impl Platform for Os {
     }
 }
 
+/// The waker of `block_on`, which unparks the blocked thread.
 struct Unpark {
     thread: Thread,
     is_woken: AtomicBool,

@@ -89,9 +89,10 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
 
 /// Blocks the thread until `future` is ready. Must not be called on a thread that runs tasks.
 ///
-/// During this wait, and during each disk operation, a simulator runs other work on the same
-/// thread. An ordinary lock that is held across either could deadlock. So such a lock must be one
-/// of Tokio's, and be taken through this function.
+/// During this wait, and during each disk operation, a simulator runs other tasks on the same
+/// thread. If one of those tasks needs an ordinary mutex that the caller holds, the thread
+/// deadlocks. So a lock that is held across a wait or a disk operation must be a Tokio lock, and
+/// must be acquired through this function.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     wait(future, None).expect("the wait has no limit")
 }

@@ -1,4 +1,5 @@
-//! Status of the discovery of other nodes.
+//! The status of discovery: the addresses that each backend has found, and the result of connecting
+//! to each address.
 
 use crate::json;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,10 @@
 //! JSON representations of some values, for `#[serde(with = "…")]`.
+//!
+//! The status types use Rust types such as `SystemTime` and `Vec<u8>`, whose default JSON is
+//! awkward for other tools. Each module here has the pair of functions for one representation. For
+//! example, a `Duration` of 1.5 s in a field with `with = "json::millis"` becomes the number 1500.
+//!
+//! Clients of the HTTP API depend on these representations, so they must not change.
 
 use base64ct::{Base64, Encoding};
 use serde::de::{Error, IgnoredAny};
@@ -138,7 +144,7 @@ pub(super) mod path {
     }
 }
 
-/// A unit variant as an empty string.
+/// The content of an enum variant without data, as an empty string.
 pub(super) mod empty {
     use super::*;
 

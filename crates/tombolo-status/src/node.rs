@@ -1,4 +1,12 @@
 //! The status of a node: the cluster, its nodes and their links, as this node sees them.
+//!
+//! [`Status`] is the root, from which all other status types are reached. A status is always the
+//! view of one node. For example, if a partition separates n1 from n2 and n3, then n1 reports both
+//! other nodes as down, while n2 reports only n1 as down. Both report the cluster state
+//! [`ClusterState::Split`].
+//!
+//! The types only carry data. The node fills them in, in `status_report` of the crate
+//! `tombolo-node`.
 
 use crate::discovery::DiscoveryStatus;
 use crate::freshness::Freshness;
@@ -548,7 +556,7 @@ impl MemoryStatus {
 /// directories.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Risk {
-    /// Name of the kind of risk, for programs: `no_data_dir`, for example.
+    /// A stable identifier for the kind of risk, such as `no_data_dir`.
     pub name: String,
     /// A description of the risk, and of what it can lose.
     pub danger: String,

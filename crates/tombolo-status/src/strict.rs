@@ -1,4 +1,4 @@
-//! The Raft group that keeps the strict tables.
+//! The status of the Raft group that replicates the strict tables.
 
 use serde::{Deserialize, Serialize};
 

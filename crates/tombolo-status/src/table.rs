@@ -1,4 +1,9 @@
 //! The status of a table: its configuration, its content, and the state of its syncs.
+//!
+//! A [`TableStatus`] describes one node's copy of a table. For example, while a new node n3 copies
+//! the table `carts` from n1, n3 reports a [`ProgressStatus`] for that table. Once the sync has
+//! ended, the table is `complete`, and a [`SyncStatus`] says how many records n1 has sent. If a
+//! merge after a network partition is blocked, the table has a [`PendingMerge`] instead.
 
 use crate::json;
 use serde::{Deserialize, Serialize};

@@ -46,7 +46,8 @@ fn is_session(record: &Record) -> bool {
     SystemTime::from(record.expiry_date) != SystemTime::UNIX_EPOCH
 }
 
-/// Returns the outcome of a write. It is `if_applied` also if a slow node has not acknowledged it.
+/// Converts the result of a write. A write that was applied locally, but timed out while it waited
+/// for the acknowledgement of a slow node, counts as a success with the value `if_applied`.
 fn to_store_result<T>(written: std::result::Result<T, WriteError>, if_applied: T) -> Result<T> {
     match written {
         Err(WriteError::Timeout(timeout)) if !timeout.ended => Ok(if_applied),
@@ -81,7 +82,8 @@ impl SessionStore for Store {
         let retention = self.0.remaining(id).unwrap_or_default().max(LOGOUT_RETENTION);
         let logout = self.0.insert(id, &logout_marker(*id)).ttl(retention);
         let written = match logout.await {
-            // A full node accepts a removal, which ends every session that this node knows.
+            // A node at its memory limit refuses the marker, but accepts a removal. The removal
+            // ends the session as far as this node has seen its writes.
             Err(WriteError::MemoryFull) => self.0.remove(id).await,
             written => written,
         };

@@ -47,7 +47,8 @@ async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
     assert!(request_page(b, "/", cookie).await.ends_with("visit 2"));
     cluster.split(&[1]).await;
     assert!(request_page(c, "/", cookie).await.ends_with("visit 3"));
-    // The later write counts, and the clocks of two nodes agree only within milliseconds.
+    // The logout must have the later timestamp, and the clocks of two nodes may differ by some
+    // milliseconds.
     tokio::time::sleep(Duration::from_millis(100)).await;
     request_page(b, "/logout", cookie).await;
     cluster.heal().await;

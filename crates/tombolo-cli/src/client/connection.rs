@@ -38,7 +38,7 @@ pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
     Ok(())
 }
 
-/// Connection to a node.
+/// A blocking connection to a server, with or without TLS.
 #[derive(Debug)]
 pub(super) struct Socket(Box<dyn Transport>);
 
@@ -54,6 +54,7 @@ impl Socket {
     }
 }
 
+/// A plain TCP stream or a TLS stream.
 trait Transport: Read + Write + Debug + Send + Sync {
     fn tcp(&self) -> &TcpStream;
 
@@ -71,7 +72,7 @@ impl Transport for ClientTlsStream {
         self.get_ref()
     }
 
-    // `rustls` sends its buffer before each read, and would fail again.
+    // Before each read, `rustls` would try to send these bytes again, and the read would fail too.
     fn drop_unsent(&mut self) {
         while self.conn.write_tls(&mut io::sink()).is_ok_and(|count| count > 0) {}
     }
@@ -139,7 +140,7 @@ pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
     connect_with(address, timeout, CLIENT_TLS.get())
 }
 
-/// Tries each IP address that the name in `address` resolves to. Uses TLS if there is a `client_tls`.
+/// Tries each IP address that the name in `address` resolves to. Uses TLS if `client_tls` is given.
 pub(super) fn connect_with(
     address: &str,
     timeout: Duration,

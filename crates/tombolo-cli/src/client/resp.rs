@@ -19,7 +19,7 @@ use super::connection::{self, Socket};
 use super::{credentials, dial_address};
 use crate::usage_error::UsageError;
 
-/// Option of every subcommand that uses a node as Redis clients do.
+/// The option of the subcommands that connect to a node's Redis port.
 #[derive(Args, Clone, Debug)]
 pub struct NodeAddress {
     /// Redis address of the node.
@@ -44,7 +44,8 @@ impl Client {
         Ok(Self { stream: BufReader::new(connection::connect(address, timeout)?) })
     }
 
-    /// Connects to a server that the TLS options for nodes do not apply to.
+    /// Connects to another server than a node, such as the source of an import. `client_tls`
+    /// applies instead of the options `--tls` and `--ca`.
     pub(crate) fn connect_with(
         address: &str,
         timeout: Duration,
@@ -107,7 +108,8 @@ impl Client {
         Reply::read(&mut self.stream)
     }
 
-    /// Sends commands of text as [`Client::exchange`] does.
+    /// Sends commands whose arguments are strings, and reads their replies as [`Client::exchange`]
+    /// does.
     ///
     /// # Errors
     ///

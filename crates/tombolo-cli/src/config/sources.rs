@@ -51,7 +51,7 @@ impl Flags {
     /// The process replaces itself by `exec`, and passes the secret flags as environment variables
     /// instead. This function returns only if there is nothing to hide, or if `exec` fails.
     pub fn hide_secrets(&self) {
-        // An invalid value stays where it is, so that its error names the flag.
+        // An invalid value stays on the command line, so that its error names the flag.
         let is_valid = |name: &str, value: &String| match name {
             "discovery" => tombolo_node::discovery::parse(value).is_ok(),
             _ => !value.is_empty(),
@@ -162,7 +162,8 @@ impl Sources {
         let values = |setting| variables_of(setting).filter_map(|name| variable(&name)).collect();
         let named = || variable("TOMBOLO_CONFIG").map(PathBuf::from);
         let path = path.map(Path::to_owned).or_else(named);
-        // Each source replaces what the ones before it have given.
+        // The sources are added in ascending priority, and each replaces the values of the earlier
+        // ones.
         let mut given = BTreeMap::new();
         let mut replaced = Vec::new();
         let mut add = |texts: RawValues, origin: &dyn Fn(&str) -> String| {

@@ -54,7 +54,8 @@ pub(super) const NAMES: ValueType<Vec<String>> = ValueType {
 pub(super) const ZONE: ValueType<String> = ValueType {
     placeholder: "ZONE",
     accepted: "a name such as eu, or two with a slash between them such as eu/a",
-    // A template may leave either part empty.
+    // Either part may be empty, because a deployment template such as `$(REGION)/$(ZONE)` may have
+    // no value for it.
     parse: ValueParser::One(|text| {
         let mut parts = text.splitn(2, '/').filter(|part| !part.is_empty());
         parts.all(|part| name(part).is_some()).then(|| text.to_owned())
@@ -118,14 +119,16 @@ fn seeds(text: &str) -> Option<Vec<String>> {
 
 pub(super) const DISCOVERY: ValueType<Vec<String>> = ValueType {
     placeholder: "SOURCE",
-    // Accept any text here: `check_together` validates it with a more precise error.
+    // Accept any text here: `Config::check_combinations` validates the text, with a more precise
+    // error.
     accepted: "the description of a source",
     parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };
 
 pub(super) const TABLES: ValueType<Vec<String>> = ValueType {
     placeholder: "TABLES",
-    // Accept any text here: `check_together` validates it with a more precise error.
+    // Accept any text here: `Config::check_combinations` validates the text, with a more precise
+    // error.
     accepted: "the name of a table with its settings",
     parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };

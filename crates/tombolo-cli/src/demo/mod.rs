@@ -58,7 +58,7 @@ pub fn run(args: &DemoArgs) -> Exit {
         if args.zones { sites::show(&mut cluster) } else { Ok(()) }
     });
     if let Err(error) = shown {
-        // A signal also ends the wait with an error, but is not a failure.
+        // Ctrl-C also makes the wait return an error, but is not reported as a failure.
         return if cluster.is_interrupted() { Ok(INTERRUPTED.into()) } else { Err(error) };
     }
     print_nodes(&cluster);

@@ -326,7 +326,8 @@ async fn copy_delayed(
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            // A reset counts as the end, so that the bytes under way still arrive.
+            // Treat a reset like the end of the input, so that the delayed bytes are still
+            // delivered.
             let count = from.read(&mut buffer).await.unwrap_or(0);
             let sent = sender.send((time::Instant::now() + delay, buffer[..count].to_vec())).await;
             if count == 0 || sent.is_err() {

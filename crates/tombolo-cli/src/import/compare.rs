@@ -69,7 +69,8 @@ impl KeyDigest {
         Ok(digest)
     }
 
-    /// A missing key has the default digest. A value of an unknown type equals none of Tombolo's.
+    /// Computes the digest of a dumped value. A missing key gets the default digest. A value of an
+    /// unknown type gets a hash of its raw bytes, so it differs from every value in Tombolo.
     fn of_dump(dump: Option<Dump>) -> KeyDigest {
         let Some(dump) = dump else { return KeyDigest::default() };
         KeyDigest::of(dump.expires, |visit| dump.items(visit))
@@ -84,8 +85,8 @@ impl KeyDigest {
         if is_gone { KeyDigest::default() } else { KeyDigest { fields, ..*self } }
     }
 
-    /// Compares this digest from the source with `on_target`, the digest from the cluster. Returns the
-    /// kind of difference, if there is one.
+    /// Compares this digest from the source with `on_target`, the digest from the cluster. Returns
+    /// the kind of difference, if there is one.
     fn difference(&self, on_target: &KeyDigest, now: u64) -> Option<&'static str> {
         let [on_source, on_target] = [self, on_target].map(|digest| digest.at(now));
         let is_near = |a: u64, b: u64| a.abs_diff(b) <= EXPIRY_TOLERANCE_MS;

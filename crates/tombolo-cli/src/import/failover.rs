@@ -18,7 +18,8 @@ use crate::client::Reply;
 use crate::progress::print_note;
 use crate::timeouts::FAILOVER_CHECK_INTERVAL;
 
-/// Counts the subscribers of the channel on which each Sentinel listens for the others.
+/// The command that counts Sentinels: each Sentinel subscribes to this channel to discover the
+/// others.
 const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
 /// A reason why the operator must not move the clients to Tombolo now.
@@ -74,8 +75,8 @@ impl FailoverWatch {
     /// Checks the source and its replicas now, and waits for the result.
     pub(super) fn check(&self) -> CheckResult {
         let (reply_sender, reply) = channel();
-        self.requests.send(reply_sender).expect("the thread runs as long as it can be asked");
-        reply.recv().expect("each question is answered")
+        self.requests.send(reply_sender).expect("the thread runs until this handle is dropped");
+        reply.recv().expect("each request gets a reply")
     }
 
     /// Returns true if the latest check has found no risk. Does not block.
@@ -116,7 +117,7 @@ impl FailoverProbe {
                     Err(risk) => print_note(format!("warning: {risk}")),
                 }
                 last_reported = result.clone();
-                // Without a receiver the import is ending.
+                // The send fails only if the import is ending.
                 let _ = changed.send(result.clone());
             }
             if let Some(requester) = requester {
@@ -129,7 +130,7 @@ impl FailoverProbe {
         let unresponsive = |error: anyhow::Error| FailoverRisk::Unresponsive(error.to_string());
         let info = self.source.call(&["INFO", "replication"]).map_err(unresponsive)?;
         if let Some(primary) = replies::primary(&info) {
-            // The address may now lead to the new primary, but only for a new connection.
+            // Reconnect, because the source's address may by now lead to the new primary.
             self.source = self.source.new_connection();
             return Err(FailoverRisk::Replica(primary));
         }
@@ -147,7 +148,7 @@ impl FailoverProbe {
         }
     }
 
-    /// Asks each replica that has left the source for its role.
+    /// Checks whether a replica that has disconnected from the source has become a primary.
     fn check_replicas(&mut self, of_source: &Reply) -> CheckResult {
         let present: BTreeSet<String> = replies::replicas(of_source).collect();
         let gone = &self.replicas - &present;

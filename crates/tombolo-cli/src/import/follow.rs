@@ -110,7 +110,8 @@ pub(super) fn run(
 }
 
 /// Decides what follows the end of a replication stream. Returns the full sync to start over with,
-/// or `None` if the import is done. `unsupported_items` counts the unsupported items, and `count` the writes.
+/// or `None` if the import is done. `unsupported_items` is the number of items that were not
+/// imported, and `count` the number of replayed writes.
 fn next_sync(
     end: anyhow::Result<FollowEnd>,
     unsupported_items: usize,
@@ -227,7 +228,7 @@ impl SourceFollower<'_> {
         thread::sleep(10 * STEP_WAIT);
         let later = self.deferred.take().into_iter().chain(self.steps.try_iter().flatten());
         let mut writes = later.flat_map(|step| step.writes);
-        // The source deletes expired keys by itself.
+        // Ignore deletes, because the source sends them for expired keys even without any client.
         let expiry_commands = ["del", "unlink", "hdel"].map(str::as_bytes);
         if writes
             .any(|(_, it)| !expiry_commands.contains(&&it.args().at(0).to_ascii_lowercase()[..]))

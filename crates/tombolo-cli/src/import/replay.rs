@@ -10,8 +10,9 @@
 //! time. So each value is fetched in one transaction with the source's offset. The import replays
 //! up to exactly that offset, and only then replaces the key.
 //!
-//! Invariant: Tombolo has the effect of every write up to [`Replay::complete_offset`], except for the
-//! unsupported items in `unsupported_items`. The import acknowledges only that offset to the source.
+//! Invariant: Tombolo has the effect of every write up to [`Replay::complete_offset`], except for
+//! the unsupported items in `unsupported_items`. The import acknowledges only that offset to the
+//! source.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Display;
@@ -66,6 +67,7 @@ pub(super) struct Replay<'a> {
     merges: bool,
     commands: CommandTable,
     expiries: ExpiryIndex,
+    /// The writes that are not sent yet, by database.
     queued: BTreeMap<u64, Vec<QueuedWrite>>,
     /// The stale keys, oldest first, each with an offset up to which the key was correct.
     ///
@@ -126,6 +128,7 @@ impl<'a> Replay<'a> {
         self.fetched.front().map_or(u64::MAX, |fetched| fetched.offset)
     }
 
+    /// Replays `steps` in Tombolo, and advances `offset` to the end of the last step.
     pub(super) fn apply(&mut self, steps: Vec<StreamStep>) -> anyhow::Result<()> {
         let mut end = self.offset;
         for step in steps {
@@ -166,7 +169,8 @@ impl<'a> Replay<'a> {
             },
         };
         let is_script = name.starts_with("eval");
-        // These keys will be replaced anyway, and an import that is behind catches up sooner.
+        // Skip a write to stale keys, because their values will be replaced anyway. This helps an
+        // import that is behind to catch up.
         if !keys.is_empty() && keys.iter().all(|key| self.is_stale.contains(key)) && !is_script {
             return Ok(());
         }
@@ -352,8 +356,8 @@ impl<'a> Replay<'a> {
         while self.next_repair_offset() <= self.offset {
             match self.fetched.pop_front().filter(|fetched| fetched.offset == self.offset) {
                 Some(fetched) => self.replace(&fetched)?,
-                // An offset that the import has passed means that another server has replaced the
-                // source. Fetch the keys again.
+                // The values are from an offset that the import has already passed, which happens
+                // only if another server has replaced the source. Fetch the keys again.
                 None => self.fetched.clear(),
             }
         }
@@ -399,7 +403,8 @@ impl<'a> Replay<'a> {
 fn exact_increment(name: &str, args: Args<'_>) -> Option<Command> {
     const SCRIPT: &[u8] = b"local score = (redis.call('zscore', KEYS[1], ARGV[2]) or 0) + ARGV[1] \
         redis.call('zadd', KEYS[1], string.format('%.17g', score), ARGV[2])";
-    // A primary sends ZADD only if its conditions held.
+    // Conditions such as `XX` can be dropped, because a primary replicates `ZADD` only if they were
+    // met.
     let is_incr = |at| args.at(at).eq_ignore_ascii_case(b"incr");
     let is_option = |at: &usize| parse_float(args.at(*at)).is_none();
     let is_increment =

@@ -59,6 +59,7 @@ struct ReplicationStream {
     offsets: Arc<Offsets>,
 }
 
+/// The state of the replica thread.
 struct ReplicaLink {
     address: SourceAddress,
     full_syncs: Sender<anyhow::Result<FullSync>>,
@@ -75,7 +76,7 @@ pub(super) fn start_replica(address: &SourceAddress) -> Receiver<anyhow::Result<
         loop {
             let Err(error) = link.run() else { continue };
             if link.stream.is_none() || error.is::<TempFileError>() {
-                // Without a receiver the process is ending.
+                // The send fails only if the process is ending.
                 let _ = link.full_syncs.send(Err(error));
                 return;
             }
@@ -158,6 +159,8 @@ fn download(client: &mut Client, keys: Option<u64>) -> anyhow::Result<File> {
 }
 
 impl ReplicationStream {
+    /// Returns false once the main loop has dropped its reference to `offsets`, which is how it
+    /// abandons this stream.
     fn is_wanted(&self) -> bool {
         Arc::strong_count(&self.offsets) > 1
     }
@@ -240,7 +243,7 @@ impl SpoolWriter {
         };
         file.write_all_at(bytes, start).map_err(TempFileError)?;
         let range = self.last.insert(FileRange { file, start, end: start + bytes.len() as u64 });
-        // Without a reader, nobody needs the bytes.
+        // The send fails only if the reader was dropped, and then the bytes are not needed.
         let _ = self.ranges.send(range.clone());
         Ok(())
     }

@@ -77,7 +77,8 @@ pub(super) fn page(reply: &Reply, database: u64) -> anyhow::Result<(Vec<Key>, Op
     Ok((keys.collect(), Some(text(cursor)).filter(|it| *it != "0").map(str::to_owned)))
 }
 
-/// The sources of the libraries, which are the last of their fields in FUNCTION LIST WITHCODE.
+/// Returns the source code of each library, from the reply to `FUNCTION LIST WITHCODE`. The code is
+/// the last field of a library.
 pub(super) fn libraries(list: &Reply) -> Vec<Vec<u8>> {
     let sources = list.elements().iter().filter_map(|library| library.elements().last()?.bytes());
     sources.map(<[u8]>::to_vec).collect()

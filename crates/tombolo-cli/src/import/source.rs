@@ -121,7 +121,7 @@ fn percent_decoded(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// A replication offset of the source, and the time at which the source was there.
+/// A replication offset of the source, with the source's time at that offset.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StreamPosition {
     pub(super) offset: u64,
@@ -130,13 +130,13 @@ pub(super) struct StreamPosition {
     pub(super) time: u64,
 }
 
-/// A connection to the source, which is made again after it has broken.
+/// A connection to the source, which reconnects after an error.
 pub(super) struct Source {
     pub(super) address: SourceAddress,
     client: Option<Client>,
     /// The product and its version.
     pub(super) name: String,
-    /// True for a node of Redis Cluster, whose transactions have the keys of one slot only.
+    /// True for a node of Redis Cluster, where all keys of a transaction must be in one hash slot.
     pub(super) is_shard: bool,
     /// True if the server has PEXPIRETIME, as since Redis 7.
     has_pexpiretime: bool,
@@ -278,7 +278,8 @@ impl Source {
         replies::page(&accepted(self.exchange(&batch)?)?[1], database)
     }
 
-    /// Asks for the keys of a command that Tombolo does not know.
+    /// Gets the keys of a command that Tombolo does not know from the source, with `COMMAND
+    /// GETKEYS`.
     pub(super) fn keys_of(&mut self, args: Args<'_>) -> anyhow::Result<Vec<Vec<u8>>> {
         let arguments = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(args.from(0));
         let replies = accepted(self.exchange(&Batch::of(arguments))?)?;

@@ -16,10 +16,10 @@
 //! `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
 //!
 //! If a node fails, any commands of its request may have been executed, and the entire request is
-//! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
-//! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
-//! A stream refuses entries that it has already, and that error is ignored if the request was
-//! sent again.
+//! sent again. `MSET` and `REPLACE` can be repeated without harm, and so can appending elements to
+//! a hash, a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier
+//! execution. A stream refuses entries that it has already, and that error is ignored if the
+//! request was sent again.
 //!
 //! No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
 //! stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
@@ -49,7 +49,8 @@ use crate::transfer::keys_in;
 const TRANSIENT_ERRORS: [&str; 5] =
     ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
 
-/// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
+/// Maximum size of a pipeline whose replies may be large. It fits into the socket buffers, so the
+/// write finishes even if the node stops reading until its replies are read.
 pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// A request is sent before it would exceed this size.
@@ -85,7 +86,7 @@ struct PendingReplies {
     connection: anyhow::Result<Result<Client, Reply>>,
 }
 
-/// The replies to commands that were sent until they got a result or a lasting error.
+/// The replies to the last attempt of commands that were retried after transient errors.
 struct FinalReplies {
     replies: Vec<Reply>,
     /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
@@ -273,7 +274,7 @@ pub(super) struct KeyWriter<'a> {
     /// The database of `request` and of `strings`.
     database: u64,
     request: WriteRequest,
-    /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
+    /// The `MSET` that is being built, and is not in `request` yet. Empty if no string is waiting.
     strings: Command,
     /// The request that the node is executing.
     in_flight: Option<(PendingReplies, WriteRequest)>,
@@ -425,7 +426,8 @@ impl<'a> KeyWriter<'a> {
                 self.request.list_length = Some(count);
                 self.request.push(&key.name, [&b"MULTI"[..]]);
                 self.request.push(&key.name, [b"LLEN", &*key.name]);
-                // The first attempt needs the `LTRIM` too: it may take effect after the second one.
+                // Even the first attempt needs the `LTRIM`, because a slow node may execute that
+                // attempt after the retry.
                 self.request.push(&key.name, [b"LTRIM", &*key.name, b"0", last.as_bytes()]);
                 self.request.push(&key.name, restore);
                 self.request.push(&key.name, [&b"EXEC"[..]]);
@@ -463,7 +465,7 @@ impl<'a> KeyWriter<'a> {
         }
     }
 
-    /// Sends the commands that wait, once the previous request has succeeded.
+    /// Sends the buffered commands, once the previous request has succeeded.
     fn send_request(&mut self) -> anyhow::Result<()> {
         self.end_mset();
         if self.request.batch.count() == 0 {

@@ -90,7 +90,8 @@ async fn serve<Signal: Future<Output = ()>>(
     users.iter().flat_map(AclFile::summary).for_each(|user| info!("{user}"));
     let node = tokio::select! {
         node = start(config, resources, started_after) => node?,
-        // The start waits for the addresses to join. A signal must be able to interrupt that.
+        // The start may wait for the nodes of `--join`, and a signal must be able to interrupt that
+        // wait.
         () = signal() => return Ok(()),
     };
     node.admin().set_granted_memory(resources.memory);
@@ -122,7 +123,8 @@ async fn serve<Signal: Future<Output = ()>>(
     tokio::select! {
         left = tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, leave) => match left {
             Ok(()) => info!("{} left the cluster", node.name()),
-            // A hanging disk reports no error, and the last snapshot is missing all the same.
+            // A disk that hangs reports no error, so treat the timeout as a failure of the last
+            // snapshot.
             Err(_) if config.data_dir.is_some() => {
                 let late = "the shutdown took too long, and the last snapshot may be missing. \
                             Check the disk of --data-dir";
@@ -303,8 +305,9 @@ fn names_of(node: &Node, host_name: &str) -> Vec<String> {
     vec![dialled.to_owned(), host_name.to_owned()]
 }
 
-/// Returns the host name with the cluster port, unless the system is yet to choose that port. The
-/// library reads the host name from `/proc/sys`, which a service may not see.
+/// Returns the default name of the node, `HOSTNAME-PORT`, or `None` if the port is 0 and so not
+/// known yet. `tombolo-node` has such a default too, but reads the host name from `/proc/sys`,
+/// which may be hidden from a systemd service.
 fn default_name(config: &Config, host_name: &str) -> Option<String> {
     let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
     let (_, port) = address.rsplit_once(':')?;

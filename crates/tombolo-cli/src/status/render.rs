@@ -19,7 +19,7 @@ use crate::text::{Grid, age, bytes, counted, grouped, measured, shortened, span}
 const SHOWN_REFUSALS: usize = 3;
 /// Longer lists of node names are cut.
 const MAX_NAMES_WIDTH: usize = 80;
-/// Lag above which a site is marked as behind. No distance on earth explains as much.
+/// Lag above which a site is marked as behind. Network latency alone never causes so much lag.
 const MAX_SITE_LAG: Duration = Duration::from_secs(5);
 
 /// Renders the status as text, beginning with the cluster state.
@@ -236,12 +236,10 @@ pub(super) fn warnings(status: &Status) -> Vec<String> {
             refusal.peer, refusal.reason
         ));
     }
-    // The lines can contain names from other machines; escape sequences must not reach the
-    // terminal.
     lines
 }
 
-/// Progress of an upgrade that is not finished.
+/// Returns a warning with the next step, if a rolling upgrade is not finished.
 fn upgrade(status: &Status) -> Option<String> {
     let highest = status.nodes.iter().filter_map(|node| node.protocol_max).max();
     let goal = highest.filter(|goal| *goal > status.protocol_version)?;
@@ -257,7 +255,7 @@ fn upgrade(status: &Status) -> Option<String> {
     Some(format!("an upgrade to protocol version {goal} is in progress: {next}"))
 }
 
-/// Progress of a change of the secret or the cluster name.
+/// Returns warnings with the next step, while the secret or the cluster name is being changed.
 fn credential_changes(status: &Status) -> Vec<String> {
     let line = |what: &str, accepted: usize, is_old: fn(&LinkStatus) -> bool| {
         let old = status.links.iter().filter(|link| is_old(link));

@@ -56,7 +56,7 @@ pub(crate) struct FirstKey {
 pub(super) struct DigestSet<'a> {
     nodes: &'a [ComparedNode],
     table: &'a str,
-    /// Records that expire before this moment are not compared, in milliseconds since the epoch.
+    /// Records that expire before this time, in Unix milliseconds, are not compared.
     expiry_cutoff: u128,
     digests: Vec<Result<DigestView, ApiError>>,
 }
@@ -78,8 +78,8 @@ impl<'a> DigestSet<'a> {
         })
     }
 
-    /// Fetches the digests, without the records that expire before `expiry_cutoff`. Calls `on_reply`
-    /// after each node.
+    /// Fetches the digests, without the records that expire before `expiry_cutoff`. Calls
+    /// `on_reply` after each node.
     fn fetch_with_cutoff(
         nodes: &'a [ComparedNode],
         table: &'a str,

@@ -77,7 +77,7 @@ pub(crate) fn verify(
 ) -> Result<VerifyReport, ApiError> {
     let deadline = Instant::now() + within;
     let ClusterNodes { nodes, left_out, tables, config_mismatches } = nodes::find_nodes(addresses)?;
-    // `pending` holds the tables that have no result yet.
+    // The tables that have no result yet.
     let mut pending = select_tables(tables, table)?;
     let mut results = BTreeMap::new();
     for (name, conflict) in config_mismatches {

@@ -1,4 +1,5 @@
-//! `tombolo check` on credentials that others could get, and on running clusters.
+//! Tests of `tombolo check`: exposed credentials, the risks of running clusters, and the
+//! configurations in `ops/`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -20,7 +21,7 @@ fn run(command: &mut Command) -> (i32, String) {
 
 /// Returns the weaknesses that `tombolo check` finds with these flags, in `folder`.
 fn weaknesses(folder: &Path, flags: &[&str]) -> Vec<String> {
-    // No node is at this port, so that none adds its risks.
+    // No node listens on this port, so the command checks only the settings.
     let check = ["check", "--http", "127.0.0.1:1"];
     let (code, text) = run(tombolo().current_dir(folder).args(check).args(flags));
     assert!(text.contains("only the settings were checked"), "{text}");
@@ -185,7 +186,7 @@ fn the_packaged_configuration_passes_unchanged() {
 }
 
 /// Starts three nodes with the variables of the image and the `given` ones, and checks the first.
-/// Only the values that name a place are replaced.
+/// Only addresses, directories and zones are replaced by local values.
 fn containers_pass<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) {
     let image = include_str!("../../../../ops/docker/Dockerfile");
     let of_image = image.lines().find_map(|line| line.strip_prefix("ENV ")).unwrap();

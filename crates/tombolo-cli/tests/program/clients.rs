@@ -42,7 +42,7 @@ fn ports(nodes: &[Node]) -> Vec<String> {
     nodes.iter().map(|node| node.ports.to_string()).collect()
 }
 
-/// Makes a certificate. Returns the flags that give it to a node, and the file of its authority.
+/// Makes a certificate. Returns the flags that give it to a node, and the file of its CA.
 fn create_certificate(folder: &Path) -> ([String; 2], PathBuf) {
     for args in [&["init"][..], &["issue", "node"]] {
         let mut command = tombolo();
@@ -54,7 +54,7 @@ fn create_certificate(folder: &Path) -> ([String; 2], PathBuf) {
     ([certificate, format!("--tls-key={}", file("node-key.pem"))], folder.join("ca.pem"))
 }
 
-/// Starts three nodes with a certificate. Returns them with the file of its authority.
+/// Starts three nodes with a certificate. Returns them with the file of its CA.
 fn trio_with_tls(folder: &Path) -> ([Node; 3], PathBuf) {
     let (flags, ca_file) = create_certificate(folder);
     (trio(&flags.each_ref().map(String::as_str)), ca_file)

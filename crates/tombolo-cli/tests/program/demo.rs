@@ -26,7 +26,7 @@ fn nobody_listens(base_port: u16) -> bool {
 fn all_steps_of_the_tour_succeed() {
     let base_port = free_ports(PORTS);
     let mut demo = demo(base_port, &["--tour"]);
-    // The limit of a wait is meant for one step, not for all.
+    // Wait for each step separately, because all steps together may exceed `WAIT_TIMEOUT`.
     (1..=10).for_each(|step| demo.wait_for_output(&format!("\n{step}. ")));
     let status = demo.wait();
     let output = demo.output();
@@ -59,7 +59,7 @@ fn the_demo_with_zones_shows_three_sites_and_their_lag() {
     // Six nodes, each with a relay on its fourth port.
     let base_port = free_ports(54);
     let mut demo = demo(base_port, &["--zones"]);
-    // The limit of a wait is meant for one step, not for all.
+    // Wait for each step separately, because all steps together may exceed `WAIT_TIMEOUT`.
     for text in [
         "6 nodes started",
         "formed a cluster after",
@@ -189,7 +189,8 @@ fn the_session_of_getting_started_prints_what_the_page_shows() {
                 Some((start, _)) => printed.starts_with(start),
                 None => printed.trim_end() == shown.trim_end(),
             };
-            // A reader types slowly enough for the cluster to settle. A write is made only once.
+            // A person who types these commands gives the cluster time to settle, so a read is
+            // retried. A write must print the right output at once.
             assert!(agrees || only_reads, "`{line}` printed {printed}");
             agrees
         });

@@ -58,7 +58,7 @@ impl Database {
         self.run("pg_ctl", &["stop", "--mode=immediate"]);
     }
 
-    /// Lets the server accept only encrypted connections. Returns the file of its authority.
+    /// Lets the server accept only encrypted connections. Returns the file of its CA.
     fn demand_tls(&self) -> String {
         let data = self.folder.path().join("data");
         for arguments in [&["init"][..], &["issue", "server", "--host", "127.0.0.1"]] {
@@ -95,7 +95,8 @@ impl Database {
             Command::new(program)
         };
         let data = self.folder.path().join("data");
-        // Not the pipes of this test: the server would keep them open.
+        // Send the output to a file. The server would otherwise inherit the pipes of this test, and
+        // keep them open.
         let log = std::fs::File::create(std::env::temp_dir().join("postgresql.log")).unwrap();
         command.arg("-D").arg(data).args(arguments).stdout(log.try_clone().unwrap()).stderr(log);
         let status = command.current_dir("/").status().unwrap();
@@ -125,7 +126,10 @@ fn nodes_register_in_a_database_that_starts_late_and_has_an_outage() {
     };
     wait_until("the failure is in the status", || nodes.iter().all(|node| failing(node).is_some()));
     assert!(failing(&nodes[0]).unwrap().contains("database postgres at 127.0.0.1"));
-    assert!(!nodes[0].status().unwrap().ready, "others may be there, so no cluster begins");
+    assert!(
+        !nodes[0].status().unwrap().ready,
+        "others may be there, so no cluster is bootstrapped"
+    );
     database.start();
     wait_until_healthy(&nodes);
     database.stop();
@@ -163,8 +167,9 @@ fn the_connection_to_the_database_is_encrypted_and_its_certificate_is_checked() 
     }
 }
 
-/// Runs this test again in a network of its own, in which the test may listen on the port of the
-/// DNS and say which server to ask. True if this process is in that network already.
+/// Runs the test again in a new network namespace, where it may listen on the DNS port and replace
+/// `/etc/resolv.conf`. Returns true if this process is in that namespace already, and should run
+/// the test's body.
 fn in_own_network(test: &str) -> bool {
     if std::env::var_os("IN_OWN_NETWORK").is_some() {
         return true;
@@ -186,7 +191,8 @@ fn in_own_network(test: &str) -> bool {
 
 fn dnsmasq(hosts: &Path) -> Process {
     let mut command = Command::new("dnsmasq");
-    // As a debugger it keeps its user, which it cannot change in this network.
+    // With `--no-daemon`, dnsmasq does not switch to another user, which would fail in this
+    // namespace.
     command.args(["--no-daemon", "--no-resolv", "--no-hosts"]);
     command.args(["--listen-address=127.0.0.1", "--bind-interfaces", "--conf-file=/dev/null"]);
     command.arg("--local=/test/");

@@ -13,7 +13,7 @@ use tombolo_cli::client::{Api, Client};
 
 use crate::common::{Node, WAIT_TIMEOUT, tombolo, wait_until};
 
-/// The tables of a sample that hold keys of every type, with their declarations.
+/// The tables of a sample that hold keys of every type, with their configurations.
 const DATABASES: [&str; 4] = [
     "eventual POLICY newest",
     "ordered POLICY newest CONSISTENCY ordered MAX_MEMORY 99000000 EVICT volatile-ttl INDEX 7",
@@ -109,7 +109,8 @@ fn name(table: &str) -> &str {
     table.split(' ').next().unwrap()
 }
 
-/// Lists the tables, and says which have the record of those in [`TABLES`].
+/// Lists the tables with their configurations, and marks those that contain the record that
+/// [`sample`] writes to each of [`TABLES`].
 fn table_configs(node: &Node) -> String {
     let tables = node.status().unwrap().tables.into_iter();
     let lines = tables.filter(|table| !table.name.starts_with("tombolo:")).map(|table| {
@@ -150,7 +151,8 @@ fn sample(dir: &Path) -> Node {
     node
 }
 
-/// Writes down what a node shows of a sample.
+/// Saves the node's replies and table configurations for a sample in `folder`, as the expected
+/// results for [`compare`].
 fn record(node: &Node, folder: &Path) {
     let databases = DATABASES.into_iter().chain(["late"]);
     let databases = databases.map(|table| format!("SELECT {}; {READS}", name(table)));
@@ -313,7 +315,8 @@ fn sample_directory() -> TempDir {
 #[test]
 fn a_restart_keeps_every_type_and_policy() {
     let expected = tempfile::tempdir().unwrap();
-    // Recording takes entries from streams, so the comparison needs a sample of its own.
+    // `record` consumes stream entries with `XREADGROUP`, so the comparison needs a second,
+    // untouched sample.
     let [recorded, restarted] = [tempfile::tempdir().unwrap(), sample_directory()];
     record(&sample(recorded.path()), expected.path());
     let node = start(restarted.path());
@@ -343,7 +346,8 @@ fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
     let dir = sample_directory();
     fs::write(dir.path().join("unfinished.snapshot.tmp"), "half").unwrap();
     let intact = contents(dir.path());
-    // Each later file has only a beginning of version 99, and a right checksum.
+    // Files from a future release: each has only a header with the version 99, and a valid
+    // checksum.
     let snapshot = b"TOMBOLO\nc\0\x01\0\xd1\x55\x19\xbd";
     let group = b"tombolo any of its files 99\n\x3e\x15\xd6\xa0\x11\xde\x56\x88";
     let release = "Start the release that wrote it";

@@ -1,4 +1,5 @@
-//! Nodes that return after a long absence, to keys that expire and to a memory that is full.
+//! Merges after a long partition or outage, with keys that have expired meanwhile, and with little
+//! free memory.
 
 use crate::common::{
     Node, WAIT_TIMEOUT, free_ports, trio, wait_for, wait_until, wait_until_equal,
@@ -20,7 +21,8 @@ fn connect(node: &Node) -> Client {
     Client::connect(&node.resp(), WAIT_TIMEOUT).unwrap()
 }
 
-/// Sends a line for each number, which takes the place of `#`. `$` stands for a large value.
+/// Sends the command `line` once for each number, with `#` replaced by the number and `$` by a
+/// large value.
 fn send_each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
     let value = "x".repeat(VALUE_BYTES);
     let lines: Vec<String> =
@@ -96,7 +98,7 @@ fn records(node: &Node) -> Option<usize> {
 
 #[test]
 fn an_idle_node_deletes_no_key_whose_ttl_the_other_side_has_extended() {
-    // More than the budget of leftovers holds.
+    // More keys than fit into the budget for expired records that a node keeps for a later merge.
     const KEYS: Range<usize> = 0..2_000;
     let nodes = trio(&["--fault-injection"]);
     for line in ["HSET h# a 1 b 2", "HINCRBY h# c 3", "RPUSH l# a b", "ZADD z# 1 a", "INCR c#"] {
@@ -108,7 +110,8 @@ fn an_idle_node_deletes_no_key_whose_ttl_the_other_side_has_extended() {
         send_each(&nodes[0], numbers, &command.replace('?', &format!("{key}#")))
     };
     wait_until_equal(&nodes);
-    // The deadline is long enough for a slow machine. Only the idle node lets it pass.
+    // The TTL is long enough for a slow machine. It runs out only on the idle node, because the
+    // other side extends or removes it.
     for key in ["h", "l", "z", "c", "s"] {
         expire_all(key, "EXPIRE ? 10");
     }
@@ -116,9 +119,10 @@ fn an_idle_node_deletes_no_key_whose_ttl_the_other_side_has_extended() {
     let kept = ["h", "l", "s"].map(|key| expire_all(key, "PERSIST ?"));
     let renewed = ["z", "c"].map(|key| expire_all(key, "EXPIRE ? 9000"));
     send_each(&nodes[0], 0..1, "DEL h#");
-    // Only lifetimes may be left.
+    // The idle node frees the expired elements, and keeps at most the TTL record of each
+    // collection.
     let ttl_records = 4 * KEYS.len() + 2;
-    wait_until("the members are freed", || records(&nodes[2]).is_some_and(|it| it <= ttl_records));
+    wait_until("the elements are freed", || records(&nodes[2]).is_some_and(|it| it <= ttl_records));
     heal(&nodes);
     wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
@@ -231,7 +235,8 @@ fn a_merge_that_does_not_fit_is_blocked_with_an_alarm_until_memory_is_free() {
         node.process.wait_for_output("lacks at least");
     }
     assert_within_bound(&nodes);
-    // Both sides go on. The other one learns by its next survey that less is to come.
+    // Both sides stay writable. After these deletes, the next size estimate shows that the merge
+    // fits.
     send_each(&nodes[2], 10 * PERCENT..75 * PERCENT, "DEL right#");
     wait_until_healthy(&nodes);
     wait_until_equal(&nodes);
@@ -272,7 +277,8 @@ fn of_two_tables_that_do_not_fit_together_one_merges_completely() {
 #[test]
 fn a_full_node_takes_hashes_whose_fields_were_all_replaced() {
     let nodes = trio(&["--fault-injection", "--max-memory", &LIMIT.to_string()]);
-    // Each is one page. Its old and its new fields together would be a tree.
+    // Each hash fits into one page of the store. With its old and its new fields together, it would
+    // need a tree of several pages.
     let hash =
         |name| (0..3).map(|at| format!(" {name}{at} {}", "x".repeat(500))).collect::<String>();
     send_each(&nodes[0], 0..8_000, &format!("HSET hash#{}", hash("old")));

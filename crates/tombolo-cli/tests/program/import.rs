@@ -57,7 +57,7 @@ impl Redis {
         replica
     }
 
-    /// Starts a Sentinel that decides alone, and waits until it listens to this server.
+    /// Starts a Sentinel with a quorum of 1, and waits until it has subscribed to this server.
     fn sentinel(&self) -> Redis {
         let folder = tempfile::tempdir().unwrap();
         let port = free_ports(1);
@@ -110,7 +110,7 @@ impl Redis {
 
     /// Waits until the import has acknowledged all writes.
     fn wait_for_import(&self) {
-        wait_until("the import is in step", || self.run("INCR fence; WAIT 1 500") == ONE);
+        wait_until("the import is in sync", || self.run("INCR fence; WAIT 1 500") == ONE);
     }
 }
 
@@ -129,7 +129,8 @@ fn run(address: &str, lines: &str) -> Reply {
     replies.pop().unwrap()
 }
 
-/// Reads all keys by ordinary commands, so that no code of the import is the judge.
+/// Reads all keys by ordinary commands, so that the check does not depend on the code of the
+/// import.
 fn content(address: &str) -> BTreeMap<(u8, Vec<u8>), Vec<Reply>> {
     let mut client = connect(address);
     let mut all = BTreeMap::new();
@@ -146,7 +147,8 @@ fn content(address: &str) -> BTreeMap<(u8, Vec<u8>), Vec<Reply>> {
                 "string" => &["GET _"],
                 "hash" => &["HGETALL _"],
                 "set" => &["SORT_RO _ ALPHA"],
-                // Redis 7.0 prints scores with more digits, so they are asked for by value.
+                // Redis 7.0 prints scores with more digits, so the scores are checked with `ZCOUNT`
+                // instead.
                 "zset" => &["ZRANGE _ 0 -1", "ZCOUNT _ 1.5 1.5", "ZCOUNT _ -inf 0.25"],
                 "list" => &["LRANGE _ 0 -1"],
                 _ => &["XRANGE _ - +", "XPENDING _ all"],
@@ -521,7 +523,7 @@ fn an_import_is_not_done_while_clients_may_write_to_another_server() {
     finish(orphan, 1);
 }
 
-/// Increments a key at the current address until it is told to stop. Returns the number of replies.
+/// Increments a key at the current address until `is_over` is set. Returns the number of replies.
 fn count_on(address: &Mutex<String>, is_over: &AtomicBool) -> i64 {
     let mut count = 0;
     while !is_over.load(Relaxed) {

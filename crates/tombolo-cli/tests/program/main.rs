@@ -1,4 +1,4 @@
-//! The program `tombolo`, in processes of its own.
+//! End-to-end tests, which run the binary `tombolo` as real processes.
 
 mod check;
 mod clients;

@@ -155,7 +155,7 @@ fn the_exit_status_distinguishes_healthy_split_and_unreachable_clusters() {
     for node in [0, 2] {
         assert_eq!(nodes[node].request("POST", "/api/v1/fault-injection/heal").code, 200);
     }
-    wait_until("whole again", || status(&nodes[1]).0 == 0);
+    wait_until("healthy again", || status(&nodes[1]).0 == 0);
     let json = tombolo().args(["status", "--json", "--http", &nodes[0].http()]).output().unwrap();
     let view: tombolo_node::Status = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(view.name, "n1");
@@ -170,7 +170,7 @@ fn the_exit_status_distinguishes_healthy_split_and_unreachable_clusters() {
 
 const MERGING: &str = "two separate clusters are merging";
 
-/// Starts a node that begins a cluster of its own, and later dials the addresses in `file`.
+/// Starts a node that bootstraps a cluster of its own, and later dials the addresses in `file`.
 fn start_alone(name: &str, file: &std::path::Path) -> Node {
     std::fs::write(file, "").unwrap();
     let spec = format!("file:{}", file.display());
@@ -211,7 +211,7 @@ fn new_nodes_restarts_and_healed_partitions_cause_no_warning_of_two_clusters() {
     let set =
         |node: &Node, key| assert_eq!(node.call(&["SET", key, "1"]), Reply::Simple("OK".into()));
     let mut nodes = Vec::from(["a", "b"].map(|name| start_alone(name, &folder.path().join(name))));
-    // `b` has begun a cluster too, but has no data.
+    // `b` has bootstrapped a cluster too, but has no data.
     set(&nodes[0], "first");
     std::fs::write(folder.path().join("b"), nodes[0].cluster()).unwrap();
     crate::common::wait_until_healthy(&nodes);
@@ -219,7 +219,7 @@ fn new_nodes_restarts_and_healed_partitions_cause_no_warning_of_two_clusters() {
     crate::common::wait_until_healthy(&nodes);
     assert_eq!(warnings(&nodes), [0, 0, 0]);
 
-    // The next process of `c` knows no member, and both sides write before they meet again.
+    // The next process of `c` knows no other node, and both sides write before they meet again.
     drop(nodes.pop());
     nodes.push(start_alone("c", &folder.path().join("c")));
     set(&nodes[0], "here");
@@ -247,9 +247,12 @@ fn new_nodes_restarts_and_healed_partitions_cause_no_warning_of_two_clusters() {
 fn a_suspended_process_is_not_taken_for_a_busy_one() {
     let nodes = trio(&[]);
     nodes[2].process.signal(Signal::STOP);
-    // The tests' patience is far below the two minutes for which a busy node is waited for.
+    // Peers wait two minutes for a busy node, far longer than `WAIT_TIMEOUT`. So this write would
+    // time out if the node counted as busy.
     assert_eq!(nodes[0].call(&["SET", "a", "1"]), Reply::Simple("OK".into()));
-    wait_until("it is given up", || nodes[0].status().is_some_and(|view| view.links.len() == 1));
+    wait_until("its links have timed out", || {
+        nodes[0].status().is_some_and(|view| view.links.len() == 1)
+    });
     nodes[2].process.signal(Signal::CONT);
     crate::common::wait_until_healthy(&nodes);
     wait_until_equal(&nodes);

@@ -5,7 +5,8 @@
 //! `memory_workloads.txt` has a workload for every write command, and each workload runs with small
 //! arguments, with many elements and with large values, in an ordered and in a strict table.
 //!
-//! Each test starts a leader and followers, sends its rounds to them in turn, and checks them all:
+//! Each test starts a leader and followers. It sends each repetition of a workload, called a
+//! *round*, to the next node, and checks the memory of all nodes:
 //!
 //! 1. A workload repeats its command on a data set of constant size. Then `MEMORY USAGE` of the
 //!    keys must be what it was after the first round, and a node may use only that much more than
@@ -37,8 +38,8 @@ const WORKLOADS: &str = include_str!("memory_workloads.txt");
 /// network partition, and the Redis port cannot cause one.
 const WITHOUT_WORKLOAD: [&str; 1] = ["tombolo|undo"];
 
-/// Bytes that an idle node may use beyond its starting level. Up to 2.5 MiB are allocated once, at
-/// their first use: Lua engines, further tables, and caches of a fixed size.
+/// Bytes that an idle node may use beyond its usage at the start. Up to 2.5 MiB are allocated once,
+/// at their first use: Lua engines, further tables, and caches of a fixed size.
 const IDLE_ALLOWANCE: usize = 3 << 20;
 
 /// The same for a node that has just been written to.
@@ -475,7 +476,7 @@ fn the_backlog_of_events_is_freed_while_a_node_is_dead() {
     cluster.clients.truncate(1);
     cluster.nodes[1].process.signal(Signal::KILL);
     let client = &mut cluster.clients[0];
-    // The backlog keeps no values, so the keys have to be long.
+    // The backlog of keyspace events keeps no values, so the keys have to be long.
     let keys: Vec<String> = (0..16_000).map(|key| format!("{key:01000}")).collect();
     let pairs = keys.iter().flat_map(|key| [key.as_str(), "v"]);
     let mset: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();

@@ -64,7 +64,7 @@ fn a_mirror_follows_expiry_a_partition_and_a_killed_node() {
     heal(&nodes);
     all_are("current: flag:a=5 flag:e=6");
 
-    // Only the first mirrors have another node to go to.
+    // Only the mirrors in `first` know a second node to fail over to.
     nodes[2].process.signal(Signal::KILL);
     all_show(&last, "out of date: flag:a=5 flag:e=6");
     send(&nodes[1], "DEL flag:e");

@@ -196,7 +196,7 @@ fn one_side_of_a_blocked_merge_is_chosen() {
     set(&nodes[0], "plans", "both", "left");
     set(&nodes[1], "plans", "both", "right");
     heal(&nodes);
-    wait_until("two islands", || {
+    wait_until("a blocked merge", || {
         let shown = run_ok(&nodes[0], &["preview"]);
         shown.contains("in conflict: both") && !shown.contains("approve")
     });

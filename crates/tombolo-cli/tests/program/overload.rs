@@ -1,4 +1,5 @@
-//! One client harms only itself. `soak/costs` looks for further ways.
+//! Tests that a client which overloads a node cannot harm other clients or the data. `soak/costs`
+//! searches for further commands that could.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -39,7 +40,7 @@ fn peak_mib(node: &Node) -> usize {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         line.trim().trim_end_matches(" kB").parse::<usize>().unwrap()
     };
-    // Without the program's code.
+    // Subtract the pages of the executable.
     (kibibytes("VmHWM:") - kibibytes("RssFile:")) >> 10
 }
 
@@ -154,7 +155,7 @@ fn a_pop_through_a_full_follower_delivers_all_that_it_takes() {
 
 #[test]
 fn a_script_is_killed_from_any_node_while_other_clients_are_served() {
-    // The scripts would outlast the test.
+    // With this timeout, only `SCRIPT KILL` can end the scripts during the test.
     let nodes = trio(&["--ack-timeout", "10m"]);
     let endless = "xpcall(function() while true do end end, function() while true do end end)";
     let slow_to_compile = format!("local a return {}a", "a and ".repeat(160_000));
@@ -260,7 +261,7 @@ fn a_leader_that_was_suspended_notices_before_it_executes_anything() {
     });
     thread::scope(|scope| {
         let late = scope.spawn(|| stale.call(&take("old")).unwrap());
-        // The command must be the first thing that the node finds.
+        // Let the command reach the socket, so that the node reads it as soon as it resumes.
         thread::sleep(Duration::from_millis(200));
         nodes[0].process.signal(Signal::CONT);
         assert_ne!(late.join().unwrap(), Reply::Simple("OK".into()));

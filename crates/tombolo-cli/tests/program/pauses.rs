@@ -1,4 +1,7 @@
-//! A process that is suspended harms nobody (rule "Slow peers").
+//! Tests of rule "Slow peers", with nodes that are suspended by SIGSTOP and resumed by SIGCONT.
+//!
+//! A suspended node must not block the writers on other nodes. When it resumes, it must not serve
+//! stale values, nor report a key as expired whose TTL was extended meanwhile.
 
 use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -19,7 +22,8 @@ fn bulk(text: &str) -> Reply {
     Reply::Bulk(Some(text.into()))
 }
 
-/// Starts three nodes, and waits until the first one leads. Its choice needs all of them.
+/// Starts three nodes, and waits until the first one leads. Choosing the leader needs all three
+/// nodes, so it must happen before one is suspended.
 fn trio_with_leader(arguments: &[&str]) -> [Node; 3] {
     let nodes = trio(arguments);
     assert_eq!(nodes[0].call(&["SET", "led", "yes"]), ok());
@@ -30,7 +34,7 @@ fn trio_with_leader(arguments: &[&str]) -> [Node; 3] {
 struct PipelinedClient(BufReader<TcpStream>);
 
 impl PipelinedClient {
-    /// Connects without a word, so that the node may be suspended.
+    /// Connects without sending anything, so this also works while the node is suspended.
     fn new(node: &Node) -> PipelinedClient {
         let stream = TcpStream::connect(node.resp()).unwrap();
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -94,7 +98,7 @@ fn persist_during_pause(nodes: &[Node], count: usize, size: usize, meanwhile: im
     nodes[1].process.signal(Signal::CONT);
     let first = next_expired(&mut listener);
     assert!(first.is_none() || first == Some(bulk("dead")), "{first:?} is not expired");
-    // The deferral ends.
+    // Once the sync has ended, the node announces expiries again.
     wait_until("the sync has ended", || {
         let mut listener = listen_for_expiries(&nodes[1]);
         assert_eq!(nodes[1].call(&["SET", "last", "x", "PX", "100"]), ok());
@@ -148,7 +152,7 @@ fn a_follower_whose_links_timed_out_syncs_before_it_replies() {
     let nodes = trio_with_leader(&[]);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     read_while_waking(&nodes, || {
-        wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
+        wait_until("its links have timed out", || nodes[..2].iter().all(has_one_link));
     });
 }
 
@@ -157,7 +161,7 @@ fn a_backup_of_a_node_that_wakes_has_the_writes_that_it_missed() {
     let nodes = trio_with_leader(&[]);
     nodes[2].process.signal(Signal::STOP);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
-    wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
+    wait_until("its links have timed out", || nodes[..2].iter().all(has_one_link));
     assert_eq!(nodes[0].call(&["SET", "k", "meanwhile"]), ok());
     let mut backup = TcpStream::connect(nodes[2].http()).unwrap();
     backup.write_all(b"GET /api/v1/backup HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
@@ -187,12 +191,13 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
     });
     let [single, transaction, waiting] = [(); 3].map(|()| PipelinedClient::served(&nodes[2]));
     nodes[2].process.signal(Signal::STOP);
-    // The reply comes once the node is skipped, so it will know that it has paused.
+    // This write gets its reply only once the leader has stopped waiting for the suspended node. So
+    // the pause is long enough for that node to notice it.
     assert_eq!(nodes[0].call(&["RPUSH", "others", "x"]), Reply::Integer(1));
     drop(blocked);
     drop(single.send(&["SET state old"]));
     drop(transaction.send(&["MULTI", "SET state old", "LPOP jobs", "EXEC"]));
-    // So many that the last ones are accepted after the node has caught up.
+    // Open so many connections that the node accepts the last ones only after it has caught up.
     (0..400)
         .for_each(|_| drop(PipelinedClient::new(&nodes[2]).send(&["SET state old", "LPOP jobs"])));
     let mut waiting = waiting.send(&["INCR count"]);
@@ -207,7 +212,7 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
 }
 
 /// Suspends the follower `nodes[2]` until keys of all kinds have passed their first deadlines, and
-/// renews them meanwhile. Returns the expiries that a subscriber on that node then gets.
+/// extends their TTLs meanwhile. Returns the expiries that a subscriber on that node then gets.
 fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<Reply> {
     let call = |line: &str| nodes[0].call(&line.split(' ').collect::<Vec<_>>());
     assert_eq!(call("CONFIG SET notify-keyspace-events Exh"), ok());
@@ -273,7 +278,8 @@ fn a_node_that_wakes_and_needs_a_sync_announces_no_renewed_key_as_expired() {
     let nodes = trio_with_leader(&[]);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     let expired = expiries_after_pause(&nodes, || nodes[..2].iter().all(has_one_link));
-    // The sync skips renewals, so the subscriber may be disconnected before the true expiry.
+    // A sync skips some of the TTL updates, so the node may disconnect the subscriber before
+    // `abandoned` expires.
     assert!(expired.is_empty() || expired == [bulk("abandoned")], "{expired:?}");
 }
 

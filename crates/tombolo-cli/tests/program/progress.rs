@@ -69,8 +69,8 @@ fn node_with_data() -> Node {
     node
 }
 
-/// Returns the address of a relay to `http`. It holds each upload up in the middle, until the node
-/// has made progress and some more requests have passed.
+/// Returns the address of a relay to `http`. The relay pauses each upload in the middle, until the
+/// node has made progress and some more requests have passed.
 fn start_slow_relay(http: String) -> String {
     const FIRST: u64 = 200_000;
     static REQUESTS: AtomicUsize = AtomicUsize::new(0);

@@ -1,4 +1,5 @@
-//! The decisions of an operator outlast a crash and a restore, and none is overruled in silence.
+//! Tests that a revoked user or password stays revoked after a crash or a restore, and that a node
+//! logs each setting that the cluster overrides.
 
 use std::fs;
 use std::process::Command;

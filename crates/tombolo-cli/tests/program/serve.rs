@@ -58,7 +58,8 @@ fn a_single_node_serves_clients_and_shuts_down_cleanly() {
 /// A proxy tries the next node after a refusal, but not after a connection that was accepted.
 #[test]
 fn a_stopping_node_refuses_a_client_that_reconnects_at_once() {
-    // The opposite order of the two steps shows only in some runs.
+    // If the node closed its connections before its port, the test would fail only in some runs, so
+    // repeat it.
     for _ in 0..20 {
         let node = Node::start("solo", &[]);
         node.wait_until_ready();
@@ -136,7 +137,8 @@ fn an_invalid_value_is_refused_with_its_flag_and_the_valid_values() {
         let name = flag.split('=').next().unwrap();
         assert_eq!(code, 2, "{error}");
         assert!(error.starts_with(&format!("tombolo: {name}: ")), "{error}");
-        // The address of a database has a password, so no value of this flag is repeated.
+        // A database URL may contain a password, so the error never repeats the value of
+        // `--discovery`.
         assert_eq!(error.contains(&format!("`{value}")), name != "--discovery", "{error}");
         assert!(error.contains(accepted), "{error}");
     }

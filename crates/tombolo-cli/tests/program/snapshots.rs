@@ -39,7 +39,8 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
     let node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
     let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
-    // More than are checked: the size of a snapshot does not tell the exact number of its values.
+    // Write more keys than are checked below, because the size of a snapshot gives only a rough
+    // count of its keys.
     for number in 0..320u64 {
         let key = number.to_string();
         let value = noise(number, 50_000);
@@ -108,7 +109,7 @@ fn forgetting_a_dead_machine_lets_the_others_bootstrap_despite_expect() {
     assert_eq!(nodes[0].call(&["SET", "k", &noise(1, 5_000)]), ok());
     wait_until("snapshots", || nodes.iter().all(|node| saved(node) > Some(5_000)));
     drop(nodes);
-    // The second time, the snapshots have n3 as a former member.
+    // The second time, the snapshots have n3 as a former node of the cluster.
     for _ in 0..2 {
         let mut nodes = [0, 1].map(start);
         wait_for("a status", || nodes[0].status());
@@ -395,12 +396,13 @@ fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
     };
     let mut early = select();
     drop(three);
-    wait_until("n3 is away", || one.status().is_some_and(|it| it.unavailable == ["n3"]));
+    wait_until("n3 is down", || one.status().is_some_and(|it| it.unavailable == ["n3"]));
     let (code, output_text) = run(&one, &["restore", path]);
     assert!(code == 1 && output_text.contains("n3 is down"), "{output_text}");
     wait_until("n3 is forgotten", || run(&one, &["forget", "n3"]).0 == 0);
     assert_eq!(run(&one, &["restore", path]).0, 0);
-    // Nobody has written to `db7`, so the early client follows its number to the restored table.
+    // Nobody has written to `db7`, so the client that selected database 7 earlier is switched to
+    // the restored table.
     assert_eq!(early.call(&["GET", "id"]).unwrap(), Reply::Bulk(Some("100".into())));
     assert_eq!(select().call(&["INCR", "id"]).unwrap(), Reply::Integer(101));
 }

@@ -40,7 +40,7 @@ fn clients_are_served_with_and_without_tls_and_a_new_certificate_is_taken_over()
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).display().to_string();
     assert!(certs(folder.path(), &["init"]));
-    assert!(!certs(folder.path(), &["init"]), "the authority would be lost");
+    assert!(!certs(folder.path(), &["init"]), "the CA would be lost");
     assert!(certs(folder.path(), &["issue", "n1"]));
     assert!(certs(folder.path(), &["issue", "new", "--host", "other.example"]));
     let flags = ["--tls-cert", &file("n1.pem"), "--tls-key", &file("n1-key.pem")];

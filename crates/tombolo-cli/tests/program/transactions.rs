@@ -1,4 +1,4 @@
-//! Transactions stay whole when processes are killed under load.
+//! Tests that transactions stay atomic when processes are killed under load.
 
 use crate::common::{Node, WAIT_TIMEOUT, free_ports, trio, wait_until, wait_until_healthy};
 use rustix::process::Signal;

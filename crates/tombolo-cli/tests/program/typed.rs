@@ -1,4 +1,5 @@
-//! The tables of a Rust program, as the tools of a daemon beside it show and write them.
+//! Tests that the command line and a server can read and write the typed tables of an embedded
+//! node.
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
@@ -14,7 +15,7 @@ struct Flag {
     note: Option<String>,
 }
 
-/// Starts a daemon, and a program that has joined it.
+/// Starts a server, and an embedded node that has joined it.
 fn start_server_and_application() -> (Node, tombolo::Node, Runtime) {
     let server = Node::start("n1", &[]);
     server.wait_until_ready();
@@ -24,7 +25,7 @@ fn start_server_and_application() -> (Node, tombolo::Node, Runtime) {
     (server, application, runtime)
 }
 
-/// Waits until the daemon has a record of the table, and takes writes to it.
+/// Waits until the server has a record of the table, and accepts writes to the table.
 fn wait_for_record(server: &Node, table: &str) {
     wait_until("the daemon has it", || !run(server, &["scan", "--table", table]).stdout.is_empty());
 }

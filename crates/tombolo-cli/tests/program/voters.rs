@@ -1,5 +1,5 @@
-//! The group of the strict tables as an operator meets it: disks that are lost or damaged, voters
-//! that are replaced, and a lost majority.
+//! The Raft group of the strict tables from an operator's view: disks that are lost or damaged,
+//! voters that are replaced, and a lost majority.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ fn wait_for_voters(nodes: &[&Node], names: &str) {
     wait_until(&format!("the voters {names}"), || nodes.iter().all(sees_them));
 }
 
-/// Repeats a command that does no harm twice, until the node has a majority for it.
+/// Repeats an idempotent command, until the node has a majority for it.
 fn call_retrying(node: &Node, command: &[&str]) -> Reply {
     node.wait_until_ready();
     let is_served = |reply: &Reply| !matches!(reply, Reply::Error(_));
@@ -142,7 +142,7 @@ fn a_node_that_lost_its_disk_does_not_vote_until_it_has_learned_everything() {
     set(&one, "late", "only on two disks");
     drop([one, two]);
     fs::remove_dir_all(machines.disk(1)).unwrap();
-    // These two are most of the nodes, and neither has the write.
+    // These two nodes would be a majority, but neither has the write.
     let [two, three] = [1, 2].map(|at| machines.start(at));
     for node in [&two, &three] {
         wait_until("a link", || node.status().is_some_and(|status| !status.links.is_empty()));
@@ -200,7 +200,7 @@ fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
     assert_eq!(code, 0, "{text}");
     assert_value(&one, "first", "kept from the beginning");
     set(&one, "after", "the recovery");
-    // Voters that return all the same take the survivor's state.
+    // If the lost voters return after all, they adopt the survivor's state.
     let [two, three] = [1, 2].map(|at| machines.start(at));
     wait_for_voters(&[&one, &two, &three], "n1 n2 n3");
     assert_value(&three, "after", "the recovery");

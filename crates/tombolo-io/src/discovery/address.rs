@@ -1,4 +1,8 @@
 //! The syntax check of a `HOST:PORT` address, which all backends share.
+//!
+//! Addresses come from files, flags and databases that people edit. A mistake such as
+//! `10.0.0.256:7381` or `::1:7381` would otherwise appear only later, as a failed connection.
+//! [`check_address`] refuses it at once, with an error that says what to write instead.
 
 use std::net::{Ipv4Addr, SocketAddrV6};
 
@@ -48,7 +52,7 @@ fn check_bracketed(address: &str) -> Result<(), AddressError> {
     };
     let port = rest.strip_prefix(':').ok_or_else(|| AddressError::NoPort { address: owned() })?;
     check_port(address, port)?;
-    // The whole address is parsed, because only this type accepts a numeric zone as in
+    // The entire address is parsed, because only `SocketAddrV6` accepts a numeric zone as in
     // `[fe80::1%2]`.
     if address.parse::<SocketAddrV6>().is_ok() {
         Ok(())

@@ -62,7 +62,8 @@ impl Discovery for Dns {
     }
 
     fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
-        // Only a name without a port is a service: SRV records have the ports.
+        // A name without a port is looked up as SRV records, because those records contain the
+        // ports.
         let is_service = !self.name.contains(':');
         let nodes = if is_service { self.services() } else { self.addresses() };
         let mut nodes = nodes.map_err(|error| self.failed(error))?;

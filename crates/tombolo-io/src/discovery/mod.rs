@@ -72,8 +72,8 @@ pub trait Discovery: Send + 'static {
         name.rsplit("::").next().unwrap_or(name).to_owned()
     }
 
-    /// Tells the backend which node it works for. Called once, before everything else. Default:
-    /// does nothing.
+    /// Passes the name and address of the local node to the backend. Called once, before everything
+    /// else. Default: does nothing.
     fn register(&mut self, _node: &Registration) {}
 
     /// Prepares the backend, for example by connecting to a database. Default: does nothing.
@@ -88,8 +88,8 @@ pub trait Discovery: Send + 'static {
 
     /// Returns all addresses that are known now, not only new ones.
     ///
-    /// Return problems with a part of the source in [`DiscoveredNodes::problems`], so that the valid
-    /// addresses are not lost.
+    /// Return problems with a part of the source in [`DiscoveredNodes::problems`], so that the
+    /// valid addresses are not lost.
     ///
     /// # Errors
     ///

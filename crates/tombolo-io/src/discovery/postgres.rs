@@ -37,7 +37,7 @@ const REGISTER_SQL: &str = "INSERT INTO tombolo_nodes (cluster, name, address, h
 VALUES ($1, $2, $3, now())
 ON CONFLICT (cluster, name) DO UPDATE SET address = excluded.address, heard = excluded.heard";
 
-/// Deletes rows that were not renewed for a day. Their nodes are assumed to be gone.
+/// Deletes rows that were not updated for a day. Their nodes are assumed to be gone.
 const DELETE_STALE_SQL: &str = "DELETE FROM tombolo_nodes WHERE heard < now() - interval '1 day'";
 
 /// Finds the nodes whose last heartbeat is at most 30 seconds older than the newest of any other
@@ -51,9 +51,9 @@ ORDER BY name, cluster";
 
 /// A table in a PostgreSQL database where the nodes register themselves.
 ///
-/// Each node renews its row in the table `tombolo_nodes` whenever it asks for the others. The table
-/// is created when it is missing. The database may be unavailable at any time: the nodes keep the
-/// addresses that they have.
+/// Each node updates its row in the table `tombolo_nodes` whenever it looks up the other nodes. The
+/// table is created when it is missing. The database may be unavailable at any time: the nodes keep
+/// the addresses that they have.
 ///
 /// The connection is encrypted if the database offers it. `sslmode` in the URL can demand that.
 ///
@@ -99,7 +99,8 @@ impl Postgres {
         let (client, connection) = self.config.connect(tls).await?;
         // The task ends when the client is dropped. A connection error surfaces in the next query.
         tokio::spawn(async move { drop(connection.await) });
-        // Without this check, a user who may not create tables could not use one that exists.
+        // Create the table only if it is missing, so that a database user without the permission to
+        // create tables can use an existing one.
         let known =
             client.query_one("SELECT to_regclass('tombolo_nodes') IS NOT NULL", &[]).await?;
         if !known.get::<_, bool>(0) {

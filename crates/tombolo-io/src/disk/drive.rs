@@ -25,11 +25,11 @@ const SECTOR: usize = 512;
 /// An operation on a [`Drive`], which is about to be carried out.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'a> {
-    /// Opens, reads or lists.
+    /// Opens or reads a file, or lists a directory.
     Read,
-    /// Creates or renames.
+    /// Creates a file or a directory, or renames a file.
     Name,
-    /// Removes a name.
+    /// Removes a file or a directory.
     Remove,
     /// Writes these bytes. If it fails, the first half of them is written.
     Write(&'a [u8]),
@@ -47,10 +47,13 @@ pub struct Drive(Arc<Mutex<Namespace>>);
 
 #[derive(Default)]
 struct Namespace {
+    /// The files and directories that a process sees.
     visible: BTreeMap<PathBuf, Entry>,
+    /// The files and directories as of their last flush.
     durable: BTreeMap<PathBuf, Entry>,
-    /// Changes of names that are not flushed, oldest first. Each is atomic, and within one
-    /// directory.
+    /// The changes to directories that are not flushed yet, oldest first. Each change, such as a
+    /// rename, is atomic and affects one directory. It maps paths to their new entries, where
+    /// `None` means a removal.
     pending: Vec<Vec<(PathBuf, Option<Entry>)>>,
 }
 
@@ -64,6 +67,8 @@ enum Entry {
 struct Inode {
     bytes: Vec<u8>,
     durable: Vec<u8>,
+    /// The ranges of `bytes` that were written since the last flush, and so may differ from
+    /// `durable`.
     dirty: Vec<Range<usize>>,
     is_locked: bool,
 }
@@ -162,6 +167,9 @@ fn apply_change(names: &mut BTreeMap<PathBuf, Entry>, change: &[(PathBuf, Option
 }
 
 impl Inode {
+    /// Applies a power cut to this file. Each sector with an unflushed write ends up with the new
+    /// bytes, the old bytes, zeros or garbage. The file may also lose a part of its unflushed
+    /// growth.
     fn lose_unflushed_writes(&mut self, rng: &mut impl Rng) {
         if self.dirty.is_empty() {
             return;

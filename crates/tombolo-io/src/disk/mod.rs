@@ -109,7 +109,7 @@ impl NewFile {
 impl Drop for NewFile {
     fn drop(&mut self) {
         if !self.is_renamed {
-            // Half a file is useless, and would keep its space on a disk that may be full.
+            // Remove the incomplete file, because it takes space on a disk that may be full.
             let _ = self.disk.remove_file(&self.temporary);
         }
     }

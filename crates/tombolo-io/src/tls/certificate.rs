@@ -1,9 +1,9 @@
 //! Certificates that are loaded from files, and reloaded while the node runs.
 //!
-//! Certificates expire, and replacing one must not need a restart. So [`Certificate::watch_files`] reads
-//! the files every 5 s. For example, an operator overwrites the certificate, and a moment later the
-//! key. In between the two do not match, so the node logs an error and keeps the old pair. At the
-//! next read it loads the new pair, and uses it for new connections.
+//! Certificates expire, and replacing one must not need a restart. So [`Certificate::watch_files`]
+//! reads the files every 5 s. For example, an operator overwrites the certificate, and a moment
+//! later the key. In between the two do not match, so the node logs an error and keeps the old
+//! pair. At the next read it loads the new pair, and uses it for new connections.
 //!
 //! Invariant: a [`Certificate`] always has a usable configuration, from the last set of files that
 //! could be loaded.
@@ -28,7 +28,6 @@ use tombolo_status::CertificateStatus;
 /// Warnings begin this many days before a certificate expires.
 const WARNING_DAYS: u64 = 14;
 
-/// Seconds of a day.
 const SECONDS_PER_DAY: u64 = 24 * 3_600;
 
 /// Interval at which the files are read again.
@@ -47,8 +46,8 @@ fn expiry_phrase(expires: u64, now: u64) -> Option<String> {
     }
 }
 
-/// Converts the expiries of certificate files into entries of the node's status. `shown_to` says
-/// who gets the certificate: `nodes` or `clients`.
+/// Converts the expiries of certificate files into entries of the node's status. `shown_to` names
+/// the connections that use the certificates: `nodes` or `clients`.
 pub fn certificate_statuses(
     shown_to: &str,
     expiries: Vec<CertificateExpiry>,
@@ -180,8 +179,8 @@ impl<C: Clone> Certificate<C> {
     /// While the files are unusable, the last good certificate stays in use. Also logs a warning
     /// once a day if a certificate expires soon.
     ///
-    /// `on_ca_removed` is called when a certificate was removed from the CA file, so that the caller can
-    /// close connections that relied on it.
+    /// `on_ca_removed` is called when a certificate was removed from the CA file, so that the
+    /// caller can close connections that relied on it.
     pub async fn watch_files(&self, shutdown: CancellationToken, on_ca_removed: impl Fn()) {
         let mut last_error = String::new();
         let mut warned = None;
@@ -253,8 +252,7 @@ impl<C> LoadedCertificate<C> {
         configure: Configure<C>,
     ) -> Result<Self, TlsError> {
         let CertificatePaths { certificate: file, key, ca } = files;
-        // `CertificatePaths::read` returns the certificate first, then the key, and the authority
-        // last.
+        // `CertificatePaths::read` returns the certificate first, then the key, and the CA last.
         let chain = certificates(file, &bytes[0])?;
         let content = ParsedFiles {
             chain,

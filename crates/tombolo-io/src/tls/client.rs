@@ -1,5 +1,5 @@
-//! TLS for blocking clients: the command line, which connects to a node, or to a Redis server as a
-//! replica.
+//! TLS for the blocking connections of the command line: to a node, or to a Redis server from which
+//! `tombolo import` replicates.
 #![allow(clippy::disallowed_types, reason = "the command line uses this, and no node")]
 
 use std::io;
@@ -37,8 +37,8 @@ impl ClientTls {
     }
 
     /// Trusts a Redis primary as a Redis replica would: accepts any certificate from the CA in
-    /// `file`, whichever host it names. Without a file, checks as [`ClientTls::open`] does. `identity` has
-    /// the files of a client certificate and its key, if the primary requires one.
+    /// `file`, whichever host it names. Without a file, checks as [`ClientTls::open`] does.
+    /// `identity` has the files of a client certificate and its key, if the primary requires one.
     ///
     /// # Errors
     ///
@@ -87,8 +87,8 @@ impl ClientTls {
     }
 }
 
-/// Returns true if a [`ClientTlsStream`] connection has failed because the server's reply is not TLS at
-/// all.
+/// Returns true if a [`ClientTlsStream`] connection has failed because the server's reply is not
+/// TLS at all.
 #[must_use]
 pub fn is_plaintext_reply(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());

@@ -1,9 +1,9 @@
 //! TLS for Tombolo: between nodes, for their clients, and for the command line.
 //!
 //! A node has its certificates in files, which are reloaded while it runs ([`Certificate`]). There
-//! is one type for each side of a connection:
+//! is one type for each role in a connection:
 //!
-//! | type | side |
+//! | type | role |
 //! |---|---|
 //! | [`ServerTls`] | a node, towards its clients |
 //! | [`MutualTls`] | a node, towards other nodes, in both directions |
@@ -41,7 +41,7 @@ use certificate::ParsedFiles;
 pub const FIRST_BYTE: u8 = 0x16;
 
 fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "it builds in seconds, and post-quantum keys are no need yet")]
+    #[expect(deprecated, reason = "it builds in seconds, and post-quantum keys are not needed yet")]
     let provider = ring::default_provider();
     Arc::new(provider)
 }

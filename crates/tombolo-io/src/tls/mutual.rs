@@ -102,7 +102,7 @@ fn configure(content: ParsedFiles) -> Result<NodeTlsConfig, rustls::Error> {
     let verifier = Arc::new(CaVerifier::new(content.ca)?);
     let ParsedFiles { chain, key, .. } = content;
     let mut server = ServerConfig::builder_with_provider(provider())
-        // Both ends are nodes, so none needs an older version.
+        // Both ends are nodes, so neither needs an older version of TLS.
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::clone(&verifier) as Arc<dyn ClientCertVerifier>)
         .with_single_cert(chain.clone(), key.clone_key())?;
@@ -171,7 +171,8 @@ impl ServerCertVerifier for CaVerifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        // The parameter `_name` is ignored: nodes come and go with their addresses.
+        // The parameter `_name` is ignored: the addresses of nodes change too often to be listed in
+        // certificates.
         let parsed = rustls::server::ParsedCertificate::try_from(certificate)?;
         let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, issuers, now, algorithms)

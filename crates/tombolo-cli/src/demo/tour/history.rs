@@ -3,9 +3,9 @@
 //! Outside of the partition, the last change of a key wins. For a key that both sides changed
 //! during the partition, the model applies two merge rules:
 //!
-//! - Of two writes, the later one wins.
-//! - A write beats a concurrent delete, even a later one. For example, n1 renews `session`, and n2
-//!   then deletes it. The delete removes only the old value that n2 had seen, so n1's value stays.
+//! - Of two writes, the later one wins. - A write beats a concurrent delete, even a later one. For
+//!   example, n1 overwrites `session`, and n2 then deletes it. The delete removes only the old
+//!   value that n2 had seen, so n1's value stays.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,25 @@
-//! The ten steps of the tour, in the order in which they run.
+//! The ten steps of `tombolo demo --tour`.
+//!
+//! The steps tell one story on one cluster, so each step relies on the keys and tables of the
+//! earlier ones. With three nodes, a partition separates the *left* side, n1, from the *right*
+//! side, n2 and n3.
+//!
+//! | step | function | what it shows |
+//! |---|---|---|
+//! | 1 | [`write_and_read`] | a write to n1 can be read on every node at once |
+//! | 2 | [`cut_links`] | every node notices a partition |
+//! | 3 | [`write_on_both_sides`] | n1 sets `colour` to `red`, and n2 sets it to `blue` |
+//! | 4 | [`heal_partition`] | after the merge, every node reads `blue` |
+//! | 5 | [`crash_and_restart`] | a killed node gets all data back from its peers |
+//! | 6 | [`compare_policies`] | four conflict policies decide the same conflict |
+//! | 7 | [`resolve_and_undo`] | an operator resolves and undoes conflicts of step 6 |
+//! | 8 | [`hide_records`] | the records of a node disappear when the node is killed |
+//! | 9 | [`refuse_strict_lock`] | a strict table refuses writes without a majority |
+//! | 10 | [`verify_all`] | all tables are equal on all nodes |
 //!
 //! Each step acts on the cluster, checks the result, and prints what it has measured. A step fails
-//! the tour by returning an error.
+//! the tour by returning an error. To add a step, list its function in `STEPS` of the parent
+//! module.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -437,8 +455,8 @@ fn heal_policy_tables(tour: &mut Tour<'_>) -> Result<()> {
     for case in &POLICY_CASES {
         tour.wait_for_value(case.table, CONFLICT_KEY, Some(case.now))?;
     }
-    // These values can be correct before all other tables are synced, so wait for the whole
-    // cluster.
+    // These values can be correct before all other tables are synced, so also wait until the
+    // cluster is healthy.
     tour.cluster.wait_until_healthy("healthy cluster")?;
     print_step(format!("healed: every node reads the same after {}", measured(started.elapsed())));
     let headings = tour.sides().map(|side| tour.names(side));
@@ -465,7 +483,8 @@ pub(super) fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("entry of what the newest value replaced", |statuses| {
         let has_entry =
             |view| table(view, BY_TIME.table).is_some_and(|it| it.conflict_log.noted > 0);
-        // A node that syncs after the merge never meets the value that lost.
+        // One node is enough: a node that syncs only after the merge never sees the discarded
+        // value, and so logs no conflict.
         statuses.iter().any(has_entry)
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
@@ -567,7 +586,8 @@ pub(super) fn hide_records(tour: &mut Tour<'_>) -> Result<()> {
     })?;
     tour.wait_for_value(PRESENCE, "last", None)?;
     print_step(format!("{name} restarted: the records of its old process are gone on every node"));
-    // Only the old process's entries are refused, so the new process can write the key again.
+    // The removal affects only the records of the old process, so the new process can write the key
+    // again.
     tour.put(victim, PRESENCE, "last", "back")?;
     tour.wait_for_value(PRESENCE, "last", Some("back"))?;
     print_step(format!("{name} writes it again: every node reads it"));
@@ -595,7 +615,8 @@ const LOCKS: &str = "locks";
 const LOCK: &str = "lock:payroll";
 const SESSION: &str = "session:ada";
 
-/// Step 9: a node that is cut off goes on with sessions, and refuses a lock of a strict table.
+/// Step 9: a node that is cut off still accepts a write to an ordered table, but refuses a lock in
+/// a strict table.
 pub(super) fn refuse_strict_lock(tour: &mut Tour<'_>) -> Result<()> {
     create_strict_table(tour)?;
     let alone = tour.name(0).to_owned();
@@ -604,7 +625,7 @@ pub(super) fn refuse_strict_lock(tour: &mut Tour<'_>) -> Result<()> {
     let took = tour.execute(0, SESSION, Op::Set("signed in"))?;
     print_step(format!("SET {SESSION} on {alone}, in an ordered table: OK in {}", measured(took)));
 
-    // Two nodes have no majority on either side.
+    // In a cluster of two nodes, neither side has a majority.
     let holder = if tour.count() > 2 { Some(lock_in_majority(tour)?) } else { None };
     tour.wait_until("missing majority", |statuses| {
         strict_group_is(&statuses[0], |it| it.unavailable.is_some())

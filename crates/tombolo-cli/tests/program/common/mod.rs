@@ -18,7 +18,7 @@ use tombolo_cli::client::{Api, Client, HttpResponse, Reply, request};
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Finds `count` consecutive free ports and returns the first. The range lies below the system's
-/// ephemeral ports, and each test process starts at another place in it.
+/// ephemeral ports, and each test process starts at a different offset in the range.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = (std::process::id() * 97 % 20_000) as u16;
@@ -102,12 +102,13 @@ impl Process {
         std::fs::read_to_string(format!("/proc/{}/cmdline", self.child.id())).unwrap()
     }
 
-    /// Sends a signal. After `STOP` it returns only when all threads stand still.
+    /// Sends a signal. After `STOP` it returns only when all threads have stopped.
     pub fn signal(&self, signal: Signal) {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).unwrap();
         if signal == Signal::STOP {
-            // The other threads run on until the one that gets the signal has its turn.
+            // The process stops only once the thread that receives the signal is scheduled. Until
+            // then, its other threads keep running.
             let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
             waitid(WaitId::Pid(pid), states).unwrap();
         }
@@ -205,7 +206,7 @@ pub fn trio(arguments: &[&str]) -> [Node; 3] {
 pub fn wait_until_healthy(nodes: &[Node]) {
     let up = |view: &Status| view.nodes.iter().filter(|it| it.state == NodeState::Up).count();
     let mut reported = None;
-    wait_until("whole", || {
+    wait_until("healthy", || {
         let unhealthy = nodes.iter().map(Node::status).find(|view| {
             !view.as_ref().is_some_and(|it| {
                 it.ready && it.cluster_state == ClusterState::Healthy && up(it) == nodes.len()

@@ -81,14 +81,15 @@ impl CertificateCheck {
     pub fn connector(&self) -> Result<TlsConnector, DiscoveryError> {
         #[expect(
             deprecated,
-            reason = "it builds in seconds, and post-quantum keys are no need yet"
+            reason = "it builds in seconds, and post-quantum keys are not needed yet"
         )]
         let provider = Arc::new(ring::default_provider());
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .expect("the provider has ciphers for each version");
         let config = match self {
-            // As PostgreSQL's own programs do with `sslmode=require`: encrypted, but not checked.
+            // As in libpq with `sslmode=require`, the connection is encrypted, but the certificate
+            // is not checked.
             CertificateCheck::None => config
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider))),
