@@ -53,7 +53,28 @@ impl VerifyReport {
 
     /// Renders the report as text, beginning with the overall result.
     pub(crate) fn render(&self, colours: bool) -> Page {
-        render(self, colours)
+        let mut page = Page::new(colours);
+        let (tone, headline) = headline(self);
+        page.toned(tone, headline);
+        for (name, why) in &self.left_out {
+            page.toned(Tone::Busy, format!("{name} was not compared: {why}"));
+        }
+        if !self.tables.is_empty() {
+            let grid = Grid::of(&self.tables)
+                .column("TABLE", |(table, _)| table)
+                .toned("RESULT", |(_, result)| match result {
+                    TableResult::Equal { .. } => ("equal", Tone::Good),
+                    TableResult::NotComparable { .. } => ("not comparable", Tone::Busy),
+                    TableResult::Different { .. } => ("DIFFERENT", Tone::Bad),
+                })
+                .column("", |(_, result)| match result {
+                    TableResult::Equal { fingerprint } => format!("fingerprint {fingerprint}"),
+                    TableResult::NotComparable { why } => why.join("; "),
+                    TableResult::Different { first } => describe_first_key(first.as_ref()),
+                });
+            page.gap().add("", &grid.render("", colours));
+        }
+        page
     }
 }
 
@@ -142,32 +163,6 @@ fn select_tables(
     let known: Vec<String> = tables.into_iter().collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     Err(ApiError::Refused(format!("no node has a table {only}. The tables are: {known}")))
-}
-
-/// Renders the report as text, beginning with the overall result.
-fn render(report: &VerifyReport, colours: bool) -> Page {
-    let mut page = Page::new(colours);
-    let (tone, headline) = headline(report);
-    page.toned(tone, headline);
-    for (name, why) in &report.left_out {
-        page.toned(Tone::Busy, format!("{name} was not compared: {why}"));
-    }
-    if !report.tables.is_empty() {
-        let grid = Grid::of(&report.tables)
-            .column("TABLE", |(table, _)| table)
-            .toned("RESULT", |(_, result)| match result {
-                TableResult::Equal { .. } => ("equal", Tone::Good),
-                TableResult::NotComparable { .. } => ("not comparable", Tone::Busy),
-                TableResult::Different { .. } => ("DIFFERENT", Tone::Bad),
-            })
-            .column("", |(_, result)| match result {
-                TableResult::Equal { fingerprint } => format!("fingerprint {fingerprint}"),
-                TableResult::NotComparable { why } => why.join("; "),
-                TableResult::Different { first } => describe_first_key(first.as_ref()),
-            });
-        page.gap().add("", &grid.render("", colours));
-    }
-    page
 }
 
 fn headline(report: &VerifyReport) -> (Tone, String) {

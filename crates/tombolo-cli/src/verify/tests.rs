@@ -112,7 +112,7 @@ carts    DIFFERENT       first difference at key a?: n1 has checksum 2, n2 does 
 default  equal           fingerprint ff
 jobs     not comparable  n2 is behind by 4 writes
 ";
-    assert_eq!(&*render(&report(), false), golden);
+    assert_eq!(&*report().render(false), golden);
     let value: serde_json::Value = serde_json::from_str(&render_json(&report())).unwrap();
     assert_eq!(value["equal"], false);
     assert_eq!(value["tables"]["carts"]["first"]["nodes"]["n1"], "2");
@@ -179,10 +179,10 @@ fn the_result_is_equal_only_if_every_node_was_compared() {
     let mut report = report();
     report.tables.retain(|_, result| matches!(result, TableResult::Equal { .. }));
     assert!(!report.is_equal());
-    assert!(render(&report, false).starts_with("equal on n1, n2, but some nodes could not"));
+    assert!(report.render(false).starts_with("equal on n1, n2, but some nodes could not"));
     report.left_out.clear();
     assert!(report.is_equal());
-    assert!(render(&report, false).starts_with("equal: 1 table on n1, n2\n"));
+    assert!(report.render(false).starts_with("equal: 1 table on n1, n2\n"));
 }
 
 #[test]
