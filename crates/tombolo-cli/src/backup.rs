@@ -11,10 +11,10 @@ use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
+use tombolo_io::disk::{File, NewFile};
 use tombolo_node::backup::RestoredTable;
 use tombolo_node::status::TableStatus;
 use tombolo_node::{BackupRecordCounter, Policy};
-use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
 use crate::args::{BackupArgs, RestoreArgs};
@@ -36,7 +36,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
                 &path,
                 &mut ProgressWriter {
                     out: &mut *out,
-                    tally: Some(BackupRecordCounter::default()),
+                    record_counter: Some(BackupRecordCounter::default()),
                     progress,
                 },
             )
@@ -54,12 +54,12 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
         Ok(downloaded?)
     })?;
     print_line(format!("wrote {} to {}", bytes(count), args.file.display()));
-    let mut has_all_texts = true;
+    let mut has_all_sources = true;
     for table in saved_tables(api, args).unwrap_or_default() {
-        has_all_texts &= !warn_of_missing_text(&table);
+        has_all_sources &= !warn_of_missing_source(&table);
         warn_of_unresolved_keys(&table);
     }
-    Ok(status_of(has_all_texts))
+    Ok(status_of(has_all_sources))
 }
 
 /// Returns the status of each table in the backup, or `None` if the node's status is unavailable.
@@ -76,7 +76,7 @@ fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
 
 /// Warns if the node lacks the source of the table's Lua conflict function, so that the backup
 /// lacks it too. Returns true if it has warned.
-fn warn_of_missing_text(table: &TableStatus) -> bool {
+fn warn_of_missing_source(table: &TableStatus) -> bool {
     let (Policy::Lua(_), Some(alarm)) = (&table.config.policy, &table.missing_function) else {
         return false;
     };
@@ -91,8 +91,9 @@ fn warn_of_missing_text(table: &TableStatus) -> bool {
 /// Prints a warning if the backup has only one of several concurrent values of some keys.
 fn warn_of_unresolved_keys(table: &TableStatus) {
     let keys = match table.config.policy {
-        // With these policies, a server resolves no conflict by itself. Its count of
-        // unresolved keys can be 0 while a node is down, so count all keys with siblings instead.
+        // With these policies, a server cannot resolve a conflict by itself. But
+        // `conflict_log.unresolved` can still be 0 while a node is down, so count all keys with
+        // siblings instead.
         Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
         _ => table.conflict_log.unresolved,
     };
@@ -112,16 +113,20 @@ struct ProgressWriter<W> {
     out: W,
     /// Counts the records. It becomes `None` if this release cannot decode the backup, which is
     /// still saved.
-    tally: Option<BackupRecordCounter>,
+    record_counter: Option<BackupRecordCounter>,
     progress: Progress,
 }
 
 impl<W: Write> Write for ProgressWriter<W> {
     fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
         let written = self.out.write(piece)?;
-        match self.tally.as_mut().map(|tally| tally.feed(&piece[..written])) {
+        match self
+            .record_counter
+            .as_mut()
+            .map(|record_counter| record_counter.feed(&piece[..written]))
+        {
             Some(Ok(count)) => self.progress.advance(count),
-            _ => self.tally = None,
+            _ => self.record_counter = None,
         }
         Ok(written)
     }
@@ -199,7 +204,8 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
             "these nodes are down, and get the restored data when they return: {down}"
         ));
     }
-    // A table that was skipped, or that lacks its Lua text, needs an operator.
+    // A table that was skipped, or that lacks the source of its Lua conflict function, needs an
+    // operator.
     Ok(status_of(
         view.tables.iter().all(|table| table.refused.is_none() && !table.lacks_lua_text)
             && !view.tables.is_empty(),

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tombolo_platform::disk::File;
+use tombolo_io::disk::File;
 use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader, WARNING};
 
 use crate::backup::write_atomically;
@@ -47,7 +47,7 @@ pub struct ExportArgs {
     /// or without this option.
     #[arg(long)]
     pub allow_incomplete: bool,
-    /// The node to ask.
+    /// The node to export from.
     #[command(flatten)]
     pub node: NodeAddress,
 }

@@ -11,12 +11,12 @@
 //! time does not follow the jump, so A does not expire its keys early. See
 //! rule "Expiry and clocks".
 //!
-//! All clocks are read through `tombolo-platform`, so that a simulator can replace them.
+//! All clocks are read through `tombolo-io`, so that a simulator can replace them.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
-use tombolo_platform::current;
+use tombolo_io::current;
 
 pub use tombolo_data::time::moment;
 pub(crate) use tombolo_data::time::{ClockOffset, after_epoch, millis_at};
@@ -38,7 +38,7 @@ pub fn now() -> Millis {
 #[inline]
 pub(crate) fn now_and_nanos() -> (Millis, u64) {
     let platform = current();
-    let monotonic = platform.steady();
+    let monotonic = platform.monotonic();
     let now =
         (monotonic.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
     (Millis(now), monotonic.as_nanos() as u64)
@@ -76,12 +76,12 @@ pub fn millis(span: Duration) -> u64 {
 /// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
 /// and timeouts use it.
 pub(crate) fn monotonic() -> Millis {
-    Millis(current().steady().as_millis() as u64)
+    Millis(current().monotonic().as_millis() as u64)
 }
 
 /// Returns the time of [`monotonic`] in microseconds.
 pub(crate) fn monotonic_micros() -> u64 {
-    current().steady().as_micros() as u64
+    current().monotonic().as_micros() as u64
 }
 
 /// Returns the time of this machine's clock in microseconds.
@@ -91,5 +91,5 @@ pub(crate) fn unix_micros() -> u64 {
 
 fn since_epoch() -> Duration {
     // A clock that shows a time before 1970 is wrong, but must not stop the node.
-    tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
+    tombolo_io::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

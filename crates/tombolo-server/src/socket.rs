@@ -17,9 +17,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::coop::has_budget_remaining;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::server::TlsStream;
-use tombolo_platform::current;
-use tombolo_platform::net::Stream;
-use tombolo_tls::Tls;
+use tombolo_io::current;
+use tombolo_io::net::Stream;
+use tombolo_io::tls::ServerTls;
 
 use crate::timeouts::{ACCEPT_LOG_INTERVAL, ACCEPT_RETRY_DELAY, TLS_HANDSHAKE_TIMEOUT};
 
@@ -42,7 +42,7 @@ impl Socket {
     /// must use TLS; those that do not are sent `refusal`. Clients on this machine may choose.
     pub(crate) async fn open(
         mut stream: Stream,
-        tls: Option<&Tls>,
+        tls: Option<&ServerTls>,
         refusal: &str,
     ) -> io::Result<Socket> {
         let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
@@ -53,7 +53,7 @@ impl Socket {
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(TLS_HANDSHAKE_TIMEOUT, first).await?? };
-        if first == Some(tombolo_tls::FIRST_BYTE) {
+        if first == Some(tombolo_io::tls::FIRST_BYTE) {
             let stream = timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
         }
@@ -163,7 +163,7 @@ impl AcceptBacklog {
                 self.nonempty_since = None;
             }
             polled.map(|accepted| {
-                (accepted, *self.nonempty_since.get_or_insert_with(|| current().steady()))
+                (accepted, *self.nonempty_since.get_or_insert_with(|| current().monotonic()))
             })
         })
         .await

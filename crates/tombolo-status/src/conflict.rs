@@ -2,7 +2,7 @@
 
 use crate::json;
 use serde::{Deserialize, Serialize};
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_core::Outcome;
 
 /// An entry of the conflict log: a merge that discarded a value, or that left a conflict
@@ -25,17 +25,22 @@ pub struct Conflict {
     /// Policy of the table when the conflict was recorded.
     pub policy: String,
     /// How the conflict was resolved.
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     pub outcome: Outcome,
     /// The write that won. `None` if the key no longer exists, or if the conflict is unresolved.
-    pub kept: Option<KeyEvent>,
+    pub kept: Option<KeyVersion>,
     /// The writes that were discarded. If the conflict is unresolved, all conflicting writes.
-    pub lost: Vec<KeyEvent>,
+    pub lost: Vec<KeyVersion>,
     /// If the conflict was logged as unresolved and has been resolved since, the time of that
     /// resolution.
     #[serde(default, with = "json::maybe_time")]
     pub settled: Option<SystemTime>,
 }
+
+default!(Conflict {
+    at: UNIX_EPOCH, outcome: Outcome::Unresolved;
+    id, table, key, key_text, policy, kept, lost, settled
+});
 
 /// A key with an unresolved conflict. It keeps all conflicting values until a client or an operator
 /// resolves it.
@@ -55,12 +60,17 @@ pub struct Unresolved {
     /// Why the conflict policy did not pick a value.
     pub cause: String,
     /// The conflicting values of the key, newest last.
-    pub siblings: Vec<KeyEvent>,
+    pub siblings: Vec<KeyVersion>,
 }
+
+default!(Unresolved {
+    since: UNIX_EPOCH;
+    table, key, key_text, cause, siblings
+});
 
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KeyEvent {
+pub struct KeyVersion {
     /// The unique id of the write, as `NODE:SEQUENCE@PROCESS`. If the process that made the write
     /// is no longer known, it is `PROCESS:SEQUENCE`.
     pub dot: String,
@@ -80,3 +90,8 @@ pub struct KeyEvent {
     /// True if this write was itself made to resolve a conflict.
     pub outcome: bool,
 }
+
+default!(KeyVersion {
+    written: UNIX_EPOCH;
+    dot, value_text, value, expires, outcome
+});

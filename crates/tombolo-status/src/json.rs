@@ -1,6 +1,11 @@
 //! JSON representations of some values, for `#[serde(with = "…")]`.
+//!
+//! The status types use Rust types such as `SystemTime` and `Vec<u8>`, whose default JSON is
+//! awkward for other tools. Each module here has the pair of functions for one representation. For
+//! example, a `Duration` of 1.5 s in a field with `with = "json::millis"` becomes the number 1500.
+//!
+//! Clients of the HTTP API depend on these representations, so they must not change.
 
-use crate::offset::ClockOffset;
 use base64ct::{Base64, Encoding};
 use serde::de::{Error, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -12,12 +17,12 @@ use tombolo_core::Millis;
 use tombolo_data::time::{millis_at, moment};
 
 /// Converts a duration to milliseconds. `u64::MAX` if it is longer.
-pub(crate) fn whole_millis(span: Duration) -> u64 {
+pub(crate) fn saturating_millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A value as text: written with `Display`, read with `FromStr`.
-pub(super) mod word {
+pub(super) mod text {
     use super::*;
 
     pub(crate) fn serialize<T: Display, S: Serializer>(
@@ -56,7 +61,7 @@ pub(super) mod millis {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(span: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_u64(whole_millis(*span))
+        to.serialize_u64(saturating_millis(*span))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
@@ -85,7 +90,7 @@ pub(super) mod maybe_millis {
         span: &Option<Duration>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
-        span.map(whole_millis).serialize(to)
+        span.map(saturating_millis).serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
@@ -126,19 +131,6 @@ pub(super) mod maybe_time {
     }
 }
 
-/// The offset of a clock in whole milliseconds; negative if the clock is behind.
-pub(super) mod offset {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(offset: &ClockOffset, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_i64(offset.as_millis())
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ClockOffset, D::Error> {
-        i64::deserialize(from).map(ClockOffset::from_millis)
-    }
-}
-
 /// A path as text. Bytes that are not UTF-8 are replaced.
 pub(super) mod path {
     use super::*;
@@ -152,7 +144,7 @@ pub(super) mod path {
     }
 }
 
-/// A unit variant as an empty string.
+/// The content of an enum variant without data, as an empty string.
 pub(super) mod empty {
     use super::*;
 
@@ -249,7 +241,7 @@ pub(super) mod preview_keys {
     use super::*;
 
     #[derive(Serialize, Deserialize)]
-    struct Lists {
+    struct PreviewKeys {
         added: Vec<Key>,
         deleted: Vec<Key>,
         conflicting: Vec<Key>,
@@ -261,13 +253,13 @@ pub(super) mod preview_keys {
     ) -> Result<S::Ok, S::Error> {
         let lists = keys.each_ref().map(|list| list.iter().map(|key| Key::new(key)).collect());
         let [added, deleted, conflicting] = lists;
-        Lists { added, deleted, conflicting }.serialize(to)
+        PreviewKeys { added, deleted, conflicting }.serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         from: D,
     ) -> Result<[Vec<Vec<u8>>; 3], D::Error> {
-        let Lists { added, deleted, conflicting } = Lists::deserialize(from)?;
+        let PreviewKeys { added, deleted, conflicting } = PreviewKeys::deserialize(from)?;
         let bytes = |list: Vec<Key>| list.iter().map(Key::bytes).collect::<Result<_, D::Error>>();
         Ok([bytes(added)?, bytes(deleted)?, bytes(conflicting)?])
     }

@@ -1,9 +1,14 @@
 //! The status of a table: its configuration, its content, and the state of its syncs.
+//!
+//! A [`TableStatus`] describes one node's copy of a table. For example, while a new node n3 copies
+//! the table `carts` from n1, n3 reports a [`ProgressStatus`] for that table. Once the sync has
+//! ended, the table is `complete`, and a [`SyncStatus`] says how many records n1 has sent. If a
+//! merge after a network partition is blocked, the table has a [`PendingMerge`] instead.
 
 use crate::json;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, TableConfig};
 
 /// The configuration and state of one table.
@@ -16,7 +21,7 @@ pub struct TableStatus {
     /// status that a Rust application gets from its own node always has `None`.
     pub database: Option<u8>,
     /// The table's configuration. In JSON, its fields are flattened into the table's status.
-    #[serde(flatten, with = "DeclarationFields")]
+    #[serde(flatten, with = "TableConfigFields")]
     pub config: TableConfig,
     /// How often the configuration has been altered.
     pub config_version: u8,
@@ -85,23 +90,23 @@ pub struct TableStatus {
 /// The fields of a table's configuration in JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "TableConfig")]
-struct DeclarationFields {
-    #[serde(with = "json::word")]
+struct TableConfigFields {
+    #[serde(with = "json::text")]
     kind: Kind,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     policy: Policy,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     owner_down: OwnerDown,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     merge: Merge,
     #[serde(rename = "ttl_ms", with = "json::maybe_millis")]
     ttl: Option<Duration>,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     consistency: Consistency,
     max_memory: Option<u64>,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     evict: Evict,
-    #[serde(with = "json::word")]
+    #[serde(with = "json::text")]
     encoding: Encoding,
 }
 
@@ -114,6 +119,11 @@ pub struct PauseStatus {
     /// Number of guards that hold the pause. It ends when the last one is dropped.
     pub guards: usize,
 }
+
+default!(PauseStatus {
+    since: UNIX_EPOCH;
+    guards
+});
 
 /// The progress of the syncs in which the table is receiving records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -132,6 +142,11 @@ pub struct ProgressStatus {
     pub from: Vec<String>,
 }
 
+default!(ProgressStatus {
+    since: UNIX_EPOCH;
+    expected, received, remaining, from
+});
+
 /// Result of the last sync of a table with one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SyncStatus {
@@ -148,6 +163,11 @@ pub struct SyncStatus {
     /// Number of keys that are in conflict because of the sync.
     pub conflicts: u64,
 }
+
+default!(SyncStatus {
+    at: UNIX_EPOCH;
+    peer, brought, removed, conflicts
+});
 
 /// A connected node with which a table is not merged yet, because both sides of a network partition
 /// may have written to it, or because there is not enough memory.
@@ -166,6 +186,11 @@ pub struct PendingMerge {
     /// Set if the merge is waiting for free memory. It starts automatically once there is enough.
     pub missing_memory: Option<MissingMemory>,
 }
+
+default!(PendingMerge {
+    since: UNIX_EPOCH;
+    peer, blocked, preview, missing_memory
+});
 
 /// The memory that a node lacks to merge a table.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -196,6 +221,11 @@ pub struct PreviewStatus {
     #[serde(flatten, with = "json::preview_keys")]
     pub keys: [Vec<Vec<u8>>; 3],
 }
+
+default!(PreviewStatus {
+    looked: UNIX_EPOCH;
+    adds, updates, deletes, conflicts, keys
+});
 
 /// Size of a table's conflict log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

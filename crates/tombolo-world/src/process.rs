@@ -21,9 +21,9 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tombolo_platform::disk::Disk;
-use tombolo_platform::net::{Listener, Stream};
-use tombolo_platform::{Boxed, Output, Platform, Work};
+use tombolo_io::disk::Disk;
+use tombolo_io::net::{Listener, Stream};
+use tombolo_io::{Boxed, Output, Platform, Work};
 use tombolo_store::allocated_records;
 
 thread_local! {
@@ -140,7 +140,7 @@ impl Process {
             self.records.store(other_part, Relaxed);
         };
         switch();
-        let result = tombolo_platform::enter(self, step);
+        let result = tombolo_io::enter(self, step);
         switch();
         RUNNING.set(None);
         result
@@ -152,7 +152,7 @@ impl Platform for Process {
         UNIX_EPOCH + self.machine.wall()
     }
 
-    fn steady(&self) -> Duration {
+    fn monotonic(&self) -> Duration {
         self.booted().wall + self.booted().at.elapsed()
     }
 
@@ -212,7 +212,7 @@ impl Platform for Process {
         Arc::clone(&self.booted().disk)
     }
 
-    fn own_records(&self, allocated: usize) -> usize {
+    fn own_record_bytes(&self, allocated: usize) -> usize {
         // Records are freed some time after their removal, perhaps while another process runs. The
         // share of that process can then be negative, which must not look like full memory.
         usize::try_from(allocated.wrapping_sub(self.records.load(Relaxed)).cast_signed())

@@ -1,4 +1,4 @@
-//! Checks that files are written through `tombolo-platform`, so that no flush can be forgotten.
+//! Checks that files are written through `tombolo-io`, so that no flush can be forgotten.
 //!
 //! Clippy's `disallowed_methods` cannot do this check. It has one list for all crates, and that
 //! list also forbids clocks, threads and sockets, which the command line needs.
@@ -19,7 +19,7 @@ const WRITE_CALLS: [&str; 8] = [
 
 /// Path prefixes of the files that may make these calls.
 const EXEMPT: [&str; 3] = [
-    "crates/tombolo-platform/",
+    "crates/tombolo-io/src/os.rs",
     // These files are thrown away, or are part of a build.
     "crates/tombolo-cli/src/demo/",
     "crates/tombolo-cli/src/manual.rs",
@@ -36,12 +36,7 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
         |line: &str| WRITE_CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
     let lines = (1..).zip(code.lines().take_while(|line| *line != "mod tests {"));
     let violation = |(number, _)| {
-        Violation::new(
-            path,
-            number,
-            "a power cut may undo this",
-            "Use the crate `tombolo-platform`",
-        )
+        Violation::new(path, number, "a power cut may undo this", "Use the crate `tombolo-io`")
     };
     lines.filter(|(_, line)| writes(line)).map(violation).collect()
 }

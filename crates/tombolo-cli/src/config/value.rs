@@ -54,7 +54,8 @@ pub(super) const NAMES: ValueType<Vec<String>> = ValueType {
 pub(super) const ZONE: ValueType<String> = ValueType {
     placeholder: "ZONE",
     accepted: "a name such as eu, or two with a slash between them such as eu/a",
-    // A template may leave either part empty.
+    // Either part may be empty, because a deployment template such as `$(REGION)/$(ZONE)` may have
+    // no value for it.
     parse: ValueParser::One(|text| {
         let mut parts = text.splitn(2, '/').filter(|part| !part.is_empty());
         parts.all(|part| name(part).is_some()).then(|| text.to_owned())
@@ -118,14 +119,16 @@ fn seeds(text: &str) -> Option<Vec<String>> {
 
 pub(super) const DISCOVERY: ValueType<Vec<String>> = ValueType {
     placeholder: "SOURCE",
-    // Accept any text here: `check_together` validates it with a more precise error.
+    // Accept any text here: `Config::check_combinations` validates the text, with a more precise
+    // error.
     accepted: "the description of a source",
     parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };
 
 pub(super) const TABLES: ValueType<Vec<String>> = ValueType {
     placeholder: "TABLES",
-    // Accept any text here: `check_together` validates it with a more precise error.
+    // Accept any text here: `Config::check_combinations` validates the text, with a more precise
+    // error.
     accepted: "the name of a table with its settings",
     parse: ValueParser::Each(|texts| Some(texts.to_vec())),
 };
@@ -234,21 +237,21 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
     (total > 0).then(|| Duration::from_millis(total))
 }
 
-pub(super) const FOLDER: ValueType<PathBuf> = ValueType {
+pub(super) const DIRECTORY: ValueType<PathBuf> = ValueType {
     placeholder: "DIR",
     accepted: "the path of a directory, which is created if it does not exist",
-    parse: ValueParser::One(folder),
+    parse: ValueParser::One(nonempty_path),
 };
 
 pub(super) const FILE: ValueType<PathBuf> = ValueType {
     placeholder: "FILE.pem",
     accepted: "the path of a file, not its content",
-    parse: ValueParser::One(|text| folder(text).filter(|_| !text.contains("-----BEGIN"))),
+    parse: ValueParser::One(|text| nonempty_path(text).filter(|_| !text.contains("-----BEGIN"))),
 };
 
 pub(super) const ACL_FILE: ValueType<PathBuf> = ValueType { placeholder: "FILE", ..FILE };
 
-fn folder(text: &str) -> Option<PathBuf> {
+fn nonempty_path(text: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 
@@ -262,7 +265,7 @@ pub(super) const SIZE: ValueType<usize> = ValueType {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MaxMemory {
     /// Percentage of the memory that the machine or container allows this process to use.
-    Share(u8),
+    Percent(u8),
     /// Number of bytes.
     Bytes(u64),
     /// No limit.
@@ -284,7 +287,7 @@ fn memory(text: &str) -> Option<MaxMemory> {
         return byte_count(text).map(MaxMemory::Bytes);
     };
     let percent = percent.parse().ok().filter(|percent| (1..=100).contains(percent));
-    percent.map(MaxMemory::Share)
+    percent.map(MaxMemory::Percent)
 }
 
 pub(super) const RATE: ValueType<u64> = ValueType {

@@ -326,7 +326,8 @@ async fn copy_delayed(
     let read = async move {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
-            // A reset counts as the end, so that the bytes under way still arrive.
+            // Treat a reset like the end of the input, so that the delayed bytes are still
+            // delivered.
             let count = from.read(&mut buffer).await.unwrap_or(0);
             let sent = sender.send((time::Instant::now() + delay, buffer[..count].to_vec())).await;
             if count == 0 || sent.is_err() {
@@ -350,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_whole_name_of_a_hello_chooses_the_delay() {
+    fn the_first_complete_name_in_a_hello_chooses_the_delay() {
         let remote = Duration::from_millis(40);
         let delays = vec![("eu1".to_owned(), Duration::ZERO), ("us1".to_owned(), remote)];
         let relay = Relay { listen: String::new(), target: String::new(), delays };

@@ -16,10 +16,10 @@
 //! `RESTORE q 0 ... REPLACE`, and then twice `RESTORE q 0 ... APPEND`.
 //!
 //! If a node fails, any commands of its request may have been executed, and the entire request is
-//! sent again. `MSET` and `REPLACE` have the same result then. So has appending members to a hash,
-//! a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier execution.
-//! A stream refuses entries that it has already, and that error is ignored if the request was
-//! sent again.
+//! sent again. `MSET` and `REPLACE` can be repeated without harm, and so can appending elements to
+//! a hash, a set or a sorted set. The piece of a list follows an `LTRIM` that undoes an earlier
+//! execution. A stream refuses entries that it has already, and that error is ignored if the
+//! request was sent again.
 //!
 //! No other client may write to a list or a stream between its pieces. After `XADD log * a b`, the
 //! stream would refuse all remaining pieces, and after `RPUSH q a`, the next `LTRIM` would delete
@@ -41,7 +41,7 @@ use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
-use crate::progress::{Progress, Unit, say};
+use crate::progress::{Progress, Unit, print_note};
 use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
 use crate::transfer::keys_in;
 
@@ -49,7 +49,8 @@ use crate::transfer::keys_in;
 const TRANSIENT_ERRORS: [&str; 5] =
     ["TRYAGAIN", "UNCERTAIN", "NOACK", "LOADING", "ERR this node has stopped"];
 
-/// Bytes of commands that fit into the buffers of the sockets, however large their replies are.
+/// Maximum size of a pipeline whose replies may be large. It fits into the socket buffers, so the
+/// write finishes even if the node stops reading until its replies are read.
 pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 
 /// A request is sent before it would exceed this size.
@@ -82,10 +83,10 @@ pub(super) struct Target {
 struct PendingReplies {
     database: u64,
     /// The connection on which the replies will come, or the reply that has refused the database.
-    outcome: anyhow::Result<Result<Client, Reply>>,
+    connection: anyhow::Result<Result<Client, Reply>>,
 }
 
-/// The replies to commands that were sent until they got a result or a lasting error.
+/// The replies to the last attempt of commands that were retried after transient errors.
 struct FinalReplies {
     replies: Vec<Reply>,
     /// True if the commands were sent more than once, so an earlier attempt may have taken effect.
@@ -110,11 +111,11 @@ impl Target {
     /// Sends commands once, and does not wait. The caller must pass the result to
     /// [`Target::complete`] before it sends anything else.
     fn send(&mut self, database: u64, batch: &Batch) -> PendingReplies {
-        let outcome = self.connection(database).and_then(|connection| match connection {
+        let connection = self.connection(database).and_then(|connection| match connection {
             Ok(mut client) => Ok(client.write(batch).map(|()| Ok(client))?),
             refusal => Ok(refusal),
         });
-        PendingReplies { database, outcome }
+        PendingReplies { database, connection }
     }
 
     /// Returns the connection to a database, or else the reply that refuses the database.
@@ -135,7 +136,7 @@ impl Target {
     /// Waits for the replies to `batch`. After an error, any of its commands may have been
     /// executed, and the next request goes to the next node.
     fn receive(&mut self, sent: PendingReplies, batch: &Batch) -> anyhow::Result<Vec<Reply>> {
-        let replies = sent.outcome.and_then(|connection| {
+        let replies = sent.connection.and_then(|connection| {
             let replies = match connection {
                 Err(refusal) => vec![refusal; batch.count()],
                 Ok(mut client) => {
@@ -153,7 +154,10 @@ impl Target {
         });
         let replies = replies.map_err(explain_disconnection);
         if let Err(error) = &replies {
-            say(format!("a request to node {} failed; retrying: {error}", self.addresses[0]));
+            print_note(format!(
+                "a request to node {} failed; retrying: {error}",
+                self.addresses[0]
+            ));
             self.clients.clear();
             self.addresses.rotate_left(1);
             thread::sleep(Duration::from_millis(500));
@@ -269,17 +273,17 @@ pub(super) struct KeyWriter<'a> {
     target: &'a mut Target,
     /// The database of `request` and of `strings`.
     database: u64,
-    request: Request,
-    /// The `MSET` that is not in `request` yet. It is empty while there is no such string.
+    request: WriteRequest,
+    /// The `MSET` that is being built, and is not in `request` yet. Empty if no string is waiting.
     strings: Command,
     /// The request that the node is executing.
-    in_flight: Option<(PendingReplies, Request)>,
+    in_flight: Option<(PendingReplies, WriteRequest)>,
     splitter: Splitter,
 }
 
 /// Commands that are sent together.
 #[derive(Default)]
-struct Request {
+struct WriteRequest {
     batch: Batch,
     /// The key of each command, or its first key.
     names: Command,
@@ -287,7 +291,7 @@ struct Request {
     list_length: Option<usize>,
 }
 
-impl Request {
+impl WriteRequest {
     fn push<'w>(
         &mut self,
         name: &[u8],
@@ -332,7 +336,7 @@ impl<'a> KeyWriter<'a> {
         KeyWriter {
             target,
             database: 0,
-            request: Request::default(),
+            request: WriteRequest::default(),
             strings: Command::default(),
             in_flight: None,
             splitter: Splitter::default(),
@@ -422,7 +426,8 @@ impl<'a> KeyWriter<'a> {
                 self.request.list_length = Some(count);
                 self.request.push(&key.name, [&b"MULTI"[..]]);
                 self.request.push(&key.name, [b"LLEN", &*key.name]);
-                // The first attempt needs the `LTRIM` too: it may take effect after the second one.
+                // Even the first attempt needs the `LTRIM`, because a slow node may execute that
+                // attempt after the retry.
                 self.request.push(&key.name, [b"LTRIM", &*key.name, b"0", last.as_bytes()]);
                 self.request.push(&key.name, restore);
                 self.request.push(&key.name, [&b"EXEC"[..]]);
@@ -460,7 +465,7 @@ impl<'a> KeyWriter<'a> {
         }
     }
 
-    /// Sends the commands that wait, once the previous request has succeeded.
+    /// Sends the buffered commands, once the previous request has succeeded.
     fn send_request(&mut self) -> anyhow::Result<()> {
         self.end_mset();
         if self.request.batch.count() == 0 {

@@ -6,7 +6,7 @@
 //! writes before it leaves the cluster.
 //!
 //! The node simulator runs this code too. So it must reach time, sockets and files only through
-//! `tombolo-platform`, which the lints below enforce.
+//! `tombolo-io`, which the lints below enforce.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::ffi::OsStr;
@@ -21,13 +21,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
+use tombolo_io::net::Listener;
+use tombolo_io::task::{self, TaskSet};
+use tombolo_io::tls::ServerTls;
 use tombolo_node::{Consistency, Node, StartError, StopReason};
-use tombolo_platform::net::Listener;
-use tombolo_platform::task::{self, TaskSet};
 use tombolo_server::http;
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::resp::{self, Address, SentinelPort};
-use tombolo_tls::Tls;
 use tracing::{info, warn};
 
 use super::resources::Connections;
@@ -83,14 +83,15 @@ async fn serve<Signal: Future<Output = ()>>(
     check::port_access(config).iter().for_each(|line| info!("{line}"));
     check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
     let tls = match (&config.tls_cert, &config.tls_key) {
-        (Some(certificate), Some(key)) => Some(Tls::open(certificate, key)?),
+        (Some(certificate), Some(key)) => Some(ServerTls::open(certificate, key)?),
         _ => None,
     };
     let users = check::users(config)?;
     users.iter().flat_map(AclFile::summary).for_each(|user| info!("{user}"));
     let node = tokio::select! {
         node = start(config, resources, started_after) => node?,
-        // The start waits for the addresses to join. A signal must be able to interrupt that.
+        // The start may wait for the nodes of `--join`, and a signal must be able to interrupt that
+        // wait.
         () = signal() => return Ok(()),
     };
     node.admin().set_granted_memory(resources.memory);
@@ -122,7 +123,8 @@ async fn serve<Signal: Future<Output = ()>>(
     tokio::select! {
         left = tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, leave) => match left {
             Ok(()) => info!("{} left the cluster", node.name()),
-            // A hanging disk reports no error, and the last snapshot is missing all the same.
+            // A disk that hangs reports no error, so treat the timeout as a failure of the last
+            // snapshot.
             Err(_) if config.data_dir.is_some() => {
                 let late = "the shutdown took too long, and the last snapshot may be missing. \
                             Check the disk of --data-dir";
@@ -238,7 +240,7 @@ fn spawn_servers(
     listeners: Listeners,
     node: &Node,
     config: &Config,
-    (tls, acl_file): (Option<Tls>, Option<AclFile>),
+    (tls, acl_file): (Option<ServerTls>, Option<AclFile>),
     resources: &NodeResources,
     shutdown: &CancellationToken,
 ) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
@@ -246,7 +248,7 @@ fn spawn_servers(
     let sentinel = listeners.sentinel.map(|listener| sentinel_port(listener, data, node, config));
     if let Some(tls) = tls.clone() {
         let shutdown = shutdown.clone();
-        task::spawn(async move { tls.follow(shutdown, || {}).await });
+        task::spawn(async move { tls.watch_files(shutdown, || {}).await });
     }
     let resp = resp::Settings {
         password: config.password.clone().map(Into::into),
@@ -303,8 +305,9 @@ fn names_of(node: &Node, host_name: &str) -> Vec<String> {
     vec![dialled.to_owned(), host_name.to_owned()]
 }
 
-/// Returns the host name with the cluster port, unless the system is yet to choose that port. The
-/// library reads the host name from `/proc/sys`, which a service may not see.
+/// Returns the default name of the node, `HOSTNAME-PORT`, or `None` if the port is 0 and so not
+/// known yet. `tombolo-node` has such a default too, but reads the host name from `/proc/sys`,
+/// which may be hidden from a systemd service.
 fn default_name(config: &Config, host_name: &str) -> Option<String> {
     let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
     let (_, port) = address.rsplit_once(':')?;
@@ -322,9 +325,7 @@ struct Listeners {
 /// reach should not join a cluster.
 fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
     let open = |flag, address| {
-        tombolo_platform::current()
-            .listen(address)
-            .map_err(|error| cannot_listen(flag, address, &error))
+        tombolo_io::current().listen(address).map_err(|error| cannot_listen(flag, address, &error))
     };
     Ok(Listeners {
         resp: open("resp", config.resp)?,
@@ -401,7 +402,7 @@ fn report_start_to_systemd(node: Node) {
         }
     };
     report("READY=1\nSTATUS=Waiting for other nodes or their data: see `tombolo status`");
-    tombolo_platform::task::spawn(async move {
+    tombolo_io::task::spawn(async move {
         if node.wait_for_ready(Duration::MAX).await.is_ok() {
             report("STATUS=Serving");
         }

@@ -26,7 +26,7 @@ use crate::timeouts::{RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT};
 use std::collections::BTreeSet;
 use tombolo_core::{Dot, Incarnation, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::saved::Piece;
-use tombolo_platform::{current, timer};
+use tombolo_io::{current, timer};
 use tombolo_wire::BackupTable;
 
 /// Options for [`Node::restore`]. By default, a restore writes all tables of the backup, and
@@ -399,7 +399,7 @@ impl Restore {
         let tables = tables.filter(|table| !table.backend().has_durable_writes());
         let wanted: Vec<_> =
             tables.map(|table| (table, table.peek_core(|table| table.seen()))).collect();
-        let begun = current().steady();
+        let begun = current().monotonic();
         loop {
             let mut lacking = self.node.engine().machine().other_nodes();
             lacking
@@ -412,7 +412,7 @@ impl Restore {
             if nodes.is_empty() {
                 return Ok(down);
             }
-            if current().steady() - begun >= RESTORE_ACK_TIMEOUT {
+            if current().monotonic() - begun >= RESTORE_ACK_TIMEOUT {
                 return Err(self.unconfirmed(targets, nodes));
             }
             timer::sleep(RESTORE_ACK_POLL_INTERVAL).await;

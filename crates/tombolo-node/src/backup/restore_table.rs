@@ -21,7 +21,7 @@ use std::time::Duration;
 use tombolo_core::{LeaseId, Policy};
 use tombolo_data::Value;
 use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
-use tombolo_platform::{current, timer};
+use tombolo_io::{current, timer};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// The number of writes at which a transaction is committed. A transaction locks the table on every
@@ -163,9 +163,9 @@ impl TableRestore {
     /// value that the cluster has replaced, and the key would be skipped.
     pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
         let Some(table) = &self.table else { return Ok(()) };
-        let begun = current().steady();
+        let begun = current().monotonic();
         while !table.is_dropped() && (!table.is_writable() || table.is_catching_up()) {
-            if current().steady() - begun >= RESTORE_CATCH_UP_TIMEOUT {
+            if current().monotonic() - begun >= RESTORE_CATCH_UP_TIMEOUT {
                 return Err(self.failure(WriteError::NotReady));
             }
             timer::sleep(Duration::from_millis(10)).await;

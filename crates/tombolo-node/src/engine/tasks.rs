@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Event, ResponseProgress, TICK};
-use tombolo_discovery::Discovery;
-use tombolo_platform::net::Listener;
+use tombolo_io::discovery::Discovery;
+use tombolo_io::net::Listener;
 
 /// The number of garbage collection passes after which the store's cache of free blocks is emptied.
 const CLEAR_CACHE_EVERY: u8 = 150;
@@ -60,7 +60,7 @@ pub(crate) fn start(
         // Only a handshake checks a certificate. So close all links, and let the peers whose
         // certificates are still valid link again.
         let relink = move || mesh.links().iter().for_each(|link| link.close());
-        engine.spawn_vital(async move { certificate.follow(running, relink).await });
+        engine.spawn_vital(async move { certificate.watch_files(running, relink).await });
     }
     let receiver = Arc::clone(engine);
     let report = move |event| receiver.handle(event);
@@ -91,7 +91,7 @@ async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Out
 
 /// Waits until the monotonic time is the next multiple of `period`.
 async fn multiple_of(period: Duration) {
-    let begun = tombolo_platform::current().steady().as_nanos() % period.as_nanos();
+    let begun = tombolo_io::current().monotonic().as_nanos() % period.as_nanos();
     tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
 }
 

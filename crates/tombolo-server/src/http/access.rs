@@ -22,9 +22,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::Instant;
 use tombolo_data::CollectionType;
+use tombolo_io::current;
+use tombolo_io::net::Stream;
 use tombolo_node::{Node, RawTable, Status};
-use tombolo_platform::current;
-use tombolo_platform::net::Stream;
 use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
@@ -100,7 +100,7 @@ impl ApiState {
 /// until the node has caught up with its peers. Fails if the client has disconnected meanwhile,
 /// because the client may have sent a newer request to another node.
 async fn wait_out_process_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
-    let now = current().steady();
+    let now = current().monotonic();
     if !node.may_have_delayed(now, now) {
         return Ok(());
     }

@@ -12,8 +12,8 @@ use crate::support::{Client, cut, heal, server, typed, until, wait_until_healthy
 use serde_json::{Value, json};
 use std::time::Duration;
 use tombolo::{Definition, Table};
+use tombolo_io::task::block_on;
 use tombolo_node::{Ack, WriteError};
-use tombolo_platform::task::block_on;
 use tombolo_world::{apply, simulated};
 
 /// A conflict function that joins the letters of all values. It fails if a value has a `!`, and
@@ -121,7 +121,7 @@ fn a_worker_learns_of_each_of_many_conflicts_or_loses_its_connection() {
     }
     heal(&servers);
     wait_until_healthy(&servers);
-    tombolo_platform::task::sleep(Duration::from_secs(20));
+    tombolo_io::task::sleep(Duration::from_secs(20));
     if clients[0].call("publish marks end") != 0 {
         let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
         assert_eq!(keys.take_while(|key| key != "end").count(), 5_000);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
-use tombolo::discovery::{Discovery, DiscoveryError, Found};
+use tombolo::discovery::{DiscoveredNodes, Discovery, DiscoveryError};
 use tombolo::status::DiscoveryPhase;
 use tombolo::{Ack, Node, NodeEvent, Policy, TableConfig, WriteError};
 use tombolo_world::{apply, simulated};
@@ -18,7 +18,7 @@ struct Gate(Arc<AtomicBool>);
 impl Gate {
     fn wait(&self) {
         while !self.0.load(SeqCst) {
-            tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
+            tombolo_io::task::sleep(std::time::Duration::from_millis(5));
         }
     }
 }
@@ -212,14 +212,14 @@ async fn a_resolver_that_panics_is_reported_once_with_its_table() {
 /// A back-end that calls a function of the test for each query.
 struct FunctionBackend<F>(F);
 
-impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery
+impl<F: FnMut() -> Result<DiscoveredNodes, DiscoveryError> + Send + 'static> Discovery
     for FunctionBackend<F>
 {
     fn name(&self) -> String {
         "acts".to_owned()
     }
 
-    fn nodes(&mut self) -> Result<Found, DiscoveryError> {
+    fn nodes(&mut self) -> Result<DiscoveredNodes, DiscoveryError> {
         (self.0)()
     }
 }
@@ -232,7 +232,7 @@ async fn a_back_end_that_panics_is_queried_again() {
     let acts = FunctionBackend(move || {
         asked += 1;
         assert!(asked > 2, "the registry is not there");
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     });
@@ -261,7 +261,7 @@ async fn a_back_end_that_blocks_is_reported_and_the_others_are_used() {
     let blocks = gate.clone();
     let acts = FunctionBackend(move || {
         blocks.wait();
-        Ok(Found::default())
+        Ok(DiscoveredNodes::default())
     });
     let one = builder("n1").join([other.status().address]).discovery(acts).start().await.unwrap();
     until_healthy(&[one.clone(), other.clone()]).await;
@@ -286,7 +286,7 @@ async fn a_back_end_is_queried_at_once_when_a_node_comes_or_goes() {
     let address = one.status().address;
     let acts = FunctionBackend(move || {
         count.fetch_add(1, SeqCst);
-        let mut found = Found::default();
+        let mut found = DiscoveredNodes::default();
         found.add(&address).map_err(|error| DiscoveryError::Other(error.into()))?;
         Ok(found)
     });
