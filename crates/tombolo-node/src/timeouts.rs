@@ -137,6 +137,10 @@ pub(crate) const STALENESS_PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest delay of a write with `Ack::Local` while the send queues to all peers are congested.
 pub(crate) const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_millis(5);
 
+/// Longest time for which a stream of writes with `Ack::Local` collects in the send queues. Tokio
+/// rounds timers up, so the actual delay can be a millisecond longer.
+pub(crate) const LINGER_INTERVAL: Duration = Duration::from_millis(1);
+
 /// Time after which the node's watchdog does the I/O, such as a flush, that it has left to a thread
 /// of the application.
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);

@@ -360,6 +360,8 @@ impl Future for AckWait<'_> {
             if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
                 // No other writer would share the flush, so do not delay it.
                 self.table.mesh().flush();
+            } else {
+                self.table.mesh().end_lingering();
             }
         } else if self.timer.is_none() {
             // A second poll means that the wait is long, or that only some peers have acknowledged.

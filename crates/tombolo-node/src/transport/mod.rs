@@ -15,6 +15,16 @@
 //!    [`Mesh::flush`], which writes each queue to its socket without blocking.
 //! 4. If B's socket is full, [`Mesh::resume_flushes`] writes the rest later. C is not delayed.
 //!
+//! # Writes that nobody waits for
+//!
+//! Suppose that an application writes with `Ack::Local` as fast as it can, and that the node has a
+//! thread of its own. That thread would flush without pause, with a few ops in each system call,
+//! and would wake the peers just as often. So after a flush of several ops for which nobody waited,
+//! the flusher task *lingers*: for up to [`LINGER_INTERVAL`], further ops do not wake it. Any other
+//! message, a full batch, or a writer that begins to wait still causes a flush at once.
+//!
+//! # Slow peers
+//!
 //! Invariant: queueing and flushing never wait for the network, so a slow peer cannot block the
 //! thread of a writer. If the queue for a peer overflows, ops are dropped, and a sync repairs the
 //! loss (rule "Slow peers").
@@ -40,7 +50,7 @@ pub(crate) mod security;
 pub(crate) mod send_queue;
 pub(crate) mod writer;
 
-use crate::timeouts::MAX_BACKPRESSURE_DELAY;
+use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY};
 use activity::GracePeriod;
 use arc_swap::ArcSwap;
 use delegation::Delegation;
@@ -67,6 +77,10 @@ const MIN_CLAIMED_FLUSH: usize = 64;
 /// the system call of an early flush costs more than it gains.
 const MIN_SPLIT_WAITERS: usize = 16;
 
+/// The flusher task lingers only after a flush of at least this many queued writes. So the writes
+/// of an application that writes now and then are not delayed.
+const MIN_LINGERING_FLUSH: usize = 4;
+
 /// The links of this node that are up, and the state that schedules their flushes.
 ///
 /// Invariant: `links` has at most one link for each peer incarnation. `Links::add` asserts this.
@@ -75,6 +89,8 @@ pub(crate) struct Mesh {
     links: ArcSwap<Vec<Arc<Link>>>,
     /// True from the call that wakes the flusher task until that task begins its flush.
     scheduled: AtomicBool,
+    /// True while the flusher task will flush after [`LINGER_INTERVAL`], even if nobody wakes it.
+    is_lingering: AtomicBool,
     wake: Notify,
     /// Counts the writers that wait for peers, to decide when an early flush pays off.
     batching: WaiterPeak,
@@ -214,10 +230,20 @@ impl Mesh {
         self.schedule_flush_unless(false);
     }
 
-    /// Like [`Mesh::schedule_flush`], for the ops of a write. If a writer has a [`FlushClaim`],
-    /// that writer sends these ops too, and the flusher task is not woken.
+    /// Like [`Mesh::schedule_flush`], for the ops of a write. The flusher task is not woken if it
+    /// lingers, or if a writer has a [`FlushClaim`] and so will send these ops too.
     pub(crate) fn schedule_flush_of_ops(&self) {
-        self.schedule_flush_unless(self.delegation.rely_on_claim());
+        let is_claimed = self.delegation.rely_on_claim();
+        self.schedule_flush_unless(is_claimed || self.is_lingering.load(Ordering::Acquire));
+    }
+
+    /// Schedules a flush if the flusher task lingers, because the caller begins to wait for its
+    /// ops.
+    #[inline]
+    pub(crate) fn end_lingering(&self) {
+        if self.is_lingering.load(Ordering::Acquire) {
+            self.schedule_flush();
+        }
     }
 
     /// Makes the caller responsible for the next flush, which saves waking the node's thread (see
@@ -230,21 +256,22 @@ impl Mesh {
         self.delegation.claim_flush(has_peers).then(|| FlushClaim(self))
     }
 
-    fn schedule_flush_unless(&self, is_claimed: bool) {
+    /// `is_promised` is true if a flush will come anyway, from a claim or from the lingering
+    /// flusher.
+    fn schedule_flush_unless(&self, is_promised: bool) {
         let links = self.links.load();
         // A node without peers would otherwise wake the flusher task after each write.
         if links.is_empty() {
             return;
         }
-        // The writer with the claim flushes as soon as the other tasks stop writing. An early flush
-        // of only a few writes would gain nothing.
-        let min_entries = if is_claimed { MIN_CLAIMED_FLUSH } else { 0 };
+        // Before a promised flush, an early flush of only a few writes would gain nothing.
+        let min_entries = if is_promised { MIN_CLAIMED_FLUSH } else { 0 };
         let half = self.batching.half().map(|half| half.max(min_entries));
         if links.iter().any(|link| link.is_due(half)) {
             self.flush();
             return;
         }
-        if is_claimed {
+        if is_promised {
             return;
         }
         // Most callers find a flush scheduled, and a load is cheaper than a swap. No op is missed:
@@ -349,14 +376,29 @@ impl Mesh {
     /// Runs the flusher task, which carries out [`Mesh::schedule_flush`]. Never returns.
     pub(crate) async fn run_flusher(&self) {
         loop {
-            self.wake.notified().await;
+            match self.is_lingering.load(Relaxed) {
+                true => _ = tokio::time::timeout(LINGER_INTERVAL, self.wake.notified()).await,
+                false => self.wake.notified().await,
+            }
             // Yield first, so that all tasks that can run now add their writes. Otherwise the
             // scheduler would run the flush right after the first write, and each batch would have
             // one op.
             tokio::task::yield_now().await;
+            // Both flags change before the flush, so an op that has relied on either is sent now.
+            self.is_lingering.store(self.should_linger(), Ordering::Release);
             self.scheduled.store(false, Ordering::Release);
             self.flush();
         }
+    }
+
+    /// Returns true if several writes are queued, and no writer has waited for a peer lately. A
+    /// node on the application's runtime never lingers, because its flusher runs only between the
+    /// writers.
+    fn should_linger(&self) -> bool {
+        let has_many = |link: &Arc<Link>| link.data().waiting_entries() >= MIN_LINGERING_FLUSH;
+        self.delegation.is_enabled()
+            && self.batching.peak() == 0
+            && self.links.load().iter().any(has_many)
     }
 }
 
@@ -435,9 +477,13 @@ impl WaiterPeak {
         self.before.store(self.now.swap(0, Relaxed), Relaxed);
     }
 
+    fn peak(&self) -> usize {
+        self.now.load(Relaxed).max(self.before.load(Relaxed))
+    }
+
     /// Returns half the peak number of waiters, or `None` if they are too few to split.
     pub(crate) fn half(&self) -> Option<usize> {
-        let peak = self.now.load(Relaxed).max(self.before.load(Relaxed));
+        let peak = self.peak();
         (peak >= MIN_SPLIT_WAITERS).then_some(peak.div_ceil(2))
     }
 }
