@@ -104,8 +104,7 @@ struct CertificateFiles {
 #[cfg(feature = "tls")]
 impl CertificateFiles {
     fn open(self) -> Result<tombolo_io::tls::MutualTls, StartError> {
-        let opened =
-            tombolo_io::tls::MutualTls::open(&self.certificate, &self.key, &self.ca);
+        let opened = tombolo_io::tls::MutualTls::open(&self.certificate, &self.key, &self.ca);
         opened.map_err(|error| StartError::Certificate(error.to_string()))
     }
 }
