@@ -417,6 +417,10 @@ pub struct Chunk {
     /// The responder's reclaimed dots that no earlier chunk has named. No key lists them as live,
     /// but the requester must not treat them as dead (rule "Expired collections").
     pub reclaimed: Dots,
+    /// The responder's pending removals that no earlier chunk has named. The responder knows that
+    /// these versions are gone, although its `seen` does not cover them. They apply to the keys of
+    /// this chunk and of later chunks, but not to the keys that the responder has read before.
+    pub pending_removals: Dots,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
     /// Pages of collections, of which the requester lacks every record. They follow `keys`.

@@ -375,3 +375,10 @@ fn a_pending_entry_waits_for_its_entry_after_the_table_stops_being_zonal() {
 fn a_hidden_increment_invalidates_the_reads_of_a_transaction() {
     passes(20_063_596);
 }
+
+/// A transaction replaces a record of a third site. The responder has the transaction, but knows
+/// the replaced record only as a pending removal.
+#[test]
+fn a_small_key_loses_a_pending_removal_in_the_step_that_brings_its_replacement() {
+    passes(21_014_898);
+}

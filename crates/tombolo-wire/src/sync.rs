@@ -10,9 +10,9 @@
 //! 4. A finishes with an *end* message. For each origin on which the two differ, it lists the dots
 //!    that A still stores, so that B can remove the records that A has deleted.
 //!
-//! Each message is the body of a sync frame, and begins with a tag. A chunk that contains pages has
-//! a tag of its own, and so has an end message with information about client leases. The usual
-//! messages therefore need no bytes for those lists.
+//! Each message is the body of a sync frame, and begins with a tag. A chunk that contains pages or
+//! pending removals has a tag of its own, and so has an end message with information about client
+//! leases. The usual messages therefore need no bytes for those lists.
 
 use crate::fields::{
     MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,
@@ -39,6 +39,7 @@ const FULL: u8 = 7;
 const CANCEL: u8 = 8;
 const DONE_WITH_LEASES: u8 = 9;
 const CHUNK_WITH_PAGES: u8 = 10;
+const CHUNK_WITH_REMOVALS: u8 = 11;
 
 // Tags for the purpose of a sync request.
 const MERGE: u8 = 1;
@@ -75,11 +76,19 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::varint(out, begin.lacking);
         }
         SyncBody::Chunk(chunk) => {
-            out.push(if chunk.pages.is_empty() { CHUNK } else { CHUNK_WITH_PAGES });
+            let tag = match (chunk.pending_removals.is_empty(), chunk.pages.is_empty()) {
+                (true, true) => CHUNK,
+                (true, false) => CHUNK_WITH_PAGES,
+                (false, _) => CHUNK_WITH_REMOVALS,
+            };
+            out.push(tag);
             write_map(out, &chunk.reclaimed, write_set);
             write_chunk(out, chunk);
-            if !chunk.pages.is_empty() {
+            if tag != CHUNK {
                 write::list(out, &chunk.pages, write_page);
+            }
+            if tag == CHUNK_WITH_REMOVALS {
+                write_map(out, &chunk.pending_removals, write_set);
             }
         }
         SyncBody::Offer => out.push(OFFER),
@@ -167,11 +176,14 @@ pub(crate) fn read_sync_body(reader: &mut FieldReader<'_>) -> DecodeResult<SyncB
                 lacking: reader.varint("lacking")?,
             }))
         }
-        step @ (CHUNK | CHUNK_WITH_PAGES) => {
+        step @ (CHUNK | CHUNK_WITH_PAGES | CHUNK_WITH_REMOVALS) => {
             let reclaimed = read_sets(reader.name_frame("sync chunk"), "reclaimed")?;
             let mut chunk = read_chunk(reader, reclaimed)?;
-            if step == CHUNK_WITH_PAGES {
+            if step != CHUNK {
                 chunk.pages = reader.list("pages", MIN_PAGE_BYTES, read_page)?;
+            }
+            if step == CHUNK_WITH_REMOVALS {
+                chunk.pending_removals = read_sets(reader, "pending removals")?;
             }
             Ok(SyncBody::Chunk(chunk))
         }
@@ -278,7 +290,7 @@ fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chu
         })
     })?;
     let requests = read_remembered(reader)?;
-    Ok(Chunk { seen_since, ahead, reclaimed, keys, pages: Vec::new(), requests })
+    Ok(Chunk { seen_since, ahead, reclaimed, keys, requests, ..Chunk::default() })
 }
 
 fn write_page(out: &mut Vec<u8>, page: &ChunkPage) {

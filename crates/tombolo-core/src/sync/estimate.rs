@@ -114,10 +114,11 @@ impl Growth {
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
+        // Ignoring the pending removals of earlier chunks can only overestimate the growth.
+        let was_known = |dot: Dot| seen.covers(dot) || dot.is_in(&chunk.pending_removals);
+        let add = &mut |_: &[u8], bytes| structure += bytes;
         let of_records =
-            growth(replica, &chunk.keys, &BTreeSet::new(), seen, &stays, &mut |_, bytes| {
-                structure += bytes
-            });
+            growth(replica, &chunk.keys, &BTreeSet::new(), seen, &was_known, &stays, add);
         let of_chunk = of_records + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
@@ -179,6 +180,8 @@ pub(super) struct SizeEstimate {
     structures: BTreeMap<u64, i64>,
     /// The dots that the chunks have named as reclaimed. No new entry replaces them.
     reclaimed: Dots,
+    /// The pending removals that the chunks have named.
+    pending_removals: Dots,
     /// The local versions of the records and small keys for which the response has new versions.
     /// Pruning keeps them, so that readers never find such a key missing.
     protected: Dots,
@@ -209,9 +212,16 @@ impl SizeEstimate {
     pub(super) fn after(
         high_water_mark: VersionVector,
         reclaimed: Dots,
+        pending_removals: Dots,
         has_merged: bool,
     ) -> SizeEstimate {
-        SizeEstimate { high_water_mark, reclaimed, has_merged, ..SizeEstimate::default() }
+        SizeEstimate {
+            high_water_mark,
+            reclaimed,
+            pending_removals,
+            has_merged,
+            ..SizeEstimate::default()
+        }
     }
 
     pub(super) fn on_chunk<S: Store>(
@@ -223,28 +233,26 @@ impl SizeEstimate {
         self.high_water_mark.join(&chunk.seen_since);
         self.high_water_mark.join(&chunk.ahead);
         unite(&mut self.reclaimed, &chunk.reclaimed);
+        unite(&mut self.pending_removals, &chunk.pending_removals);
         self.on_keys(replica, &chunk.keys, seen);
     }
 
-    pub(super) fn on_keys<S: Store>(
-        &mut self,
-        replica: &Replica<S>,
-        keys: &[ChunkKey],
-        seen: &VersionVector,
-    ) {
+    fn on_keys<S: Store>(&mut self, replica: &Replica<S>, keys: &[ChunkKey], seen: &VersionVector) {
         self.present.get_or_insert_with(|| replica.origins().all_live());
         let mut of_structures = 0;
         let refused = keys.iter().filter(|chunk_key| self.is_refused(replica, chunk_key));
         let refused: BTreeSet<&[u8]> = refused.map(|chunk_key| &*chunk_key.key).collect();
         let stays = |dot: Dot| dot.is_in(&self.reclaimed);
-        let of_records = growth(replica, keys, &refused, seen, &stays, &mut |key, bytes| {
-            if bytes > 0 {
-                self.structures.entry(xxh3_64(key)).or_insert_with(|| {
-                    of_structures += bytes;
-                    bytes
-                });
-            }
-        });
+        let was_known = |dot: Dot| seen.covers(dot) || dot.is_in(&self.pending_removals);
+        let of_records =
+            growth(replica, keys, &refused, seen, &was_known, &stays, &mut |key, bytes| {
+                if bytes > 0 {
+                    self.structures.entry(xxh3_64(key)).or_insert_with(|| {
+                        of_structures += bytes;
+                        bytes
+                    });
+                }
+            });
         self.bytes += of_records;
         self.freed_late = (self.freed_late - of_records - of_structures).max(0);
         for chunk_key in keys {
@@ -255,8 +263,8 @@ impl SizeEstimate {
             });
         }
         for records in removals::by_key::<S>(keys) {
-            for DeadVersion { dot, .. } in KeyRemovals::find(replica, records, seen, &stays).dead()
-            {
+            let removals = KeyRemovals::find(replica, records, &was_known, &stays);
+            for DeadVersion { dot, .. } in removals.dead() {
                 self.protected.entry(dot.origin).or_default().insert(dot.seq);
             }
         }
@@ -390,23 +398,26 @@ fn prunable<'a, S: Store>(
 }
 
 /// Returns the bytes by which the records `keys` of a response would make the store grow (see
-/// [`Store::growth`]). `seen` is the responder's version vector. A version for which `stays` is
-/// true is not replaced, and the `refused` keys add nothing.
+/// [`Store::growth`]). `seen` is the responder's version vector, and `was_known` also accepts its
+/// pending removals. A version for which `stays` is true is not replaced, and the `refused` keys
+/// add nothing.
 fn growth<S: Store>(
     replica: &Replica<S>,
     keys: &[ChunkKey],
     refused: &BTreeSet<&[u8]>,
     seen: &VersionVector,
+    was_known: &dyn Fn(Dot) -> bool,
     stays: &dyn Fn(Dot) -> bool,
     structure: &mut dyn FnMut(&[u8], i64),
 ) -> i64 {
-    let with_removals = |records| (records, KeyRemovals::find(replica, records, seen, stays));
+    let with_removals = |records| (records, KeyRemovals::find(replica, records, was_known, stays));
     let runs: Vec<_> = removals::by_key::<S>(keys).map(with_removals).collect();
     let mut changes = Vec::new();
     for (records, removals) in &runs {
         let first = changes.len();
         let merged = records.iter().filter(|chunk_key| !refused.contains(&*chunk_key.key));
-        changes.extend(merged.filter_map(|chunk_key| change_by(replica, chunk_key, seen, stays)));
+        changes
+            .extend(merged.filter_map(|chunk_key| change_by(replica, chunk_key, was_known, stays)));
         for dead in removals.dead().iter().filter(|dead| !removals.is_kept(replica, dead, seen)) {
             if !changes[first..].iter().any(|change| change.gone.contains(&dead.dot)) {
                 changes.push(Replacement { key: &dead.key, gone: vec![dead.dot], new: vec![] });
@@ -423,7 +434,7 @@ fn growth<S: Store>(
 fn change_by<'a, S: Store>(
     replica: &Replica<S>,
     chunk_key: &'a ChunkKey,
-    seen: &VersionVector,
+    was_known: &dyn Fn(Dot) -> bool,
     stays: &dyn Fn(Dot) -> bool,
 ) -> Option<Replacement<'a>> {
     let origins = replica.origins();
@@ -436,7 +447,7 @@ fn change_by<'a, S: Store>(
     }
     let mut gone = Vec::new();
     replica.store().entries(&chunk_key.key, &mut |EntryRef { dot, .. }| {
-        let may_go = seen.covers(dot) || replica.remembers_deletes();
+        let may_go = was_known(dot) || replica.remembers_deletes();
         let comes_again = new.iter().any(|entry| entry.dot == dot);
         gone.extend((may_go && !chunk_key.lists(dot) && !stays(dot) || comes_again).then_some(dot));
     });

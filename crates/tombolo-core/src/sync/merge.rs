@@ -62,6 +62,9 @@ pub(super) struct MergeSink {
     grants: Vec<(LeaseId, Entry)>,
     /// The dots that the chunks have named as reclaimed.
     pub(super) reclaimed: Dots,
+    /// The pending removals that the merged chunks have named. Those of a buffered chunk are not
+    /// included, because they must not apply to the chunks before it.
+    pending_removals: Dots,
     /// True if the responder sent an element that is reclaimed here, and this node did not restore
     /// the element.
     pub(super) has_refused: bool,
@@ -122,15 +125,13 @@ impl MergeSink {
         let mut estimate = SizeEstimate::after(
             self.high_water_mark.clone(),
             self.reclaimed.clone(),
+            self.pending_removals.clone(),
             self.has_merged,
         );
         for waiting in &self.waiting {
             if let ResponsePiece::Records(chunk, seen) = &waiting.piece {
-                estimate.on_keys(
-                    replica,
-                    &chunk.without_pages::<S>().expect(PAGES_ARE_VALID).keys,
-                    seen,
-                );
+                let chunk = chunk.without_pages::<S>().expect(PAGES_ARE_VALID);
+                estimate.on_chunk(replica, &chunk, seen);
             }
         }
         estimate
@@ -167,8 +168,12 @@ impl MergeSink {
         if buffer_bytes > 0 {
             let mut records = PageRecords::default();
             chunk.pages.iter().try_for_each(|page| S::unpack_page(page, &mut records))?;
-            let copy =
-                Chunk { keys: chunk.keys.clone(), pages: chunk.pages.clone(), ..Chunk::default() };
+            let copy = Chunk {
+                pending_removals: chunk.pending_removals.clone(),
+                keys: chunk.keys.clone(),
+                pages: chunk.pages.clone(),
+                ..Chunk::default()
+            };
             self.buffer(ResponsePiece::Records(copy.into(), seen), chunk.size());
             self.release(content, buffer_bytes, None);
             return Ok(());
@@ -325,7 +330,8 @@ impl MergeSink {
         seen: &VersionVector,
     ) {
         let is_reclaimed = |dot: Dot| dot.is_in(&self.reclaimed);
-        let removals = KeyRemovals::find(content.replica(), records, seen, &is_reclaimed);
+        let was_known = |dot: Dot| seen.covers(dot) || dot.is_in(&self.pending_removals);
+        let removals = KeyRemovals::find(content.replica(), records, &was_known, &is_reclaimed);
         let entries: usize = records.iter().map(|chunk_key| chunk_key.entries.len()).sum();
         content.in_one_step(entries + removals.dead().len(), |content| {
             self.merge_records(content, records, seen);
@@ -363,6 +369,7 @@ impl MergeSink {
         chunk: &Chunk,
         seen: &VersionVector,
     ) -> Result<(), MalformedPage> {
+        unite(&mut self.pending_removals, &chunk.pending_removals);
         self.merge_keys(content, &chunk.keys, seen);
         let mut records = PageRecords::default();
         for page in &chunk.pages {
@@ -377,8 +384,9 @@ impl MergeSink {
         Ok(())
     }
 
-    /// Merges one record of a chunk. A local version is removed if the responder has seen it, and
-    /// has neither listed it as live nor reclaimed it. Returns the number of removed versions.
+    /// Merges one record of a chunk. A local version is removed if the responder has seen it or has
+    /// it as a pending removal, and has neither listed it as live nor reclaimed it. Returns the
+    /// number of removed versions.
     fn merge_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -386,11 +394,17 @@ impl MergeSink {
         seen: &VersionVector,
     ) -> u64 {
         let mut dead = Vec::new();
-        content.replica().store().entries(&chunk_key.key, &mut |EntryRef { dot, .. }| {
-            if seen.covers(dot) && !chunk_key.lists(dot) && !dot.is_in(&self.reclaimed) {
-                dead.push(dot);
-            }
-        });
+        content.replica().store().entries(
+            &chunk_key.key,
+            &mut |EntryRef { dot, value, .. }| {
+                // As at the end of the response, a pending removal spares a tombstone.
+                let was_known =
+                    seen.covers(dot) || value.is_some() && dot.is_in(&self.pending_removals);
+                if was_known && !chunk_key.lists(dot) && !dot.is_in(&self.reclaimed) {
+                    dead.push(dot);
+                }
+            },
+        );
         // Remove the dead dots together with each new entry, so that readers never find the key
         // empty. Removing a dot twice does no harm.
         for entry in &chunk_key.entries {

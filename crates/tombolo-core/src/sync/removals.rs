@@ -295,7 +295,7 @@ fn find_dead<S: Store>(
 /// from a chunk.
 #[derive(Default)]
 pub(super) struct KeyRemovals {
-    /// The values that the responder has seen, and does not list. TTL records come last.
+    /// The values that the responder knows, and does not list. TTL records come last.
     dead: Vec<DeadVersion>,
     /// Says for each value whether it is dead or reclaimed, as the end of the response will.
     end: SyncEnd,
@@ -303,11 +303,12 @@ pub(super) struct KeyRemovals {
 
 impl KeyRemovals {
     /// Finds the removals for `records`, which are one run of [`by_key`]. There are none unless the
-    /// key is small on both nodes. `seen` is what the responder had seen when it read the key.
+    /// key is small on both nodes. `was_known` tests if the responder knew a dot when it read the
+    /// key: its `seen` covered the dot, or the dot was a pending removal.
     pub(super) fn find<S: Store>(
         replica: &Replica<S>,
         records: &[ChunkKey],
-        seen: &VersionVector,
+        was_known: &dyn Fn(Dot) -> bool,
         is_reclaimed: &dyn Fn(Dot) -> bool,
     ) -> KeyRemovals {
         let Some(ChunkKey { key, rest_of_key: Some(rest), .. }) = records.last() else {
@@ -315,7 +316,7 @@ impl KeyRemovals {
         };
         let is_listed =
             |dot| rest.contains(&dot) || records.iter().any(|chunk_key| chunk_key.lists(dot));
-        let is_gone = |dot| seen.covers(dot) && !is_listed(dot);
+        let is_gone = |dot| was_known(dot) && !is_listed(dot);
         let mut dead = find_dead(replica, S::locate(key).key, is_gone);
         let is_ttl_record = |dead: &DeadVersion| replica.store().may_hide_others(&dead.key);
         dead.retain(|dead| !(is_ttl_record(dead) && is_reclaimed(dead.dot)));

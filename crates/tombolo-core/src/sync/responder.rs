@@ -64,6 +64,8 @@ struct Response {
     ahead: VersionVector,
     /// The reclaimed dots of this table that chunks have named.
     named: Dots,
+    /// The pending removals of this table that chunks have named.
+    named_removals: Dots,
     /// The dots that were reclaimed since the response began, and that `seen` does not cover. They
     /// are sent in an extra chunk before the end.
     reclaimed_beyond: Dots,
@@ -202,6 +204,7 @@ impl Responses {
             large_key: None,
             ahead: replica.ahead(),
             named: Dots::new(),
+            named_removals: Dots::new(),
             reclaimed_beyond: Dots::new(),
         };
         self.0.insert(peer, response);
@@ -376,13 +379,20 @@ impl Response {
         (!chunk.keys.is_empty()).then(|| self.with_context(replica, chunk))
     }
 
-    /// Completes a chunk whose records were just read: adds what this table has seen and reclaimed.
+    /// Completes a chunk whose records were just read: adds what this table has seen, reclaimed
+    /// and removed.
     fn with_context<S: Store>(&mut self, replica: &Replica<S>, mut chunk: Chunk) -> Chunk {
         debug_assert!(replica.origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = replica.origins().seen_vector().beyond(&self.seen);
         chunk.ahead = replica.ahead();
         chunk.reclaimed = replica.reclaimed().beyond(&self.named);
         unite(&mut self.named, &chunk.reclaimed);
+        chunk.pending_removals = replica.origins().pending_removals();
+        chunk.pending_removals.retain(|origin, dots| {
+            self.named_removals.get(origin).into_iter().for_each(|named| *dots -= named);
+            !dots.is_empty()
+        });
+        unite(&mut self.named_removals, &chunk.pending_removals);
         chunk
     }
 

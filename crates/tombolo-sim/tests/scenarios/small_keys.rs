@@ -72,3 +72,19 @@ fn pruning_takes_no_field_from_a_small_key_that_gets_new_ones() {
         "wait 200 \n merge-allowed 1 0 \n read 1 HKEYS k0 = b",
     );
 }
+
+/// Node 2 gets the transaction of node 1, but never the field `a` that the transaction deletes.
+#[test]
+fn a_field_that_the_responder_has_never_had_goes_when_its_replacement_arrives() {
+    scenario(
+        3,
+        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         cut 0 2 \n unlink 0 2 \n send 0 HSET k0 a 1 \n deliver 0 1 ops 9
+         cut 0 1 \n unlink 0 1 \n exec 1 HDEL k0 a ; HSET k0 b 2 \n deliver 1 2 ops 9
+         cut 1 2 \n unlink 1 2 \n read 2 HKEYS k0 = b
+         heal 0 2 \n link 0 2 \n sync-until 0 2 requested
+         deliver 0 2 messages 99 \n respond 2 0 99 \n deliver 2 0 messages 99
+         read 0 HKEYS k0 = b
+         settle",
+    );
+}

@@ -306,6 +306,7 @@ fn sync_chunk() {
             seen_since,
             ahead: [(OTHER, 9)].into_iter().collect(),
             reclaimed: Dots::new(),
+            pending_removals: Dots::new(),
             keys: vec![key],
             pages: Vec::new(),
             requests: vec![remembered()],

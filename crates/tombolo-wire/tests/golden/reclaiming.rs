@@ -43,6 +43,16 @@ fn sync_steps_with_reclaimed_dots() {
 }
 
 #[test]
+fn sync_chunk_with_pending_removals() {
+    check(
+        sync(SyncBody::Chunk(Chunk { pending_removals: dots(OTHER, 7), ..Chunk::default() })),
+        &format!(
+            "38000000 05 a100000000000000 02 0b 00 00 00 00 00 00 01 5200000000000000 {SET} 0700"
+        ),
+    );
+}
+
+#[test]
 fn sync_done_with_lease_notes() {
     let member = tombolo_core::ForgottenNode {
         process: SENDER,

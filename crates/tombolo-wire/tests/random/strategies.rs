@@ -284,14 +284,9 @@ fn chunk() -> impl Strategy<Value = Chunk> {
         },
     );
     let lists = (vec(key, 1..6), vec(page, 0..3), vec(remembered(), 0..3));
-    let parts = (vector(), vector(), dots(), lists);
-    parts.prop_map(|(seen_since, ahead, reclaimed, (keys, pages, requests))| Chunk {
-        seen_since,
-        ahead,
-        reclaimed,
-        keys,
-        pages,
-        requests,
+    let parts = (vector(), vector(), dots(), dots(), lists);
+    parts.prop_map(|(seen_since, ahead, reclaimed, pending_removals, (keys, pages, requests))| {
+        Chunk { seen_since, ahead, reclaimed, pending_removals, keys, pages, requests }
     })
 }
 
