@@ -340,11 +340,13 @@ impl<'a> Elements<'a> {
             let mut value = Bytes::joined(&exact.integer.to_be_bytes(), &part.to_be_bytes());
             value.extend(&exact.fraction.to_be_bytes());
             let combined = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
-            return combined.map_or(0, |combined| fingerprint_share(self.of, &[], &combined));
+            return combined.map_or(0, |combined| fingerprint_share(self.of, &[], &combined, 0));
         }
         self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
             let of_row = |row: RowRef<'_>| {
-                shown(self.of, row, |it| fingerprint_share(self.of, &row.name(), it))
+                shown(self.of, row, |it, increments| {
+                    fingerprint_share(self.of, &row.name(), it, increments)
+                })
             };
             self.rows.all(of_row).fold(0, u64::wrapping_add)
         })
@@ -406,14 +408,9 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         Some(of.split(self.live().find(|part| !part.role().is_shard())?.entry().value?))
     }
 
-    /// Returns true if a field has counter shards, and yet shows the plain `value` that was set.
-    fn hides_increments(self, value: &[u8]) -> bool {
-        self.shards().next().is_some()
-            && self.base(CollectionType::Hash).is_some_and(|(_, base)| base == value)
-    }
-
-    /// Returns the position and the value that readers see, with all increments added.
-    fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
+    /// Returns the position and the value that readers see, and the total of the increments that
+    /// were added to the value. The total is `None` if no shard counts.
+    fn shown(self, of: CollectionType) -> (u64, Bytes<'static>, Option<CounterTotal>) {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
         let mut total = None;
@@ -428,7 +425,7 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         // `7`.
         let set = || Bytes::copied(base.unwrap_or_default());
         let value = total.map_or_else(set, |total| total.added_to_element(of, base));
-        (if of.has_positions() { position } else { 0 }, value)
+        (if of.has_positions() { position } else { 0 }, value, total)
     }
 }
 
@@ -474,11 +471,11 @@ pub(super) fn element<'a>(of: CollectionType, row: RowRef<'a>) -> Member<'a> {
 
 #[inline(never)]
 fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
-    if let Some((position, value)) = lone_shard(of, row) {
+    if let Some((position, value, _)) = lone_shard(of, row) {
         return Member::with_position(row.name(), position, value, row.expires());
     }
     with_increments(*row, &[], |records| {
-        let (position, value) = records.shown(of);
+        let (position, value, _) = records.shown(of);
         Member::with_position(row.name(), position, value, records.newest().entry().expires)
     })
 }
@@ -486,10 +483,10 @@ fn element_with_shards<'a>(of: CollectionType, row: &RowRef<'a>) -> Member<'a> {
 /// The fast path of [`ElementRecords::shown`] for an element that is a single counter shard.
 /// Returns `None` for any other element.
 #[inline]
-fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>)> {
+fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'static>, CounterTotal)> {
     let position = row.shard_position().filter(|_| row.is_alone())?;
-    let value = CounterShard::total_in(row.value().as_deref()).added_to_element(of, None);
-    Some((if of.has_positions() { position } else { 0 }, value))
+    let total = CounterShard::total_in(row.value().as_deref());
+    Some((if of.has_positions() { position } else { 0 }, total.added_to_element(of, None), total))
 }
 
 /// Returns the position of an element that has counter shards, and whose first row is `row`.
@@ -507,34 +504,44 @@ pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
 }
 
-/// The byte that [`shown`] appends to the value of a field whose increments do not show.
-const HIDDEN_INCREMENTS: u8 = 0xff;
+/// Reduces the total of an element's increments to one number for [`fingerprint_share`], which
+/// hashes that number. A total of 0 does not give 0, which stands for an element without shards.
+#[inline]
+fn digest(CounterTotal { exact, float }: CounterTotal) -> u64 {
+    /// The multiplier of Fibonacci hashing.
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+    let halves = |number: u128| [number as u64, (number >> 64) as u64];
+    let words = [exact.integer.cast_unsigned(), exact.fraction].into_iter().flat_map(halves);
+    // Adding zero turns -0 into 0.
+    let words = words.chain([(float + 0.0).to_bits()]);
+    words.fold(1, |digest: u64, word| (digest.rotate_left(32) ^ word).wrapping_mul(MULTIPLIER))
+}
 
 /// Calls `inspect` with one version that stands for the entire element whose first row is `row`:
-/// its newest version, with the value that readers see. Fingerprints are made of that version.
+/// its newest version, with the value that readers see. The second argument is the [`digest`] of
+/// the element's increments, or 0 if it has none. Fingerprints are made of both.
 ///
-/// A field that is no number hides its increments. Its value is then marked, so that a hidden
-/// increment changes the fingerprint. Otherwise an `HSET` that ran before the increment arrived
-/// could commit without resetting the increment, which would add to the new value.
+/// The value alone is not enough, because it can hide an increment: a field may be no number, and a
+/// score may be infinite. An `HSET` or `ZADD` that ran before such an increment arrived would then
+/// commit without resetting the increment, which would add to the new value.
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
     row: RowRef<'_>,
-    inspect: impl FnOnce(&EntryRef<'_>) -> R,
+    inspect: impl FnOnce(&EntryRef<'_>, u64) -> R,
 ) -> R {
     if !has_increments(row) {
-        return row.with_entry(inspect);
+        return row.with_entry(|entry| inspect(entry, 0));
     }
-    if let Some((position, value)) = lone_shard(of, &row) {
-        return inspect(&EntryRef { value: Some(&of.stored(position, &value)), ..row.version().0 });
+    if let Some((position, value, total)) = lone_shard(of, &row) {
+        let stored = of.stored(position, &value);
+        return inspect(&EntryRef { value: Some(&stored), ..row.version().0 }, digest(total));
     }
     with_increments(row, &[], |records| {
-        let (position, value) = records.shown(of);
-        let mut stored = Bytes::copied(&of.stored(position, &value));
-        if of == CollectionType::Hash && records.hides_increments(&value) {
-            stored.extend(&[HIDDEN_INCREMENTS]);
-        }
-        inspect(&EntryRef { value: Some(&stored), ..records.newest().entry() })
+        let (position, value, total) = records.shown(of);
+        let stored = of.stored(position, &value);
+        let entry = EntryRef { value: Some(&stored), ..records.newest().entry() };
+        inspect(&entry, total.map_or(0, digest))
     })
 }
 
@@ -552,13 +559,19 @@ fn with_increments<'a, R>(
     inspect(ElementRecords(&parts))
 }
 
-/// Returns an element's contribution to the fingerprint of its collection.
+/// Returns an element's contribution to the fingerprint of its collection. `entry` and `increments`
+/// are as [`shown`] passes them.
 #[inline]
-pub(super) fn fingerprint_share(of: CollectionType, name: &[u8], entry: &EntryRef<'_>) -> u64 {
+pub(super) fn fingerprint_share(
+    of: CollectionType,
+    name: &[u8],
+    entry: &EntryRef<'_>,
+    increments: u64,
+) -> u64 {
     // Hash the original write instead of the dot, because freezing or compacting a counter shard
     // gives it a new dot without changing its value.
     let OriginalWrite { timestamp: stamp, origin } = entry.original();
-    let dot = Dot { origin, seq: stamp.0 };
+    let dot = Dot { origin, seq: stamp.0 ^ increments };
     fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)
 }
 

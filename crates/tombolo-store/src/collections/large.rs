@@ -726,7 +726,7 @@ impl Segment {
             before = match old {
                 OldElement::Version(version) => {
                     visit(version);
-                    of.and_then(|of| summary.count(of, name, version, false))
+                    of.and_then(|of| summary.count(of, name, version, 0, false))
                 }
                 OldElement::Rows(element) => {
                     has_shards |= has_increments(*element);
@@ -740,7 +740,7 @@ impl Segment {
         debug_assert!(versions.len() <= 1, "readers see one row of a record");
         let after = match has_shards {
             true => summary.add_rows(of, Rows::in_tree(address.kind, tree), address.sort_key),
-            false => versions.first().and_then(|version| summary.count(of, name, version, true)),
+            false => versions.first().and_then(|version| summary.count(of, name, version, 0, true)),
         };
         if before.is_none() && after.is_none() {
             return copied;
@@ -765,16 +765,18 @@ pub(super) struct SegmentSummary {
 
 impl SegmentSummary {
     /// Adds an element to the fingerprint and the extents, or subtracts it. Returns the element's
-    /// entry in the index, which the caller must add or remove.
+    /// entry in the index, which the caller must add or remove. See [`elements::shown`] for
+    /// `increments`.
     #[inline(never)]
     fn count(
         &mut self,
         of: CollectionType,
         name: &[u8],
         entry: &EntryRef<'_>,
+        increments: u64,
         is_added: bool,
     ) -> Option<IndexEntry> {
-        let fingerprint_share = fingerprint_share(of, name, entry);
+        let fingerprint_share = fingerprint_share(of, name, entry, increments);
         let value = entry.value.unwrap_or_default();
         let signed = if is_added { fingerprint_share } else { fingerprint_share.wrapping_neg() };
         self.fingerprint = self.fingerprint.wrapping_add(signed);
@@ -801,7 +803,9 @@ impl SegmentSummary {
         let with_shards = usize::from(has_increments(row));
         self.with_shards =
             if is_added { self.with_shards + with_shards } else { self.with_shards - with_shards };
-        elements::shown(of, row, |entry| self.count(of, &row.name(), entry, is_added))
+        elements::shown(of, row, |entry, increments| {
+            self.count(of, &row.name(), entry, increments, is_added)
+        })
     }
 
     /// Subtracts an `element` of any number of rows before it is edited. `of` is `None` for a

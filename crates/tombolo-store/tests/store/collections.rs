@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{
     BatchKind, Dot, EntryRef, Incarnation, Replacement, Store, Timestamp, WalkCursor, WriteMeta,
 };
-use tombolo_data::encoding::{CollectionType, PartKey, TtlRecord};
+use tombolo_data::encoding::{CollectionType, CounterShard, PartKey, TtlRecord};
 use tombolo_data::{Collection, Records};
 use tombolo_store::{KeyOrder, Reader, visited_records};
 
@@ -78,6 +78,25 @@ fn a_collection_has_the_same_fingerprint_in_a_page_and_outside() {
         fingerprint()
     });
     assert_eq!(fingerprints[0], fingerprints[1]);
+}
+
+/// The shard is older than the value that was set, and readers see that value whatever the total.
+#[test]
+fn every_hidden_increment_changes_the_fingerprint() {
+    let infinity = f64::INFINITY.to_be_bytes();
+    for (of, set) in [(CollectionType::Hash, &b"text"[..]), (CollectionType::SortedSet, &infinity)]
+    {
+        let fingerprint = |total: i64| {
+            let (mut writer, reader) = Writer::open(KeyOrder::Hashed);
+            let name = CounterShard::name(b"m", 1, Incarnation(2), 1);
+            let shard = CounterShard::default().increased(total.into(), 1, 2);
+            writer.put(&PartKey::increments(of, b"key", &name).to_bytes(), &shard.to_bytes());
+            writer.put(&PartKey::element(of, b"key", b"m").to_bytes(), &of.stored(1, set));
+            assert_eq!(value(&reader, b"key", b"m").as_deref(), Some(set));
+            reader.collections().get(b"key", NOW).unwrap().fingerprint()
+        };
+        assert_ne!(fingerprint(1), fingerprint(2), "{of:?}");
+    }
 }
 
 #[test]
