@@ -39,6 +39,10 @@ const EVICTS: Tags<Evict> = &[
 /// Encoded length of the summary of one earlier configuration, in bytes.
 const PAST_CONFIG_BYTES: usize = 9;
 
+// The bits of the last byte of that summary.
+const PAST_LAST_WRITER_WINS: u8 = 1;
+const PAST_ZONAL: u8 = 2;
+
 /// Maximum length of a policy's argument, in bytes.
 const MAX_ARGUMENT_BYTES: usize = 200;
 
@@ -112,7 +116,9 @@ pub(crate) fn write_declare(
     write::tag(out, ENCODINGS, &config.encoding);
     write::list(out, versions.past(), |out, past| {
         write::u64(out, past.config);
-        write::flag(out, past.last_writer_wins);
+        let policy = if past.last_writer_wins { PAST_LAST_WRITER_WINS } else { 0 };
+        let consistency = if past.is_zonal { PAST_ZONAL } else { 0 };
+        out.push(policy | consistency);
     });
     write::flag(out, versions.is_settled());
 }
@@ -191,7 +197,13 @@ fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
 
 fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<ConfigHistory> {
     let past = reader.list("epochs", PAST_CONFIG_BYTES, |reader| {
-        Ok(PastConfig { config: reader.u64("epochs")?, last_writer_wins: reader.flag("epochs")? })
+        let config = reader.u64("epochs")?;
+        let bits = reader.u8("epochs")?;
+        if bits & !(PAST_LAST_WRITER_WINS | PAST_ZONAL) != 0 {
+            return Err(reader.unknown("epochs", bits));
+        }
+        let last_writer_wins = bits & PAST_LAST_WRITER_WINS != 0;
+        Ok(PastConfig { config, last_writer_wins, is_zonal: bits & PAST_ZONAL != 0 })
     })?;
     let count = past.len();
     let limit = ConfigHistory::MAX_ALTERATIONS;

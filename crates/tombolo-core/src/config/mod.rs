@@ -454,6 +454,8 @@ pub struct PastConfig {
     pub config: u64,
     /// True if the policy of that config was `last_writer_wins`.
     pub last_writer_wins: bool,
+    /// True if the consistency mode of that config was `zonal`.
+    pub is_zonal: bool,
 }
 
 impl ConfigHistory {
@@ -496,10 +498,16 @@ impl ConfigHistory {
         past.push(PastConfig {
             config: hash_of(old),
             last_writer_wins: old.policy.is_last_writer_wins(),
+            is_zonal: old.is_zonal(),
         });
         // The new config is in use at once, because the caller gets a confirmation and will rely on
         // it.
         ConfigHistory::from_past(past, true)
+    }
+
+    /// Returns true if the table was zonal before one of its alterations.
+    pub(crate) fn was_zonal(&self) -> bool {
+        self.past.iter().any(|past| past.is_zonal)
     }
 
     /// Returns true if the table had `config` before one of its alterations.

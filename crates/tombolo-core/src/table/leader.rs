@@ -101,6 +101,12 @@ impl<S: Store> Table<S> {
         !self.peers.remote().is_empty()
     }
 
+    /// Returns true if the table is zonal, or has ever been. It may then have a write of one site
+    /// without an earlier write of another site, even if it is not catching up (rule "Sites").
+    pub fn has_been_zonal(&self) -> bool {
+        self.has_been_zonal
+    }
+
     /// Returns true if this node has a lower id than the leaders of all other sites. Only that
     /// leader does work which two leaders must not do at once, such as compacting counters.
     pub fn is_first_site(&self) -> bool {

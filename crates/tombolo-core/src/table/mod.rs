@@ -88,6 +88,7 @@ pub struct Table<S> {
     wall: Millis,
     is_strict: bool,
     is_ordered: bool,
+    has_been_zonal: bool,
     is_open: bool,
     paused: bool,
 }
@@ -172,6 +173,7 @@ impl<S: Store> Table<S> {
         history: ConfigHistory,
     ) -> Table<S> {
         let is_strict = config.is_strict();
+        let has_been_zonal = config.is_zonal() || history.was_zonal();
         let mut replica = Replica::new(me, store, config, history);
         replica.set_small_key_entries(limits.small_key_entries.min(MAX_SMALL_KEY_ENTRIES));
         let conflicts = Conflicts::new(limits.conflict_log_bytes, config);
@@ -192,6 +194,7 @@ impl<S: Store> Table<S> {
             wall: Millis(0),
             is_strict,
             is_ordered: config.consistency != Consistency::Eventual,
+            has_been_zonal,
             is_open: false,
             paused: false,
         }
@@ -199,6 +202,9 @@ impl<S: Store> Table<S> {
 
     /// Applies an altered config. Later writes get the new config version.
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
+        // The flag is never cleared, because `history` lacks a config that has lost against a
+        // concurrent alteration.
+        self.has_been_zonal |= config.is_zonal() || history.was_zonal();
         self.content.adopt(config, history);
         self.is_ordered = config.consistency != Consistency::Eventual;
         self.content.track_remote_writes(self.is_ordered && self.role.serves);

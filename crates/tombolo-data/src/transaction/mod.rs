@@ -148,6 +148,8 @@ pub struct TransactionContext {
     pub(crate) leads_all: bool,
     /// True if the cluster has forgotten a node, which may still be running and leading elsewhere.
     pub(crate) has_forgotten: bool,
+    /// True if the table is zonal, or was zonal before an alteration.
+    pub(crate) has_been_zonal: bool,
     /// True if the keys of a bag are shown as sets.
     pub(crate) has_sets: bool,
     /// The lease that new values belong to.
@@ -181,6 +183,7 @@ impl TransactionContext {
             cluster_size: 0,
             leads_all: false,
             has_forgotten: false,
+            has_been_zonal: rules.is_zonal,
             has_sets: false,
             lease: None,
             unique: 0,

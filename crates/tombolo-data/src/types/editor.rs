@@ -342,14 +342,6 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.transaction.record(&record, |entry| entry.is_some_and(|it| it.dot.origin == committer))
     }
 
-    /// Returns true if the element was stored before the table was last altered.
-    pub(crate) fn predates_config(&mut self, name: &[u8]) -> bool {
-        let current = self.transaction.start.config_version;
-        let record = self.part(name).to_bytes();
-        self.transaction
-            .record(&record, |entry| entry.is_some_and(|it| it.meta.config_version != current))
-    }
-
     /// Sets or clears the expiry of an element, by a TTL update of each of its records. The shards
     /// are not merged into the value, so that concurrent increments still add up.
     pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> TxResult {

@@ -272,6 +272,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             leads_all: rules.is_strict
                 || !self.table.lacks_nodes() && !self.table.has_remote_peers(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
+            has_been_zonal: self.table.has_been_zonal(),
             has_sets: false,
             lease: None,
             unique,

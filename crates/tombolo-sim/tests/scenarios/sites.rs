@@ -378,6 +378,33 @@ fn a_new_group_keeps_a_delivery_of_a_group_that_a_third_site_has_yet_to_send() {
 }
 
 #[test]
+fn a_new_group_keeps_such_a_delivery_after_the_table_has_stopped_being_zonal() {
+    with_a_slow_site(
+        "send 0 XGROUP CREATE k0 g 0 ; XADD k0 * v a ; XADD k0 * v b
+         deliver 0 1 ops 99 \n send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >
+         deliver 1 2 ops 99 \n caught-up 2
+         cut 0 2 \n unlink 0 2 \n cut 1 2 \n unlink 1 2
+         alter 2 consistency=ordered \n wait 300 \n leads 2 \n send 2 XGROUP CREATE k0 g 0
+         records 2 10 # with the pending entry and its consumer",
+    );
+}
+
+/// Node 0 delivers the entry, and crashes. Node 1 then leads, and trims the entry.
+#[test]
+fn a_claim_drops_a_trimmed_entry_in_an_altered_table_that_has_never_been_zonal() {
+    scenario(
+        2,
+        "streams consistency=eventual \n start all \n wait 60 \n link all \n wait 300
+         send 0 XGROUP CREATE k0 g 0 MKSTREAM ; XADD k0 1-1 v a \n wait 300
+         send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 > \n wait 60 \n leads 0
+         alter 0 consistency=ordered \n wait 300 \n crash 0 \n wait 300 \n leads 1
+         send 1 XTRIM k0 MAXLEN 0 ; XAUTOCLAIM k0 g c 0 0 COUNT 1000 \n wait 60
+         read 1 XPENDING k0 g 0 9999999 9 =
+         settle",
+    );
+}
+
+#[test]
 fn a_claim_keeps_the_delivery_of_a_given_id_that_lies_between_those_of_its_site() {
     with_a_slow_site(
         "send 2 XADD k0 1-1 v a ; XADD k0 3-1 v c \n send 0 XADD k0 2-1 v b

@@ -109,13 +109,13 @@ fn declare_with_everything() {
         encoding: tombolo_core::Encoding::Typed,
     };
     let past = vec![
-        PastConfig { config: 0x0807_0605_0403_0201, last_writer_wins: true },
-        PastConfig { config: 0x0a, last_writer_wins: false },
+        PastConfig { config: 0x0807_0605_0403_0201, last_writer_wins: true, is_zonal: false },
+        PastConfig { config: 0x0a, last_writer_wins: false, is_zonal: true },
     ];
     check(
         declare(declaration, past),
         "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 01 ac02 07 01 \
-         02 0102030405060708 01 0a00000000000000 00 01",
+         02 0102030405060708 01 0a00000000000000 02 01",
     );
 }
 

@@ -276,8 +276,8 @@ fn a_table_with_too_many_alterations_is_refused() {
     let problem = DecodeProblem::TooManyItems { count: 256, limit: 255 };
     assert_eq!(config_refused(&altered(256)), ("epochs", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
-    let past = b"\x01\x01\x01\x01\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
-    assert_eq!(config_refused(past), ("epochs", DecodeProblem::Unknown(2)));
+    let past = b"\x01\x01\x01\x01\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x04";
+    assert_eq!(config_refused(past), ("epochs", DecodeProblem::Unknown(4)));
 }
 
 #[test]

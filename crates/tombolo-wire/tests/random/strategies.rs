@@ -464,9 +464,8 @@ fn table_config() -> impl Strategy<Value = TableConfig> {
 }
 
 fn config_versions() -> impl Strategy<Value = ConfigHistory> {
-    let past = any::<(u64, bool)>().prop_map(|(declaration, last_writer_wins)| PastConfig {
-        config: declaration,
-        last_writer_wins,
+    let past = any::<(u64, bool, bool)>().prop_map(|(declaration, last_writer_wins, is_zonal)| {
+        PastConfig { config: declaration, last_writer_wins, is_zonal }
     });
     let long = vec(past.clone(), 250..=ConfigHistory::MAX_ALTERATIONS);
     let past = prop_oneof![9 => vec(past, 0..4), 1 => long];

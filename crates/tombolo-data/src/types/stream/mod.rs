@@ -529,18 +529,16 @@ impl StreamMut<'_, '_> {
                     .any(|it| Some(it) == tag_of(id))
         };
         // Site A may add an entry, and site B deliver it. B's pending entry may then reach this
-        // node before A's entry does (rule "Sites"). The entry is then still missing after the
-        // table has been altered to another consistency mode.
-        let may_be_early =
-            self.has_sites() || !self.is_only_writer() && self.editor.predates_config(delivery);
-        let is_unknown = may_be_early && !self.runs.iter().any(has_had);
+        // node before A's entry does (rule "Sites").
+        let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
         self.is_catching_up || is_unknown && !self.editor.is_written_here(delivery)
     }
 
-    /// Returns true if the leaders of other sites may be writing. Their writes can arrive out of
-    /// order.
+    /// Returns true if writes of the leaders of other sites may still arrive, in any order. That
+    /// does not end when the table is altered to another consistency mode: a site that is cut off
+    /// may still have writes from before the alteration.
     fn has_sites(&self) -> bool {
-        self.editor.transaction.start.rules.is_zonal && !self.is_only_writer()
+        self.editor.transaction.start.has_been_zonal && !self.is_only_writer()
     }
 
     /// Removes an entry. Returns true if it was there.
