@@ -397,13 +397,19 @@ impl<S: Store> TableContent<S> {
         self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
         self.note_remote_write(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
-        let late_lease = self.replica.lease_of_late_grant(op.key, &op.entry);
-        self.replica.merge(op.key, op.replaces, Some(op.entry), true);
-        match late_lease.filter(|_| self.replica.origins().is_live(op.entry.dot)) {
-            Some(id) => self.reclaim_late_grant(id, op.key, op.entry.dot),
-            None => self.follow_version(op.key, &op.entry),
-        }
+        self.merge_version(op.key, op.replaces, op.entry, true);
         self.replica.end_change();
+    }
+
+    /// Merges a version that an op or a sync has brought. See [`Replica::merge`] for `exact`.
+    #[inline]
+    fn merge_version(&mut self, key: &[u8], replaces: &[Dot], new: EntryRef<'_>, exact: bool) {
+        let late_lease = self.replica.lease_of_late_grant(key, &new);
+        self.replica.merge(key, replaces, Some(new), exact);
+        match late_lease.filter(|_| self.replica.origins().is_live(new.dot)) {
+            Some(id) => self.reclaim_late_grant(id, key, new.dot),
+            None => self.follow_version(key, &new),
+        }
     }
 
     /// Removes the versions `dots` from `key`, and adds `new`. This is for syncs and garbage
@@ -416,15 +422,13 @@ impl<S: Store> TableContent<S> {
         }
         self.settle_before_change(key);
         self.feed.before_change(key, self.replica.expiry_time(), &self.replica);
-        if let Some(entry) = &new {
-            self.replica.note_unproved_expiry(key, entry);
-            self.note_remote_write(key, entry);
-        }
-        self.replica.merge(key, dots, new, false);
-        match &new {
-            Some(version) => self.follow_version(key, version),
-            None => self.follow(key),
-        }
+        let Some(entry) = new else {
+            self.replica.merge(key, dots, None, false);
+            return self.follow(key);
+        };
+        self.replica.note_unproved_expiry(key, &entry);
+        self.note_remote_write(key, &entry);
+        self.merge_version(key, dots, entry, false);
     }
 
     /// Merges all `records` of `page` at once. Returns false, and changes nothing, if they must be
@@ -697,12 +701,15 @@ impl<S: Store> TableContent<S> {
         self.follow(key);
     }
 
-    /// Reclaims the grant `dot` that an op has just stored, before the lease `id` can become live.
+    /// Reclaims the grant `dot` that has just been stored, before the lease `id` can become live.
     ///
     /// Suppose that node A grants a lease, and its op to node C is late. C gets the lease's record
     /// `ada` from node B, finds no grant, and reclaims `ada`. If C then accepted the grant, C would
     /// show the lease without `ada`. So C reclaims the grant too, and a sync restores the entire
     /// lease, the grant last.
+    ///
+    /// The same goes for a grant that a sync brings. C may have reclaimed `ada` after it requested
+    /// that sync, and the response then leaves `ada` out.
     #[cold]
     fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         self.reclaim_lease_entry(id, key, dot, false);

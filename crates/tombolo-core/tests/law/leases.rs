@@ -411,6 +411,29 @@ fn a_grant_that_arrives_after_some_of_its_records_were_freed_shows_all_records_o
 }
 
 #[test]
+fn a_sync_that_brings_a_grant_shows_no_lease_whose_records_were_freed_since_the_request() {
+    let [mut granter, mut writer, mut late] = [0, 1, 2].map(replica);
+    let id = LeaseId::new(7);
+    send_grant(&mut granter, START, id, &mut [&mut writer]);
+    for number in 0..KEYS {
+        let op = writer.write(START, &key(number), put(Some(id), None)).unwrap();
+        late.apply_op(&op);
+    }
+    late.table.set_nodes([ORIGINS[0]].into());
+    clean(&mut late.table, LATER);
+    assert_eq!(phase(&late, id), Some(LeasePhase::Freeing));
+    let mut responses = RecordedResponses::default();
+    responses.request_sync(&mut late, &mut writer);
+    while late.table.free_leases(LATER, true) {}
+    assert_eq!(phase(&late, id), Some(LeasePhase::Freed));
+
+    responses.run(&mut late, &mut writer);
+    assert_eq!(phase(&late, id), Some(LeasePhase::Incomplete));
+    exchange(&mut late, &mut writer, SyncGoal::Merge);
+    assert_eq!(shown(&late), KEYS);
+}
+
+#[test]
 fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
     for is_lost in [true, false] {
         let [mut live, mut full, mut restarted] = [0, 1, 2].map(replica);

@@ -10,8 +10,8 @@
 //!    other entries as dead.
 //! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after the end of
 //!    its term. Without its grant the lease is neither shown nor renewed, even if a later term
-//!    arrives. If the op of a grant arrives after records of its lease were reclaimed, the grant is
-//!    reclaimed at once.
+//!    arrives. If a grant arrives, by an op or by a sync, after records of its lease were
+//!    reclaimed, the grant is reclaimed at once.
 //! 3. **Records that other nodes may lack are kept longer.** A record that is not stable is kept
 //!    for a grace period, in case a partition has begun but is not noticed yet. After the grace
 //!    period, the record is kept only if the lease is *exposed*: an absent node may know the lease,
