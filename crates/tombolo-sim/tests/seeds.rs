@@ -382,3 +382,10 @@ fn a_hidden_increment_invalidates_the_reads_of_a_transaction() {
 fn a_small_key_loses_a_pending_removal_in_the_step_that_brings_its_replacement() {
     passes(21_014_898);
 }
+
+/// A node requests a sync, and then frees a record whose grant it has never had. The response
+/// brings the grant, but not the record.
+#[test]
+fn a_late_grant_from_a_sync_waits_for_the_records_of_its_lease() {
+    passes(20_081_546);
+}

@@ -21,6 +21,8 @@ pub(crate) struct LeaseModel {
     /// The entries that a process has removed while it was allowed to reclaim them: those of a
     /// lease without its grant, and the hidden records of an owner in `down_under_pressure`.
     freed: BTreeSet<Dot>,
+    /// The processes that have freed a record of a lease before they first had its grant.
+    freed_without_grant: BTreeSet<usize>,
     /// Each process, with the owners that it has believed to be down during memory pressure.
     down_under_pressure: BTreeSet<(usize, Incarnation)>,
     /// For each process, the values that it stored when they were last read, with their owners.
@@ -32,6 +34,7 @@ pub(crate) struct LeaseModel {
 /// The history of one lease.
 #[derive(Default)]
 pub(super) struct LeaseHistory {
+    grant: Option<Dot>,
     /// The deletes of the grant and the term.
     pub(super) revocations: Vec<Dot>,
     /// The records that one process has freed while another process had the grant, but had never
@@ -133,7 +136,10 @@ impl LeaseModel {
     /// Records an op at the moment at which it is made.
     pub(crate) fn note(&mut self, op: &Op) {
         if let Some(id) = lease_of(op.owner) {
-            self.leases.entry(id).or_default();
+            let lease = self.leases.entry(id).or_default();
+            if op.value.is_some() && *op.key == id.records()[0] {
+                lease.grant = Some(op.dot);
+            }
         }
         let revoked = self.leases.iter_mut().find(|(id, _)| is_key_of(**id, &op.key));
         if let Some((_, lease)) = revoked.filter(|_| op.value.is_none()) {
@@ -228,6 +234,9 @@ impl World {
                     copy.freed_before_grant.extend(removed);
                 }
             }
+            if !copy.freed_before_grant.is_empty() {
+                self.leases.freed_without_grant.insert(process);
+            }
             copy.was_emptied |= copy.had_grant && stored.is_empty();
             copy.was_emptied &= !stored.has_grant;
             copy.freed_before_grant.retain(|dot| !stored.records.contains(dot));
@@ -236,6 +245,24 @@ impl World {
             copy.latest_term = copy.latest_term.max(stored.term.unwrap_or_default());
             copy.stored = stored;
         }
+        self.note_late_grants(process);
+    }
+
+    /// Adds to `freed` the grants that `process` has reclaimed in the step in which they arrived,
+    /// so that no reading has them. It may do that only after it has freed a record without its
+    /// grant (rule "Client leases").
+    fn note_late_grants(&mut self, process: usize) {
+        if !self.leases.freed_without_grant.contains(&process) {
+            return;
+        }
+        let table = self.lease_table();
+        let me = &self.procs[process];
+        let is_reclaimed =
+            |dot: &Dot| me.look(table, |t| t.reclaimed().contains(*dot)) == Some(true);
+        let model = &mut self.leases;
+        let had_grant = |it: &LeaseHistory| it.copies.get(&process).is_some_and(|it| it.had_grant);
+        let grants = model.leases.values().filter(|it| !had_grant(it)).filter_map(|it| it.grant);
+        model.freed.extend(grants.filter(is_reclaimed));
     }
 
     /// Adds to `freed` what `process` has reclaimed since the last call. `leases` and `values` are
