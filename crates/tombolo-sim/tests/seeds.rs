@@ -389,3 +389,10 @@ fn a_small_key_loses_a_pending_removal_in_the_step_that_brings_its_replacement()
 fn a_late_grant_from_a_sync_waits_for_the_records_of_its_lease() {
     passes(20_081_546);
 }
+
+/// A reset arrives after the last increment of its shard, and a node stays down. The two siblings
+/// never become stable, and the total needs both.
+#[test]
+fn a_reset_beside_a_later_increment_is_no_garbage() {
+    passes(17_040_972);
+}

@@ -154,7 +154,22 @@ impl World {
                 let awaits_members = subject.aspect == Aspect::RangeTombstone
                     && !t.origins().covers_all(&t.store().tombstone_range(record));
                 let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
-                if may_stay || !is_due && awaits() || streams.contains_key(&key) {
+                // A reset beside a later increment of its shard is a part of the total. The two are
+                // merged only once they are stable (rule "Siblings").
+                let is_in_total = || {
+                    let mut shards = Vec::new();
+                    t.store().entries(record, &mut |it| {
+                        shards
+                            .extend(it.value.and_then(tombolo_data::encoding::CounterShard::parse));
+                    });
+                    let merged = shards.into_iter().reduce(|one, other| one.merge(other));
+                    matches!(subject.aspect, Aspect::Increments(..))
+                        && merged.is_some_and(|it| it.total().is_some())
+                        && entry.value.is_some_and(|it| subject.is_removal(it))
+                        && item.is_some()
+                };
+                if may_stay || !is_due && (awaits() || is_in_total()) || streams.contains_key(&key)
+                {
                     return;
                 }
                 let is_spared = match may_sweep {
