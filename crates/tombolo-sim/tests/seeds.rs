@@ -384,3 +384,24 @@ fn a_pending_entry_waits_for_its_entry_after_the_table_stops_being_zonal() {
 fn a_hidden_increment_invalidates_the_reads_of_a_transaction() {
     passes(20_063_596);
 }
+
+/// A transaction replaces a record of a third site. The responder has the transaction, but knows
+/// the replaced record only as a pending removal.
+#[test]
+fn a_small_key_loses_a_pending_removal_in_the_step_that_brings_its_replacement() {
+    passes(21_014_898);
+}
+
+/// A node requests a sync, and then frees a record whose grant it has never had. The response
+/// brings the grant, but not the record.
+#[test]
+fn a_late_grant_from_a_sync_waits_for_the_records_of_its_lease() {
+    passes(20_081_546);
+}
+
+/// A reset arrives after the last increment of its shard, and a node stays down. The two siblings
+/// never become stable, and the total needs both.
+#[test]
+fn a_reset_beside_a_later_increment_is_no_garbage() {
+    passes(17_040_972);
+}

@@ -279,14 +279,9 @@ fn chunk() -> impl Strategy<Value = Chunk> {
         },
     );
     let lists = (vec(key, 1..6), vec(page, 0..3), vec(remembered(), 0..3));
-    let parts = (vector(), vector(), dots(), lists);
-    parts.prop_map(|(seen_since, ahead, reclaimed, (keys, pages, requests))| Chunk {
-        seen_since,
-        ahead,
-        reclaimed,
-        keys,
-        pages,
-        requests,
+    let parts = (vector(), vector(), dots(), dots(), lists);
+    parts.prop_map(|(seen_since, ahead, reclaimed, pending_removals, (keys, pages, requests))| {
+        Chunk { seen_since, ahead, reclaimed, pending_removals, keys, pages, requests }
     })
 }
 
@@ -459,8 +454,9 @@ fn table_config() -> impl Strategy<Value = TableConfig> {
 }
 
 fn config_versions() -> impl Strategy<Value = ConfigHistory> {
-    let past = any::<(u64, bool)>()
-        .prop_map(|(config, last_writer_wins)| PastConfig { config, last_writer_wins });
+    let past = any::<(u64, bool, bool)>().prop_map(|(config, last_writer_wins, is_zonal)| {
+        PastConfig { config, last_writer_wins, is_zonal }
+    });
     let long = vec(past.clone(), 250..=ConfigHistory::MAX_ALTERATIONS);
     let past = prop_oneof![9 => vec(past, 0..4), 1 => long];
     (past, any::<bool>())
