@@ -41,7 +41,7 @@ pub(crate) fn start(
 ) {
     let port = connections::PeerPort::new(&engine.lifecycle, listener);
     spawn(engine, |engine| connections::accept_links(engine, port));
-    spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
+    spawn(engine, |engine| async move { engine.mesh().run_flusher(tokio::time::sleep).await });
     spawn(engine, |engine| async move { engine.mesh().run_watchdog(tokio::time::sleep).await });
     spawn(engine, |engine| connections::dial_addresses(engine, dial_requests.addresses));
     spawn(engine, |engine| run_ticker(engine, heartbeat));

@@ -373,12 +373,18 @@ impl Mesh {
         self.delegation.watch(sleep, || self.flush()).await;
     }
 
-    /// Runs the flusher task, which carries out [`Mesh::schedule_flush`]. Never returns.
-    pub(crate) async fn run_flusher(&self) {
+    /// Runs the flusher task, which carries out [`Mesh::schedule_flush`]. Never returns. `sleep` is
+    /// a timer of the node's runtime.
+    pub(crate) async fn run_flusher<F: Future>(&self, sleep: impl Fn(Duration) -> F) {
         loop {
-            match self.is_lingering.load(Relaxed) {
-                true => _ = tokio::time::timeout(LINGER_INTERVAL, self.wake.notified()).await,
-                false => self.wake.notified().await,
+            if self.is_lingering.load(Relaxed) {
+                tokio::select! {
+                    biased;
+                    () = self.wake.notified() => {}
+                    _ = sleep(LINGER_INTERVAL) => {}
+                }
+            } else {
+                self.wake.notified().await;
             }
             // Yield first, so that all tasks that can run now add their writes. Otherwise the
             // scheduler would run the flush right after the first write, and each batch would have

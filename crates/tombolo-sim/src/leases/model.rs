@@ -258,7 +258,7 @@ impl World {
         let table = self.lease_table();
         let me = &self.procs[process];
         let is_reclaimed =
-            |dot: &Dot| me.look(table, |t| t.reclaimed().contains(*dot)) == Some(true);
+            |dot: &Dot| me.with_table(table, |t| t.reclaimed().contains(*dot)) == Some(true);
         let model = &mut self.leases;
         let had_grant = |it: &LeaseHistory| it.copies.get(&process).is_some_and(|it| it.had_grant);
         let grants = model.leases.values().filter(|it| !had_grant(it)).filter_map(|it| it.grant);
