@@ -29,8 +29,9 @@ pub enum Ack {
     /// Nodes with which the table has a blocked merge never count.
     #[default]
     All,
-    /// Do not wait for other nodes. They receive the write in the background. If you write faster
-    /// than any peer can receive, a write occasionally pauses for a few milliseconds.
+    /// Do not wait for other nodes. They receive the write in the background. A stream of such
+    /// writes is sent in batches, which delays each write by up to 2 ms. If you write faster than
+    /// any peer can receive, a write occasionally pauses for a few milliseconds.
     Local,
     /// Wait for this number of nodes, including this node. If fewer nodes are connected, the write
     /// waits for more to connect, until its timeout.

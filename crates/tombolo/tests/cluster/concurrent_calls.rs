@@ -170,6 +170,29 @@ async fn a_concurrent_insert_times_out_with_its_receipt_if_the_peer_does_not_ack
     assert_eq!(get(&pair.follower, "k").as_deref(), Some("1"));
 }
 
+/// The first burst makes the flusher linger, so the second burst does not wake it.
+#[apply(simulated)]
+async fn the_end_of_a_stream_of_unacknowledged_writes_is_sent_without_a_further_write() {
+    let pair = Pair::eventual().await;
+    // Let the node forget the writers that have waited during the set-up.
+    sleep(Duration::from_secs(5)).await;
+    for round in 0..20 {
+        let value = round.to_string();
+        for burst in ["first", "second"] {
+            for _ in 0..6 {
+                let write = start_call(pair.follower.insert(burst, &value).ack(Ack::Local));
+                write.result().await.unwrap();
+            }
+            for _ in 0..4 {
+                tokio::task::yield_now().await;
+            }
+        }
+        // In simulated time, and much shorter than the tick, whose flush would hide a fault.
+        sleep(Duration::from_millis(13)).await;
+        pair.assert_both_have("second", Some(&value));
+    }
+}
+
 #[apply(simulated)]
 async fn a_leaving_node_replicates_its_concurrent_inserts() {
     let pair = Pair::eventual().await;
