@@ -71,7 +71,7 @@ const BANS: [Ban; 7] = [
 ];
 
 /// Names of the storage encoding, which only the data crate and the store know.
-const ENCODING: [&str; 2] = ["Subkey", "RESERVED"];
+const ENCODING: [&str; 2] = ["Subkey", "RESERVED_PREFIX"];
 
 /// The test that the wire format and the storage encoding agree on the keys of records. Only
 /// `tombolo-node` may depend on both crates.
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn only_the_data_crate_and_the_store_know_the_storage_encoding() {
-        let text = "Subkey::parse(&RESERVED)";
+        let text = "Subkey::parse(&RESERVED_PREFIX)";
         assert_eq!([DATA, STORE, REDIS, CORE].map(|folder| count(folder, text)), [0, 0, 2, 2]);
     }
 }
