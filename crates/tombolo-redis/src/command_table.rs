@@ -10,7 +10,7 @@
 //! in the list of entries, and are searched one by one.
 
 use crate::commands::GROUPS;
-use crate::protocol::{Args, Failure, Reply, quoted};
+use crate::protocol::{Args, Failure, ReplyBuffer, quoted};
 use crate::spec::{Run, Spec, WRAPPER_ARG_COUNT, WRAPS};
 
 /// Maximum length of a command name.
@@ -196,7 +196,7 @@ impl CommandTable {
 
     /// Writes the reply to a `HELP` subcommand in Redis's format. `spec` is the entry of that
     /// subcommand, such as `object|help`.
-    pub fn help(&self, spec: &Spec, reply: &mut Reply) {
+    pub fn help(&self, spec: &Spec, reply: &mut ReplyBuffer) {
         let name = spec.name.split('|').next().unwrap_or_default();
         let subcommands = self.find(name.as_bytes()).map_or(&[][..], |it| self.subcommands(it));
         let name = name.to_ascii_uppercase();

@@ -14,7 +14,7 @@
 //! 3. If this node may execute the command, the server opens a transaction, and calls
 //!    [`Executor::execute`]. Otherwise it encodes the command as a [`Call`], and the leader
 //!    executes the call with [`serve`].
-//! 4. The command's function writes its reply into a [`protocol::Reply`].
+//! 4. The command's function writes its reply into a [`protocol::ReplyBuffer`].
 //!
 //! # Modules
 //!

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use tombolo_data::Transaction;
 
-use crate::protocol::{Args, Command, Failure, Reply, parse_i64};
+use crate::protocol::{Args, Command, Failure, ReplyBuffer, parse_i64};
 
 /// Flag: the command reads the selected table.
 pub const READ: u16 = 1;
@@ -115,7 +115,7 @@ pub struct Spec {
     pub(crate) split_removal: Option<SplitRemovalFn>,
     /// For a command of the server: writes the reply when a script calls it. `None` if scripts must
     /// not call it.
-    pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> CommandResult>,
+    pub(crate) in_script: Option<fn(Args<'_>, &mut ReplyBuffer) -> CommandResult>,
 }
 
 /// The permissions that a command needs on its keys: either fixed ones for the first key and for
@@ -305,7 +305,7 @@ impl Spec {
 
     /// Lets scripts call a command of the server. A script has no connection, so `answer` writes
     /// the reply in place of the server's own function.
-    pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> CommandResult) -> Spec {
+    pub const fn in_script(self, answer: fn(Args<'_>, &mut ReplyBuffer) -> CommandResult) -> Spec {
         Spec { in_script: Some(answer), ..self }
     }
 
@@ -612,9 +612,9 @@ pub struct ClientUser {
 #[derive(Clone, Copy)]
 pub enum Run {
     /// A function on the data of one table. Most commands are of this kind.
-    Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> CommandResult),
+    Data(fn(&mut Transaction<'_>, Args<'_>, &mut ReplyBuffer) -> CommandResult),
     /// Like `Data`, for a function that also needs to know the client's user.
-    DataWithUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut Reply) -> CommandResult),
+    DataWithUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut ReplyBuffer) -> CommandResult),
     /// A command that may block, such as `BLPOP` or `XREAD`.
     Blocking(BlockingCommand),
     /// A command that runs a Lua script or function, such as `EVAL`.
@@ -653,7 +653,8 @@ pub enum ScriptKind {
 #[derive(Clone, Copy)]
 pub struct BlockingCommand {
     /// Makes one attempt. Either writes the reply, or returns [`Executed::WouldBlock`].
-    pub(crate) run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Result<Executed, Failure>,
+    pub(crate) run:
+        fn(&mut Transaction<'_>, Args<'_>, &mut ReplyBuffer) -> Result<Executed, Failure>,
     pub(crate) parse_wait: ParseWait,
     pub(crate) empty_reply: EmptyReplyFn,
 }
@@ -673,7 +674,7 @@ pub(crate) type ParseWait = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 
 /// Writes the reply of a blocking command that finds nothing inside `EXEC` or a script, where no
 /// command blocks.
-pub(crate) type EmptyReplyFn = fn(&mut Reply);
+pub(crate) type EmptyReplyFn = fn(&mut ReplyBuffer);
 
 /// Number of elements that one chunk of a large removal removes.
 pub(crate) const REMOVAL_CHUNK_LEN: usize = 2_048;

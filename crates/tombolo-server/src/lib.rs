@@ -12,7 +12,7 @@
 //! let node = tombolo::Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
 //! let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //! let stop = tokio_util::sync::CancellationToken::new();
-//! tokio::spawn(http::run(listener, node.clone().into(), http::Settings::default(), stop));
+//! tokio::spawn(http::run(listener, node.clone().into(), http::HttpSettings::default(), stop));
 //! # Ok(())
 //! # }
 //! ```

@@ -267,7 +267,7 @@ fn spawn_servers(
         max_reply: config.max_reply,
         ..resp::Settings::default()
     };
-    let http = http::Settings {
+    let http = http::HttpSettings {
         access: http::Access {
             password: resp.password.clone(),
             acl_file: resp.acl_file.clone(),

@@ -98,10 +98,10 @@ impl FromIterator<Incarnation> for VisibleOwners {
 pub(crate) struct RadixMap<V>(Subtree<V>);
 
 /// Invariant: no node is empty. An empty subtree is `None`.
-type Subtree<V> = Option<Arc<Node<V>>>;
+type Subtree<V> = Option<Arc<TrieNode<V>>>;
 
 #[derive(Clone, Debug)]
-enum Node<V> {
+enum TrieNode<V> {
     /// Entries in the order of their keys.
     Leaf(Vec<(u64, V)>),
     Branch([Subtree<V>; CHILDREN]),
@@ -119,8 +119,8 @@ impl<V: Copy> RadixMap<V> {
         let mut depth = 0;
         loop {
             match node {
-                Node::Leaf(entries) => return find(entries, key).ok().map(|at| entries[at].1),
-                Node::Branch(children) => node = children[child_of(key, depth)].as_deref()?,
+                TrieNode::Leaf(entries) => return find(entries, key).ok().map(|at| entries[at].1),
+                TrieNode::Branch(children) => node = children[child_of(key, depth)].as_deref()?,
             }
             depth += 1;
         }
@@ -141,13 +141,13 @@ fn child_of(key: u64, depth: u32) -> usize {
 }
 
 fn set_in<V: Copy>(subtree: &mut Subtree<V>, depth: u32, key: u64, value: Option<V>) {
-    let node = Arc::make_mut(subtree.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new()))));
+    let node = Arc::make_mut(subtree.get_or_insert_with(|| Arc::new(TrieNode::Leaf(Vec::new()))));
     let is_empty = match node {
-        Node::Branch(children) => {
+        TrieNode::Branch(children) => {
             set_in(&mut children[child_of(key, depth)], depth + 1, key, value);
             children.iter().all(Option::is_none)
         }
-        Node::Leaf(entries) => {
+        TrieNode::Leaf(entries) => {
             match (find(entries, key), value) {
                 (Ok(at), Some(value)) => entries[at].1 = value,
                 (Ok(at), None) => _ = entries.remove(at),
@@ -157,14 +157,14 @@ fn set_in<V: Copy>(subtree: &mut Subtree<V>, depth: u32, key: u64, value: Option
             entries.is_empty()
         }
     };
-    if let Node::Leaf(entries) = node
+    if let TrieNode::Leaf(entries) = node
         && entries.len() > MAX_LEAF_ENTRIES
     {
         let mut children: [Subtree<V>; CHILDREN] = Default::default();
         for &(key, value) in entries.iter() {
             set_in(&mut children[child_of(key, depth)], depth + 1, key, Some(value));
         }
-        *node = Node::Branch(children);
+        *node = TrieNode::Branch(children);
     }
     if is_empty {
         *subtree = None;

@@ -27,7 +27,7 @@ use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 
 /// The beginning of an entry. It is followed by the steps.
 #[derive(Serialize, Deserialize)]
-struct EntryHeader {
+struct LogEntryHeader {
     /// The sequence number of the last write in the state on which the batch was computed.
     after: u64,
     time: u64,
@@ -109,7 +109,7 @@ impl<'a> LogEntry<'a> {
     ///
     /// [`LogMismatch`].
     pub fn parse(bytes: &'a [u8]) -> Result<LogEntry<'a>, LogMismatch> {
-        let (EntryHeader { after, time }, steps) =
+        let (LogEntryHeader { after, time }, steps) =
             postcard::take_from_bytes(bytes).or(Err(LogMismatch))?;
         Ok(LogEntry { time: Millis(time), after, steps })
     }
@@ -230,7 +230,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let transaction = self.begin();
         append(
             &mut entry,
-            &EntryHeader { after: self.table.last_log_seq(), time: transaction.start.now.0 },
+            &LogEntryHeader { after: self.table.last_log_seq(), time: transaction.start.now.0 },
         );
         LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }

@@ -11,7 +11,7 @@ use std::ops::Range;
 use tombolo_data::{StringValue, Transaction};
 
 use super::arguments::{parse_integer, ranks};
-use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{Access, CommandResult, FAST, Keys, LEADER, ONE, READ, Spec, WRITE, command};
 
@@ -80,7 +80,7 @@ fn length_if_announcing(txn: &mut Transaction<'_>, key: &[u8]) -> usize {
     if txn.is_announcing() { txn.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
 }
 
-fn setbit(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn setbit(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let index = parse_offset(args.at(2))?;
     let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
     let length = length_if_announcing(txn, args.at(1));
@@ -101,7 +101,7 @@ fn setbit(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn getbit(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getbit(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let index = parse_offset(args.at(2))?;
     let is_set = txn.string_part(
         args.at(1),
@@ -133,7 +133,7 @@ fn bits(start: i64, end: i64, count_bits: bool, length: usize) -> Range<usize> {
     if count_bits { found } else { found.start * 8..found.end * 8 }
 }
 
-fn bitcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn bitcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     // Check the arguments first, so that wrong ones are an error even if the key is missing.
     bitcount_range(0, args)?;
     let used = |length| bitcount_range(length, args).map_or(0, |bits| bits.len() / 8);
@@ -169,7 +169,7 @@ fn count_ones(value: &[u8], within: Range<usize>) -> usize {
     ones(within.start..first) + in_full_bytes as usize + ones(last..within.end)
 }
 
-fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     parse_integer(args.at(2))?;
     let wanted = parse_bit(args.at(2), "ERR The bit argument must be 1 or 0.")?;
     // Check the arguments first, so that wrong ones are an error even if the key is missing.
@@ -223,7 +223,7 @@ fn find_bit(
     })
 }
 
-fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn bitop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = args.at(1).to_ascii_uppercase();
     let refuse = |sources| {
         let name = String::from_utf8_lossy(&name);
@@ -406,14 +406,18 @@ fn parse_operations(args: Args<'_>) -> Result<Vec<FieldOperation>, Failure> {
     Ok(operations)
 }
 
-fn bitfield_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn bitfield_ro(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     if parse_operations(args)?.iter().any(|operation| !matches!(operation.step, FieldAction::Get)) {
         return Err(Failure::other("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     bitfield(txn, args, reply)
 }
 
-fn bitfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn bitfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let operations = parse_operations(args)?;
     // As in Redis, the string also grows for an operation that then fails by an overflow.
     let written = operations.iter().filter(|operation| !matches!(operation.step, FieldAction::Get));
@@ -444,7 +448,7 @@ fn bitfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
 fn apply_operations(
     operations: Vec<FieldOperation>,
     value: &mut [u8],
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     has_grown: bool,
 ) -> bool {
     let mut has_changed = false;

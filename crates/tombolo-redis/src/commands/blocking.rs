@@ -13,7 +13,7 @@ use tombolo_data::CollectionType::{self, List, SortedSet};
 use tombolo_data::{Stream, StreamId, Transaction};
 
 use super::arguments::parse_keys;
-use crate::protocol::{Args, Failure, Reply, parse_float};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_float};
 use crate::spec::{BlockingCommand, EmptyReplyFn, Executed, ParseWait, Run, Wait};
 
 /// Result of the function of a blocking command.
@@ -21,7 +21,7 @@ pub(super) type BlockingResult = Result<Executed, Failure>;
 
 /// Builds the last argument of a blocking command's entry, where other commands have `Data(…)`.
 pub(super) const fn blocking(
-    run: fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> BlockingResult,
+    run: fn(&mut Transaction<'_>, Args<'_>, &mut ReplyBuffer) -> BlockingResult,
     parse_wait: ParseWait,
     empty_reply: EmptyReplyFn,
 ) -> Run {

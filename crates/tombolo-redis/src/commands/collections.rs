@@ -11,7 +11,7 @@ use tombolo_core::glob::Matcher;
 use tombolo_data::{CollectionType, Element, Elements, Meter, Transaction};
 
 use super::arguments::parse_integer;
-use crate::protocol::{Args, Failure, Protocol, Reply, format_float, parse_i64};
+use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, format_float, parse_i64};
 use crate::spec::CommandResult;
 
 /// Default of COUNT, as in Redis.
@@ -108,7 +108,7 @@ impl<'p> ScanPattern<'p> {
 pub(super) fn scan_collection(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     of: CollectionType,
 ) -> CommandResult {
     let ScanOptions { cursor, pattern, count, with_values, .. } =
@@ -146,7 +146,7 @@ pub(super) fn scan_collection(
 }
 
 /// Begins a reply of SCAN: the next cursor, and `count` keys that have to follow.
-pub(super) fn begin_page(next: u64, count: usize, reply: &mut Reply) {
+pub(super) fn begin_page(next: u64, count: usize, reply: &mut ReplyBuffer) {
     reply.array(2);
     reply.text(&next.to_string());
     reply.array(count);
@@ -193,8 +193,8 @@ pub(super) fn reply_random(
     txn: &mut Transaction<'_>,
     members: &Elements,
     request: &RandomOptions,
-    reply: &mut Reply,
-    mut visit: impl FnMut(Element<'_>, &mut Reply),
+    reply: &mut ReplyBuffer,
+    mut visit: impl FnMut(Element<'_>, &mut ReplyBuffer),
 ) {
     let Some(count) = request.count else {
         match members.any(txn.random()) {
@@ -205,7 +205,7 @@ pub(super) fn reply_random(
     };
     let start = reply.len();
     let mut written = 0;
-    let mut show = |member: Element<'_>, reply: &mut Reply| {
+    let mut show = |member: Element<'_>, reply: &mut ReplyBuffer| {
         visit(member, reply);
         written += 1;
     };

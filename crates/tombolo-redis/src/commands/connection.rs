@@ -6,7 +6,7 @@
 use tombolo_data::Transaction;
 
 use crate::{
-    protocol::{Args, Failure, Reply, parse_i64},
+    protocol::{Args, Failure, ReplyBuffer, parse_i64},
     spec::{
         Channels, CommandResult, FAST, MAY_REPLICATE, NONE, ONE,
         Run::{Data, Ping, Publish, Select},
@@ -72,7 +72,7 @@ pub fn check_publish(channel: &[u8]) -> CommandResult {
 /// # Errors
 ///
 /// If it has more than one argument.
-pub fn pong(args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub fn pong(args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     match (args.get(1), args.len()) {
         (None, _) => reply.simple("PONG"),
         (Some(message), 2) => reply.bulk(message),
@@ -81,7 +81,7 @@ pub fn pong(args: Args<'_>, reply: &mut Reply) -> CommandResult {
     Ok(())
 }
 
-fn echo(_: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn echo(_: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.bulk(args.at(1));
     Ok(())
 }

@@ -16,7 +16,7 @@ use tombolo_data::{
 use super::arguments::{parse_database, parse_integer};
 use super::collections::{ScanOptions, ScanPattern, begin_page, is_intset, is_listpack};
 use super::expiry::{ExpireConditions, ExpiryUnit, from_unix_millis, millis};
-use crate::protocol::{Args, Failure, Reply, parse_float, parse_i64};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_float, parse_i64};
 use crate::rdb::{self, Item, StreamItem};
 use crate::spec::Run::Data;
 use crate::spec::{
@@ -119,7 +119,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 // ---- DEL, EXISTS, TYPE and OBJECT ---------------------------------------------------------------
 
-fn del(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn del(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut deleted = 0;
     for key in args.from(1) {
         if txn.delete_owned(key)? {
@@ -131,13 +131,13 @@ fn del(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-fn exists(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn exists(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     // As in Redis, a key that is named twice counts twice.
     reply.count(args.from(1).filter(|key| txn.exists(key)).count());
     Ok(())
 }
 
-fn type_of(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn type_of(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_set = txn.has_sets() && txn.exists(args.at(1));
     reply.simple(if is_set { "set" } else { txn.value(args.at(1), type_name) });
     Ok(())
@@ -158,7 +158,11 @@ fn type_name(value: Value<'_>) -> &'static str {
 
 /// `OBJECT ENCODING`. Tombolo has other encodings than Redis, but tools depend on Redis's names. So
 /// the reply is the encoding that Redis would choose with its default settings.
-fn object_encoding(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn object_encoding(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let name = txn.value(args.at(2), |value| {
         Some(match value {
             Value::Missing => return None,
@@ -179,7 +183,11 @@ fn object_encoding(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-fn object_refcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn object_refcount(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     match txn.exists(args.at(2)) {
         true => reply.integer(1),
         false => reply.null(),
@@ -189,7 +197,7 @@ fn object_refcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
 
 // ---- RENAME, RENAMENX, COPY and MOVE ------------------------------------------------------------
 
-fn rename(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn rename(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if !txn.rename(args.at(1), args.at(2))? {
         return Err(no_such_key());
     }
@@ -198,7 +206,7 @@ fn rename(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn renamenx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn renamenx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if !txn.exists(args.at(1)) {
         return Err(no_such_key());
     }
@@ -258,7 +266,7 @@ fn copy_scope(args: Args<'_>) -> Scope {
     if args.has_option(3, "db") { Scope::All } else { Scope::Selected }
 }
 
-fn copy(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn copy(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let CopyOptions { database, replaces } = CopyOptions::parse(args)?;
     // The server executes `COPY … DB` itself, so this option gets here only from a script.
     if database.is_some() {
@@ -287,7 +295,7 @@ fn move_route(args: Args<'_>) -> Route {
 
 /// Always fails. The server executes a valid `MOVE` itself, so this runs only for an invalid
 /// database number, or inside a script.
-fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> CommandResult {
+fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut ReplyBuffer) -> CommandResult {
     parse_database(args.at(2))?;
     Err(Failure::NotInside("move"))
 }
@@ -298,7 +306,7 @@ fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> CommandRe
 fn expire(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     kind: ExpiryUnit,
 ) -> CommandResult {
     let conditions = ExpireConditions::parse(args.from(3))?;
@@ -315,7 +323,7 @@ fn expire(
     Ok(())
 }
 
-fn persist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn persist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let expires = txn.expiry_of(args.at(1)).flatten().is_some();
     if expires {
         txn.set_expiry(args.at(1), None)?;
@@ -329,7 +337,7 @@ fn persist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
 fn ttl(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     kind: ExpiryUnit,
 ) -> CommandResult {
     reply.integer(match txn.expiry_of(args.at(1)) {
@@ -344,7 +352,7 @@ fn ttl(
 
 // ---- SCAN, KEYS and RANDOMKEY -------------------------------------------------------------------
 
-fn scan(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn scan(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let ScanOptions { cursor, pattern, count, wanted, .. } = ScanOptions::parse(args, None)?;
     let mut pattern = ScanPattern::new(txn, pattern);
     let mut keys = Vec::new();
@@ -362,7 +370,7 @@ fn scan(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn keys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn keys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let start = reply.len();
     let mut pattern = ScanPattern::new(txn, Some(args.at(1)));
     let mut count = 0;
@@ -377,7 +385,7 @@ fn keys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.bulk_or_null(txn.random_key().as_deref());
     Ok(())
 }
@@ -394,7 +402,7 @@ fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> Comma
 /// probably exceed its allowance, and be undone.
 const MIN_LONG_DUMP_BYTES: usize = 32 << 10;
 
-fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let dump = txn.entire_value(args.at(1), |value| rdb::dump(&value));
     reply.bulk_or_null(dump.as_deref());
     Ok(())
@@ -407,7 +415,7 @@ fn restore_route(args: Args<'_>) -> Route {
     if args.has_option(4, "replace") && !is_stream() { Route::Write } else { Route::Leader }
 }
 
-fn restore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn restore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = RestoreOptions::parse(args)?;
     let key = args.at(1);
     let dump = args.at(3);
@@ -757,7 +765,7 @@ fn look_up(txn: &mut Transaction<'_>, pattern: &[u8], element: &[u8]) -> Option<
     })
 }
 
-fn sort(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sort(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = SortOptions::parse(args)?;
     let elements = sortable_elements(txn, args.at(1))?;
     let mut others = SortLookups { txn, size: 0 };
@@ -790,7 +798,7 @@ fn sort(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn sort_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sort_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     match SortOptions::parse(args)?.store {
         Some(_) => Err(Failure::Syntax),
         None => sort(txn, args, reply),

@@ -17,7 +17,9 @@ use tombolo_data::CollectionType::SortedSet;
 use tombolo_data::{Element, Elements, Transaction};
 
 use super::sorted_set::{store_sorted_set, zadd};
-use crate::protocol::{Args, Command, Failure, Reply, parse_float, parse_i64, trim_fraction_zeros};
+use crate::protocol::{
+    Args, Command, Failure, ReplyBuffer, parse_float, parse_i64, trim_fraction_zeros,
+};
 use crate::spec::Run::Data;
 use crate::spec::{Access, BOTH, CommandResult, ONE, READ, Spec, StoreOptions, WRITE, command};
 
@@ -203,7 +205,7 @@ fn parse_unit(arg: &[u8]) -> Result<f64, Failure> {
     }
 }
 
-fn geoadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geoadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_option = |arg: &&[u8]| {
         [&b"nx"[..], b"xx", b"ch"].iter().any(|option| arg.eq_ignore_ascii_case(option))
     };
@@ -226,14 +228,14 @@ fn geoadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 }
 
 /// Writes the position of a member, with the same precision as Redis.
-fn reply_position(position: Position, reply: &mut Reply) {
+fn reply_position(position: Position, reply: &mut ReplyBuffer) {
     reply.array(2);
     for degrees in [position.longitude, position.latitude] {
         reply.number(trim_fraction_zeros(&format!("{degrees:.17}")));
     }
 }
 
-fn geopos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geopos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let members = txn.elements(args.at(1), SortedSet)?;
     reply.array(args.len() - 2);
     for name in args.from(2) {
@@ -245,7 +247,7 @@ fn geopos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn geohash(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geohash(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let members = txn.elements(args.at(1), SortedSet)?;
     reply.array(args.len() - 2);
     for name in args.from(2) {
@@ -257,7 +259,7 @@ fn geohash(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn geodist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geodist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let unit = match (args.get(4), args.len()) {
         (None, _) => 1.0,
         (Some(arg), 5) => parse_unit(arg)?,
@@ -453,7 +455,7 @@ impl<'a> GeoSearch<'a> {
         &self,
         txn: &mut Transaction<'_>,
         members: &Elements,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         let found = self.search(members)?;
         let Some((key, distances)) = self.store else {
@@ -475,7 +477,7 @@ impl<'a> GeoSearch<'a> {
         store_sorted_set(txn, key, self.event, found.iter().map(|it| (it.member.name(), score(it))))
     }
 
-    fn write(&self, found: &[GeoMatch<'_>], reply: &mut Reply) {
+    fn write(&self, found: &[GeoMatch<'_>], reply: &mut ReplyBuffer) {
         let more = [self.with_distance, self.with_hash, self.with_position];
         let more = more.into_iter().filter(|wanted| *wanted).count();
         reply.array(found.len());
@@ -505,7 +507,7 @@ fn centre_at(members: &Elements, name: &[u8]) -> Result<Position, Failure> {
     member.map(|member| Position::of_score(member.score())).ok_or_else(refusal)
 }
 
-fn geosearch(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geosearch(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let members = txn.elements(args.at(1), SortedSet)?;
     if members.is_empty() {
         reply.array(0);
@@ -514,7 +516,11 @@ fn geosearch(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Co
     GeoSearch::new().options(&members, args.from(2), false)?.execute(txn, &members, reply)
 }
 
-fn geosearchstore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn geosearchstore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let members = txn.elements(args.at(2), SortedSet)?;
     if members.is_empty() {
         store_sorted_set(txn, args.at(1), "geosearchstore", std::iter::empty())?;
@@ -530,7 +536,7 @@ fn geosearchstore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
 fn search_radius(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     centre: impl FnOnce(&Elements) -> Result<Position, Failure>,
     radius: usize,
 ) -> CommandResult {
@@ -554,14 +560,14 @@ fn search_radius(
     request.options(&members, args.from(radius + 2), true)?.execute(txn, &members, reply)
 }
 
-fn georadius(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn georadius(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     search_radius(txn, args, reply, |_| Position::parse(args.at(2), args.at(3)), 4)
 }
 
 fn georadiusbymember(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     search_radius(txn, args, reply, |members| centre_at(members, args.at(2)), 3)
 }
@@ -573,7 +579,11 @@ fn reject_store_options(args: Args<'_>) -> CommandResult {
     if args.from(5).any(writes) { Err(Failure::Syntax) } else { Ok(()) }
 }
 
-fn georadius_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn georadius_ro(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     reject_store_options(args)?;
     georadius(txn, args, reply)
 }
@@ -581,7 +591,7 @@ fn georadius_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
 fn georadiusbymember_ro(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     reject_store_options(args)?;
     georadiusbymember(txn, args, reply)

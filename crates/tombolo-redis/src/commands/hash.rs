@@ -13,7 +13,7 @@ use tombolo_data::{Element, LongDouble, Transaction, TransactionError};
 use super::arguments::{NOT_FINITE_ERROR, parse_integer};
 use super::collections::{RandomOptions, reply_random, scan_collection};
 use super::expiry::{ExpireConditions, ExpiryUnit, from_unix_millis, millis};
-use crate::protocol::{Args, Failure, Protocol, Reply, parse_i64};
+use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{CommandResult, FAST, LEADER, ONE, READ, Route, Spec, WRITE, command};
 
@@ -105,13 +105,13 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 // ---- Fields and their values --------------------------------------------------------------------
 
-fn hset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let new = set_fields(txn, args, "hset")?;
     reply.count(new);
     Ok(())
 }
 
-fn hmset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hmset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     set_fields(txn, args, "hmset")?;
     reply.ok();
     Ok(())
@@ -135,7 +135,7 @@ fn set_fields(
     Ok(new)
 }
 
-fn hsetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hsetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut hash = txn.hash_mut(args.at(1))?;
     let is_new = hash.get(args.at(2))?.is_none() && hash.insert(args.at(2), args.at(3), None)?;
     if is_new {
@@ -145,13 +145,13 @@ fn hsetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn hget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply_value(fields.get(args.at(2)).as_ref(), reply);
     })?)
 }
 
-fn hmget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hmget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.array(args.len() - 2);
         args.from(2).for_each(|field| reply_value(fields.get(field).as_ref(), reply));
@@ -159,11 +159,11 @@ fn hmget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
 }
 
 /// Writes the value of a field, or null if there is none.
-fn reply_value(entry: Option<&Element<'_>>, reply: &mut Reply) {
+fn reply_value(entry: Option<&Element<'_>>, reply: &mut ReplyBuffer) {
     reply.bulk_or_null(entry.map(Element::value));
 }
 
-fn hgetall(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hgetall(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.map(hash.len());
         for field in hash.iter() {
@@ -173,21 +173,21 @@ fn hgetall(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     })?)
 }
 
-fn hkeys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hkeys(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.array(hash.len());
         hash.iter().for_each(|field| reply.bulk(field.name()));
     })?)
 }
 
-fn hvals(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hvals(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |hash| {
         reply.array(hash.len());
         hash.iter().for_each(|field| reply.bulk(field.value()));
     })?)
 }
 
-fn hdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut hash = txn.hash_mut(args.at(1))?;
     let mut gone = 0;
     for field in args.from(2) {
@@ -200,24 +200,24 @@ fn hdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn hexists(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hexists(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.integer(fields.get(args.at(2)).is_some().into());
     })?)
 }
 
-fn hlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.read_elements(args.at(1), Hash, |members| members.len())?);
     Ok(())
 }
 
-fn hstrlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hstrlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Hash, |fields| {
         reply.count(fields.get(args.at(2)).map_or(0, |entry| entry.value().len()));
     })?)
 }
 
-fn hincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let by = parse_integer(args.at(3))?;
     let sum = txn.hash_mut(args.at(1))?.add(args.at(2), by);
     reply.integer(sum.map_err(|error| match error {
@@ -228,7 +228,11 @@ fn hincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn hincrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hincrbyfloat(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let by = LongDouble::parse(args.at(3)).ok_or(Failure::NotFloat)?;
     if !by.is_finite() {
         return Err(Failure::other("ERR value is NaN or Infinity"));
@@ -243,7 +247,7 @@ fn hincrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     Ok(())
 }
 
-fn hrandfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hrandfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let request = RandomOptions::parse(args, Some("withvalues"))?;
     let fields = txn.elements(args.at(1), Hash)?;
     // RESP3 has one nested array for each pair. RESP2 has one flat array for all pairs.
@@ -343,7 +347,7 @@ fn announce_expiry(txn: &mut Transaction<'_>, key: &[u8], when: Option<SystemTim
 fn hexpire(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     kind: ExpiryUnit,
 ) -> CommandResult {
     let when = parse_time(args.at(2), kind, txn.now(), args)?;
@@ -376,7 +380,7 @@ fn hexpire(
     Ok(())
 }
 
-fn hpersist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hpersist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let wanted = parse_fields(args, 2)?;
     let mut hash = txn.hash_mut(args.at(1))?;
     let mut has_changed = false;
@@ -402,7 +406,7 @@ fn hpersist(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
 fn httl(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     kind: ExpiryUnit,
 ) -> CommandResult {
     let wanted = parse_fields(args, 2)?;
@@ -444,7 +448,7 @@ fn expiry_of(entry: Option<Element<'_>>) -> Option<SystemTime> {
     entry?.expires()
 }
 
-fn hgetdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hgetdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let wanted = parse_fields(args, 2)?;
     let mut hash = txn.hash_mut(args.at(1))?;
     let mut has_changed = false;
@@ -459,7 +463,7 @@ fn hgetdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hgetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let [options, wanted] = options_and_fields(args, 2, 1)?;
     let expiry = match options[..] {
         [] => FieldExpiryChange::Unchanged,
@@ -548,7 +552,7 @@ fn has_condition(args: Args<'_>) -> bool {
     options.iter().any(|arg| ["nx", "xx", "fnx", "fxx"].iter().any(|name| is(arg, name)))
 }
 
-fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let [options, pairs] = options_and_fields(args, 2, 2)?;
     let HsetexOptions { exist, key_exists, expiry } =
         HsetexOptions::parse(&options, args, txn.now())?;

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use tombolo_data::{StringValue, Transaction};
 
 use crate::{
-    protocol::{Args, Failure, Reply},
+    protocol::{Args, Failure, ReplyBuffer},
     spec::{
         ALL, Access, CommandResult, FAST, LEADER, MAY_REPLICATE, ONE, READ, Run::Data, Spec, WRITE,
         command,
@@ -267,7 +267,7 @@ fn registers(
     Ok(found)
 }
 
-fn pfadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn pfadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let added: Vec<Register> = args.from(2).map(register_of).collect();
     let grows = |dense: &[u8]| added.iter().any(|(index, count)| read(dense, *index) < *count);
@@ -324,13 +324,13 @@ fn merged<'a>(
     Ok(all)
 }
 
-fn pfcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn pfcount(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let count = merged(txn, args.from(1))?.count();
     reply.integer(count as i64);
     Ok(())
 }
 
-fn pfmerge(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn pfmerge(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let expires = registers(txn, args.at(1))?.and_then(|(_, expires)| expires);
     let all = merged(txn, args.from(1))?;
     txn.put(args.at(1), &all.to_bytes(), expires)?;

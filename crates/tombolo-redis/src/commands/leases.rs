@@ -16,7 +16,7 @@ use tombolo_data::{Transaction, TransactionError};
 
 use super::{generic, set, string};
 use crate::{
-    protocol::{Args, Failure, Reply, parse_i64, quoted},
+    protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted},
     spec::{
         Category, ClientUser, CommandResult, FAST, NONE, Route, Run, Spec, WRAPPER_ARG_COUNT,
         WRITE, command,
@@ -53,7 +53,7 @@ fn lease(
     txn: &mut Transaction<'_>,
     client: ClientUser,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let user = client.number;
     let id = || parse_id(args.at(3));
@@ -128,7 +128,7 @@ fn with(
     txn: &mut Transaction<'_>,
     client: ClientUser,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let id = parse_id(args.at(2))?;
     let (spec, args) = inner(args)?;

@@ -18,7 +18,7 @@ use super::arguments::{
 use super::blocking::{
     BlockingResult, blocking, wait_for_all_keys, wait_for_counted_keys, wait_for_source,
 };
-use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{
     Access, BOTH, BUT_LAST, CommandResult, Executed, FAST, LEADER, NONE, ONE, READ,
@@ -76,32 +76,37 @@ pub(super) const COMMANDS: &[Spec] = &[
     command("blpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Pops the first element of a list, blocking until there is one.",
         blocking(|txn, args, reply| pop_one(txn, args, reply, End::Left),
-            wait_for_all_keys, Reply::null_array))
+            wait_for_all_keys, ReplyBuffer::null_array))
         .reveals_content().removes(),
     command("brpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Pops the last element of a list, blocking until there is one.",
         blocking(|txn, args, reply| pop_one(txn, args, reply, End::Right),
-            wait_for_all_keys, Reply::null_array))
+            wait_for_all_keys, ReplyBuffer::null_array))
         .reveals_content().removes(),
     command("blmove", 6, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT timeout",
         "Moves an element to another list, blocking until there is one.",
-        blocking(blmove, wait_for_source, Reply::null))
+        blocking(blmove, wait_for_source, ReplyBuffer::null))
         .takes_elements().needs(Access::BOTH, Access::WRITE),
     command("brpoplpush", 4, WRITE | LEADER, BOTH, "source destination timeout",
         "Moves the last element to another list, blocking until there is one.",
-        blocking(brpoplpush, wait_for_source, Reply::null))
+        blocking(brpoplpush, wait_for_source, ReplyBuffer::null))
         .takes_elements().needs(Access::BOTH, Access::WRITE),
     command("blmpop", -5, WRITE | LEADER, NONE,
         "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
         "Pops elements from the first non-empty list, blocking until there is one.",
-        blocking(blmpop, wait_for_counted_keys, Reply::null_array))
+        blocking(blmpop, wait_for_counted_keys, ReplyBuffer::null_array))
         .numkeys_at(2).reveals_content().removes(),
 ];
 
 // ---- Commands on one list -----------------------------------------------------------------------
 
 /// LPUSH and RPUSH.
-fn push(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> CommandResult {
+fn push(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    end: End,
+) -> CommandResult {
     reply.count(txn.list_mut(args.at(1))?.push(end, args.from(2))?);
     announce_push(txn, args.at(1), end);
     Ok(())
@@ -121,7 +126,7 @@ fn announce_pop(txn: &mut Transaction<'_>, key: &[u8], end: End) {
 fn push_if_present(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     end: End,
 ) -> CommandResult {
     if txn.exists(args.at(1)) {
@@ -132,7 +137,12 @@ fn push_if_present(
 }
 
 /// LPOP and RPOP.
-fn pop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> CommandResult {
+fn pop(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    end: End,
+) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Arity(if end == End::Left { "lpop" } else { "rpop" }));
     }
@@ -151,12 +161,12 @@ fn pop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -
     Ok(())
 }
 
-fn llen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn llen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.read_elements(args.at(1), List, |members| members.len())?);
     Ok(())
 }
 
-fn lrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
     Ok(txn.read_elements(args.at(1), List, |list| {
@@ -179,7 +189,7 @@ fn copy_name(element: Element<'_>) -> Bytes<'static> {
     Bytes::copied(element.name())
 }
 
-fn lindex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lindex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let list = txn.elements(args.at(1), List)?;
     // Redis validates the index only if the list exists.
     if list.is_empty() {
@@ -193,7 +203,7 @@ fn lindex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn lset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let list = txn.elements(key, List)?;
     // Redis validates the index only if the list exists.
@@ -209,7 +219,7 @@ fn lset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn linsert(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn linsert(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let pivot = args.at(3);
     let is_after = match args.at(2).to_ascii_lowercase().as_slice() {
@@ -230,7 +240,7 @@ fn linsert(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn lrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let element = args.at(3);
     let count = parse_integer(args.at(2))?;
@@ -252,7 +262,7 @@ fn lrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;
@@ -347,7 +357,7 @@ fn parse_rank(value: &[u8]) -> Result<i64, Failure> {
     }
 }
 
-fn lpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let search = LposOptions::parse(args)?;
     let list = txn.elements(args.at(1), List)?;
     let element = args.at(2);
@@ -388,25 +398,29 @@ fn parse_end(arg: &[u8]) -> Result<End, Failure> {
     }
 }
 
-fn lmove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lmove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if blmove(txn, args, reply)? == Executed::WouldBlock {
         reply.null();
     }
     Ok(())
 }
 
-fn rpoplpush(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn rpoplpush(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if brpoplpush(txn, args, reply)? == Executed::WouldBlock {
         reply.null();
     }
     Ok(())
 }
 
-fn blmove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> BlockingResult {
+fn blmove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> BlockingResult {
     move_element(txn, args, reply, parse_end(args.at(3))?, parse_end(args.at(4))?)
 }
 
-fn brpoplpush(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> BlockingResult {
+fn brpoplpush(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> BlockingResult {
     move_element(txn, args, reply, End::Right, End::Left)
 }
 
@@ -414,7 +428,7 @@ fn brpoplpush(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> B
 fn move_element(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     from: End,
     to: End,
 ) -> BlockingResult {
@@ -445,14 +459,14 @@ fn move_element(
     Ok(Executed::Replied)
 }
 
-fn lmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if pop_from_first_list(txn, args, reply, 1)? == Executed::WouldBlock {
         reply.null_array();
     }
     Ok(())
 }
 
-fn blmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> BlockingResult {
+fn blmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> BlockingResult {
     pop_from_first_list(txn, args, reply, 2)
 }
 
@@ -461,7 +475,7 @@ fn blmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Block
 fn pop_from_first_list(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     first: usize,
 ) -> BlockingResult {
     let (keys, rest) = parse_keys(args, first)?;
@@ -486,7 +500,7 @@ fn pop_from_first_list(
 fn pop_one(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     end: End,
 ) -> BlockingResult {
     // The last argument is the timeout.

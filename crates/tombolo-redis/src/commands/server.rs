@@ -5,7 +5,7 @@ use tombolo_data::{Transaction, Value};
 
 use super::arguments::parse_integer;
 use super::expiry::millis;
-use crate::protocol::{Args, Failure, Reply};
+use crate::protocol::{Args, Failure, ReplyBuffer};
 use crate::spec::Run::Data;
 use crate::spec::{
     Category, CommandResult, FAST, FLUSHES, Group, Keys, NONE, READ, READS_TIME, Spec,
@@ -32,13 +32,13 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// Approximate number of bytes that a string takes besides its key and its value.
 const STRING_OVERHEAD: usize = 64;
 
-fn dbsize(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn dbsize(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.shown_keys());
     Ok(())
 }
 
 /// FLUSHDB. ASYNC and SYNC mean the same: the reply comes after the last delete.
-fn flushdb(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn flushdb(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     check_flush_mode(args)?;
     txn.clear()?;
     reply.ok();
@@ -57,7 +57,7 @@ pub fn check_flush_mode(args: Args<'_>) -> CommandResult {
 
 /// `TIME`. Replies with the transaction's time, which is the clock that keys expire by. Its
 /// resolution is one millisecond.
-fn time(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn time(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let now = millis(txn.now());
     reply.array(2);
     reply.text(&(now / 1000).to_string());
@@ -65,7 +65,11 @@ fn time(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn memory_usage(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn memory_usage(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let key = args.at(2);
     match (args.get(3), args.get(4), args.len()) {
         (None, ..) => {}

@@ -16,7 +16,7 @@ use super::arguments::{parse_count, parse_intercard};
 use super::collections::{
     MAX_INTSET_LEN, RandomOptions, distinct_random, reply_random, scan_collection,
 };
-use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{
     ALL, Access, BOTH, CommandResult, FAST, LEADER, NONE, ONE, READ, Spec, WRITE, command,
@@ -76,7 +76,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         Data(|txn, args, reply| scan_collection(txn, args, reply, Set))),
 ];
 
-fn sadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut set = txn.set_mut(args.at(1))?;
     let mut new = 0;
     for member in args.from(2) {
@@ -89,7 +89,7 @@ fn sadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn srem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn srem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut set = txn.set_mut(args.at(1))?;
     let mut gone = 0;
     for member in args.from(2) {
@@ -102,28 +102,28 @@ fn srem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn smembers(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn smembers(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), Set, |members| {
         reply.set(members.len());
         members.iter().for_each(|member| reply.bulk(member.name()));
     })?)
 }
 
-fn sismember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sismember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.set_has(args.at(1), args.from(2), |has| reply.integer(has.into()))?)
 }
 
-fn smismember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn smismember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.array(args.len() - 2);
     sismember(txn, args, reply)
 }
 
-fn scard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn scard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.read_elements(args.at(1), Set, |members| members.len())?);
     Ok(())
 }
 
-fn smove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn smove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let from = args.at(1);
     let to = args.at(2);
     let member = args.at(3);
@@ -147,7 +147,7 @@ fn smove(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let key = args.at(1);
     let count = args.get(2).map(parse_count).transpose()?;
     if args.len() > 3 {
@@ -173,7 +173,11 @@ fn spop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn srandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn srandmember(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let request = RandomOptions::parse(args, None)?;
     let members = txn.elements(args.at(1), Set)?;
     reply_random(txn, &members, &request, reply, |member, reply| reply.bulk(member.name()));
@@ -247,7 +251,7 @@ fn sets<'a>(
 fn combine(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     operation: Operation,
 ) -> CommandResult {
     let sets = sets(txn, args.from(1))?;
@@ -268,7 +272,7 @@ fn combine(
 fn combine_and_store(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     operation: Operation,
 ) -> CommandResult {
     let key = args.at(1);
@@ -286,7 +290,7 @@ fn combine_and_store(
     Ok(())
 }
 
-fn sintercard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sintercard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (keys, max) = parse_intercard(args)?;
     let sets = sets(txn, args.from(2).take(keys))?;
     reply.count(Operation::Intersection.apply(txn, &sets, max).len());

@@ -24,7 +24,7 @@ use super::arguments::{
 use super::blocking::{BlockingResult, blocking, wait_for_all_keys, wait_for_counted_keys};
 use super::collections::{MAX_LISTPACK_LEN, RandomOptions, reply_random, scan_collection};
 use super::set::Operation;
-use crate::protocol::{Args, Failure, Protocol, Reply, parse_float, parse_i64};
+use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_float, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{
     Access, BOTH, BUT_LAST, CommandResult, Executed, FAST, LEADER, NONE, ONE, READ,
@@ -111,17 +111,17 @@ pub(super) const COMMANDS: &[Spec] = &[
     command("bzpopmin", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Pops the member with the lowest score, blocking until there is one.",
         blocking(|txn, args, reply| pop_first(txn, args, reply, End::Left),
-            wait_for_all_keys, Reply::null_array))
+            wait_for_all_keys, ReplyBuffer::null_array))
         .reveals_content().removes(),
     command("bzpopmax", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Pops the member with the highest score, blocking until there is one.",
         blocking(|txn, args, reply| pop_first(txn, args, reply, End::Right),
-            wait_for_all_keys, Reply::null_array))
+            wait_for_all_keys, ReplyBuffer::null_array))
         .reveals_content().removes(),
     command("bzmpop", -5, WRITE | LEADER, NONE,
         "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
         "Pops members from the first non-empty sorted set, blocking until there is one.",
-        blocking(bzmpop, wait_for_counted_keys, Reply::null_array))
+        blocking(bzmpop, wait_for_counted_keys, ReplyBuffer::null_array))
         .numkeys_at(2).reveals_content().removes(),
     command("zrandmember", -2, READ, ONE, "key [count [WITHSCORES]]",
         "Random members.", Data(zrandmember)),
@@ -243,7 +243,11 @@ fn zadd_needs(args: Args<'_>) -> Access {
     if shows_score { Access::BOTH } else { Access::WRITE }
 }
 
-pub(crate) fn zadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(crate) fn zadd(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let (options, first) = ZaddOptions::parse(args)?;
     // As in Redis nothing is written if any score is wrong.
     let first_score = parse_score(args.at(first))?;
@@ -279,7 +283,7 @@ pub(crate) fn zadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-fn zincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zincrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let by = parse_score(args.at(2))?;
     let mut set = txn.sorted_set_mut(args.at(1))?;
     // `decide` is called only to refuse a sum that would be NaN.
@@ -309,7 +313,7 @@ fn zrem_route(args: Args<'_>) -> Route {
     if args.len() == 3 { Route::Leader } else { Route::Write }
 }
 
-fn zrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zrem(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut set = txn.sorted_set_mut(args.at(1))?;
     let mut gone = 0;
     for name in args.from(2) {
@@ -340,30 +344,35 @@ pub(crate) fn store_sorted_set<'a>(
     Ok(())
 }
 
-fn zcard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zcard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.read_elements(args.at(1), SortedSet, |members| members.len())?);
     Ok(())
 }
 
-fn score_or_null(members: &ElementsRef<'_>, name: &[u8], reply: &mut Reply) {
+fn score_or_null(members: &ElementsRef<'_>, name: &[u8], reply: &mut ReplyBuffer) {
     match members.get(name) {
         Some(member) => reply.double(member.score()),
         None => reply.null(),
     }
 }
 
-fn zscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), SortedSet, |set| score_or_null(&set, args.at(2), reply))?)
 }
 
-fn zmscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zmscore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.read_elements(args.at(1), SortedSet, |members| {
         reply.array(args.len() - 2);
         args.from(2).for_each(|name| score_or_null(&members, name, reply));
     })?)
 }
 
-fn zrank(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> CommandResult {
+fn zrank(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+    end: End,
+) -> CommandResult {
     let with_score = match (args.get(3), args.len()) {
         (None, _) => false,
         (Some(arg), 4) if arg.eq_ignore_ascii_case(b"withscore") => true,
@@ -390,7 +399,11 @@ fn zrank(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End)
     Ok(())
 }
 
-fn zrandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zrandmember(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let request = RandomOptions::parse(args, Some("withscores"))?;
     let members = txn.elements(args.at(1), SortedSet)?;
     let with_scores = request.with_values;
@@ -401,7 +414,7 @@ fn zrandmember(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Writes a member, optionally with its score. In RESP3, member and score form a nested array.
-fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut Reply) {
+fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut ReplyBuffer) {
     if with_score && reply.protocol == Protocol::Resp3 {
         reply.array(2);
     }
@@ -412,7 +425,7 @@ fn reply_pair(name: &[u8], score: f64, with_score: bool, reply: &mut Reply) {
 }
 
 /// Begins an array of `count` members for [`reply_pair`].
-fn begin_pairs(count: usize, with_scores: bool, reply: &mut Reply) {
+fn begin_pairs(count: usize, with_scores: bool, reply: &mut ReplyBuffer) {
     let flat = with_scores && reply.protocol == Protocol::Resp2;
     reply.array(if flat { 2 * count } else { count });
 }
@@ -434,7 +447,7 @@ fn pop(
 fn pop_some(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     end: End,
 ) -> CommandResult {
     if args.len() > 3 {
@@ -461,7 +474,7 @@ fn pop_some(
 fn pop_first(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     end: End,
 ) -> BlockingResult {
     // The last argument is the timeout.
@@ -483,7 +496,7 @@ fn pop_several(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
     first: usize,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> BlockingResult {
     let (keys, rest) = parse_keys(args, first)?;
     let end = match Keyword::of(args.at(rest)).as_slice() {
@@ -511,14 +524,14 @@ fn pop_several(
     Ok(Executed::WouldBlock)
 }
 
-fn zmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if pop_several(txn, args, 1, reply)? == Executed::WouldBlock {
         reply.null_array();
     }
     Ok(())
 }
 
-fn bzmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> BlockingResult {
+fn bzmpop(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> BlockingResult {
     pop_several(txn, args, 2, reply)
 }
 
@@ -772,7 +785,7 @@ fn collect(members: &Elements, ranks: Range<usize>, reverse: bool) -> Vec<Elemen
 fn range_by(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     by: RangeBy,
     end: End,
 ) -> CommandResult {
@@ -787,7 +800,7 @@ fn range_by(
 fn reply_range(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     request: &RangeRequest,
 ) -> CommandResult {
     request.read(txn, args, |members, ranks| {
@@ -802,7 +815,7 @@ fn reply_range(
     })
 }
 
-fn zrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply_range(txn, args, reply, &RangeRequest::new(RangeBy::Rank, false).options(args, 4, true)?)
 }
 
@@ -810,13 +823,17 @@ fn zrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 fn count_range(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     by: RangeBy,
 ) -> CommandResult {
     RangeRequest::new(by, false).read(txn, args, |_, ranks| reply.count(ranks.len()))
 }
 
-fn zrangestore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zrangestore(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let request = RangeRequest::new(RangeBy::Rank, false).options(args, 5, true)?;
     // ZRANGESTORE always stores the scores, so WITHSCORES is a syntax error.
     if request.with_scores {
@@ -837,7 +854,7 @@ fn zrangestore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> 
 fn remove_range(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     by: RangeBy,
 ) -> CommandResult {
     let (members, ranks) = RangeRequest::new(by, false).find(txn, args, 1)?;
@@ -1026,7 +1043,7 @@ fn weighted(set: &Elements, member: &Element<'_>, weight: f64) -> f64 {
 fn combine_and_reply(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     operation: Operation,
 ) -> CommandResult {
     let request = CombineRequest::parse(txn, args, 1, operation)?;
@@ -1041,7 +1058,7 @@ fn combine_and_reply(
 fn combine_and_store(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     operation: Operation,
 ) -> CommandResult {
     let request = CombineRequest::parse(txn, args, 2, operation)?;
@@ -1055,7 +1072,7 @@ fn combine_and_store(
     )
 }
 
-fn zintercard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn zintercard(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     // Redis words this error differently for ZINTERCARD than for SINTERCARD.
     if parse_i64(args.at(1)).is_some_and(|keys| keys < 1) {
         return Err(no_keys(args));

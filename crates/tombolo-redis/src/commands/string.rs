@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::arguments::{NOT_FINITE_ERROR, parse_integer};
 use super::expiry::ExpiryUnit;
-use crate::protocol::{Args, Failure, Protocol, Reply, is_keyword, parse_i64};
+use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, is_keyword, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{
     ALL, Access, BOTH, CommandResult, FAST, LEADER, NONE, ONE, PAIRS, READ, Route, Spec, WRITE,
@@ -107,11 +107,11 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 // ---- GET and the other commands that read an entire string --------------------------------------
 
-fn get(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn get(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     Ok(txn.string(args.at(1), |text| reply.bulk_or_null(text.map(StringValue::bytes)))?)
 }
 
-fn mget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn mget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.array(args.len() - 1);
     for key in args.from(1) {
         txn.entire_value(key, |value| match value {
@@ -123,7 +123,7 @@ fn mget(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn strlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn strlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.string_part(
         args.at(1),
         |_| 0,
@@ -162,7 +162,7 @@ impl<'a> GetexExpiry<'a> {
     }
 }
 
-fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let new = GetexExpiry::parse(args)?;
     let found = txn.string(args.at(1), |text| {
         reply.bulk_or_null(text.map(StringValue::bytes));
@@ -188,7 +188,7 @@ fn getex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn getdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     get(txn, args, reply)?;
     delete_if(txn, args.at(1), true).map(drop)
 }
@@ -202,7 +202,7 @@ fn delete_if(txn: &mut Transaction<'_>, key: &[u8], is_met: bool) -> Result<bool
     Ok(is_deleted)
 }
 
-fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let compare = |value: Value<'_>| match value {
         Value::Missing => Ok(false),
         Value::String(text) => {
@@ -221,7 +221,7 @@ fn delex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn delifeq(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn delifeq(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_met = txn.string(args.at(1), |text| text.map(StringValue::bytes) == Some(args.at(2)))?;
     reply.integer(delete_if(txn, args.at(1), is_met)?.into());
     Ok(())
@@ -329,7 +329,7 @@ fn set_access(args: Args<'_>) -> Access {
     }
 }
 
-fn set(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn set(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     // The plain form is by far the most frequent one, and needs no options.
     let options = if args.len() == 3 {
         SetOptions::default()
@@ -352,7 +352,7 @@ fn set_if(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
     options: SetOptions<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<bool, Failure> {
     let key = args.at(1);
     if options.get {
@@ -398,14 +398,14 @@ fn put(
     Ok(())
 }
 
-fn setnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn setnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = SetOptions { condition: Condition::IfAbsent, ..SetOptions::default() };
     let is_set = set_if(txn, args, options, reply)?;
     reply.integer(is_set.into());
     Ok(())
 }
 
-fn getset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     set_if(txn, args, SetOptions { get: true, ..SetOptions::default() }, reply).map(drop)
 }
 
@@ -413,7 +413,7 @@ fn getset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 fn setex(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     kind: ExpiryUnit,
 ) -> CommandResult {
     let expires = kind.parse_positive(args.at(2), txn.now(), args)?;
@@ -429,7 +429,7 @@ fn setex(
     Ok(())
 }
 
-fn mset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn mset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("mset"));
     }
@@ -438,7 +438,7 @@ fn mset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn msetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn msetnx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx"));
     }
@@ -495,7 +495,7 @@ fn msetex_route(args: Args<'_>) -> Route {
     if options.is_ok_and(SetOptions::reads_old_value) { Route::Leader } else { Route::Write }
 }
 
-fn msetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn msetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let pairs = parse_pairs(args)?;
     let options = SetOptions::parse_from(args, pairs.end, || txn.now())?;
     if options.get || matches!(options.condition, Condition::If(..)) {
@@ -549,7 +549,7 @@ fn digest_of(value: &[u8]) -> String {
     format!("{:0DIGEST_DIGITS$x}", xxh3_64(value))
 }
 
-fn digest(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn digest(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let digest = txn.string(args.at(1), |text| text.map(StringValue::bytes).map(digest_of))?;
     reply.bulk_or_null(digest.as_ref().map(String::as_bytes));
     Ok(())
@@ -558,31 +558,35 @@ fn digest(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
 // ---- INCR and the other commands on numbers -----------------------------------------------------
 
 #[inline]
-fn add(txn: &mut Transaction<'_>, key: &[u8], by: i64, reply: &mut Reply) -> CommandResult {
+fn add(txn: &mut Transaction<'_>, key: &[u8], by: i64, reply: &mut ReplyBuffer) -> CommandResult {
     reply.integer(txn.add(key, by)?);
     txn.announce(b'$', "incrby", key);
     Ok(())
 }
 
-fn incr(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn incr(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     add(txn, args.at(1), 1, reply)
 }
 
-fn decr(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn decr(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     add(txn, args.at(1), -1, reply)
 }
 
-fn incrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn incrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     add(txn, args.at(1), parse_integer(args.at(2))?, reply)
 }
 
-fn decrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn decrby(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let by = parse_integer(args.at(2))?.checked_neg();
     let by = by.ok_or_else(|| Failure::other("ERR decrement would overflow"))?;
     add(txn, args.at(1), by, reply)
 }
 
-fn incrbyfloat(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn incrbyfloat(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     // As in Redis, a wrong type takes precedence over an invalid increment.
     txn.string(args.at(1), |_| ())?;
     let by = LongDouble::parse(args.at(2)).ok_or(Failure::NotFloat)?;
@@ -679,7 +683,7 @@ impl<'a> IncrexOptions<'a> {
     }
 }
 
-fn increx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn increx(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = IncrexOptions::parse(args)?;
     let key = args.at(1);
     let now = txn.now();
@@ -705,7 +709,7 @@ fn add_integer(
     txn: &mut Transaction<'_>,
     key: &[u8],
     options: &IncrexOptions<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<bool, Failure> {
     let numbers =
         options.numbers(parse_i64, [1, i64::MIN, i64::MAX], "an integer or out of range")?;
@@ -729,7 +733,7 @@ fn add_float(
     txn: &mut Transaction<'_>,
     key: &[u8],
     options: &IncrexOptions<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<bool, Failure> {
     let defaults = [1.0, f64::NEG_INFINITY, f64::INFINITY].map(LongDouble::from);
     let numbers = options.numbers(LongDouble::parse, defaults, "a valid float")?;
@@ -762,7 +766,7 @@ fn add_float(
 
 // ---- GETRANGE, SETRANGE and APPEND --------------------------------------------------------------
 
-fn getrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let start = parse_integer(args.at(2))?;
     let end = parse_integer(args.at(3))?;
     let used = |length| byte_range(length, start, end).len();
@@ -785,7 +789,7 @@ fn byte_range(length: usize, start: i64, end: i64) -> std::ops::Range<usize> {
     if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
-fn setrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn setrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let offset = usize::try_from(parse_integer(args.at(2))?);
     let offset = offset.map_err(|_| Failure::other("ERR offset is out of range"))?;
     let bytes = args.at(3);
@@ -807,7 +811,7 @@ fn setrange(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Com
     Ok(())
 }
 
-fn append(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn append(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.append(args.at(1), args.at(2))?);
     txn.announce(b'$', "append", args.at(1));
     Ok(())
@@ -851,7 +855,7 @@ impl LcsOptions {
     }
 }
 
-fn lcs(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn lcs(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = LcsOptions::parse(args)?;
 
     let one = &txn.get(args.at(1))?.unwrap_or_default()[..];
@@ -879,7 +883,7 @@ fn lcs(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-fn write_indexes(common: &CommonSubsequence, options: &LcsOptions, reply: &mut Reply) {
+fn write_indexes(common: &CommonSubsequence, options: &LcsOptions, reply: &mut ReplyBuffer) {
     let shown: Vec<_> =
         common.matches.iter().filter(|(span, _)| span.len() >= options.min_match_len).collect();
     reply.map(2);

@@ -29,7 +29,9 @@ use super::executor::{Executor, ExecutorHost};
 use super::header::CallHeader;
 use super::side_effects::SideEffects;
 use crate::command_table::CommandTable;
-use crate::protocol::{Args, Commands, Failure, Reply, UpcomingKeys, each_command, parse_i64};
+use crate::protocol::{
+    Args, Commands, Failure, ReplyBuffer, UpcomingKeys, each_command, parse_i64,
+};
 use crate::spec::{CommandResult, Executed, Run, WRITE};
 
 /// The name under which each node registers [`serve`], so that other nodes can request it.
@@ -40,7 +42,7 @@ pub const PROCEDURE: &str = "redis";
 pub const MAX_PIPELINE_REPLY_BYTES: usize = 256 * 1024;
 
 /// A call that is being encoded.
-pub struct Call(Reply);
+pub struct Call(ReplyBuffer);
 
 impl Call {
     /// Begins a call without commands.
@@ -50,7 +52,7 @@ impl Call {
 
     /// Like [`Call::new`], but reserves memory for `bytes` bytes of commands.
     pub fn with_capacity(header: &CallHeader<'_>, bytes: usize) -> Call {
-        Call(Reply::after(header.encode(Vec::with_capacity(256 + bytes))))
+        Call(ReplyBuffer::after(header.encode(Vec::with_capacity(256 + bytes))))
     }
 
     /// Adds a command.
@@ -102,7 +104,7 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &
     let executor = Executor::new(host, &header);
     let mut execution = CallExecution {
         executor,
-        reply: Reply::new(header.protocol),
+        reply: ReplyBuffer::new(header.protocol),
         lengths: Vec::new(),
         may_write: false,
     };
@@ -127,7 +129,7 @@ type StepResult = Result<(), Option<Failure>>;
 /// A call that is being executed.
 struct CallExecution<'e> {
     executor: Executor<'e>,
-    reply: Reply,
+    reply: ReplyBuffer,
     /// The length of each reply so far.
     lengths: Vec<usize>,
     /// True if a command of the current step has the flag `WRITE`.
@@ -417,7 +419,7 @@ impl ChunkedRemoval {
     /// # Errors
     ///
     /// If this chunk has failed. The elements of earlier chunks stay removed.
-    pub fn apply_response(&mut self, response: &[u8], reply: &mut Reply) -> CommandResult {
+    pub fn apply_response(&mut self, response: &[u8], reply: &mut ReplyBuffer) -> CommandResult {
         let damaged = || {
             Failure::other(
                 "ERR the leader's reply could not be decoded; check that all nodes run the same \

@@ -37,7 +37,7 @@ use crate::acl::{Denied, Request, User};
 use crate::command_table::CommandTable;
 use crate::commands::{check_publish, count_available, parse_database, pong};
 use crate::lua::{self, CallKind, Script, ScriptText};
-use crate::protocol::{Args, Failure, Reply, parse_i64};
+use crate::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use crate::spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE};
 
 /// Maximum number of ACL denials that one executor records for `ACL LOG`.
@@ -156,7 +156,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Executed, Failure> {
         if self.has_rare_state {
             self.reset();
@@ -231,7 +231,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.side_effects.messages.len();
@@ -257,15 +257,15 @@ impl<'e> Executor<'e> {
         result
     }
 
-    /// Executes a command whose reply has [begun](Reply::begin). After an error, the caller must
-    /// undo its writes, its reply and its messages.
+    /// Executes a command whose reply has [begun](ReplyBuffer::begin). After an error, the caller
+    /// must undo its writes, its reply and its messages.
     #[inline(always)]
     fn run_without_rollback(
         &mut self,
         transaction: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Executed, Failure> {
         transaction.show_sets();
         let may_run = transaction.meter().is_none_or(|meter| {
@@ -330,7 +330,7 @@ impl<'e> Executor<'e> {
         txn: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Executed, Failure> {
         let ticket = self.ticket.take();
         self.has_rare_state |= ticket.is_some();
@@ -435,7 +435,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Executed, Failure> {
         match spec.run {
             Run::Data(run) => {
@@ -472,7 +472,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         self.has_rare_state = true;
         match spec.run {
@@ -540,7 +540,12 @@ impl<'e> Executor<'e> {
 
     /// Buffers the message of a `PUBLISH`. The client's node sends it after the commit, so the
     /// reply is always 0 receivers.
-    fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    fn publish(
+        &mut self,
+        is_shard: bool,
+        args: Args<'_>,
+        reply: &mut ReplyBuffer,
+    ) -> CommandResult {
         check_publish(args.at(1))?;
         // Messages return to the client's node with the replies, so they have the same size limit.
         if self.buffered_bytes > self.header.max_reply {
@@ -579,7 +584,7 @@ impl<'e> Executor<'e> {
         kind: ScriptKind,
         spec: &Spec,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         let (script, only_reads) =
             parse_script(self.host, self.header, kind, spec, args, transaction.random())?;
@@ -609,14 +614,14 @@ impl<'e> Executor<'e> {
         script: &Script<'_>,
         only_reads: bool,
         limits: &lua::ScriptLimits<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         // The SELECT of an earlier script has no effect.
         self.selected = self.header.selected;
         // `pcall` lets a script catch the errors of its commands. It must not catch a failure that
         // ends the call, such as `NeedsLongRun`, so that failure is kept here.
         let mut fatal = None;
-        let mut execute = |kind, args: Args<'_>, reply: &mut Reply| {
+        let mut execute = |kind, args: Args<'_>, reply: &mut ReplyBuffer| {
             let before = transaction.written();
             let (hits, _) = transaction.hits_and_misses();
             // A long script is bounded by its time limit instead of the meter, so each command gets
@@ -643,7 +648,7 @@ impl<'e> Executor<'e> {
     }
 
     /// Writes the reply of `redis.acl_check_cmd`: 1 if the user may run the command, and 0 if not.
-    fn reply_permission(&self, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+    fn reply_permission(&self, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
         let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err(Failure::other("ERR Invalid command passed to redis.acl_check_cmd()"));
         };
@@ -660,7 +665,7 @@ impl<'e> Executor<'e> {
         transaction: &mut Transaction<'_>,
         args: Args<'_>,
         only_reads: bool,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         let spec = self.resolve_script_command(args, only_reads).map_err(Failure::Other)?;
         self.side_effects.count_call(spec.name, self.script_began);

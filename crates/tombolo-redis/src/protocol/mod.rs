@@ -2,7 +2,7 @@
 //!
 //! A [`Parser`] finds a request such as `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n` in a connection's read
 //! buffer, and presents it as [`Args`] without copying it. The command then appends its reply to a
-//! [`Reply`] buffer, or returns a [`Failure`], whose text is the error reply.
+//! [`ReplyBuffer`], or returns a [`Failure`], whose text is the error reply.
 //!
 //! The protocol is specified at <https://redis.io/docs/latest/develop/reference/protocol-spec/>.
 
@@ -20,7 +20,10 @@ pub use number::{format_float, parse_float, parse_i64, trim_fraction_zeros};
 pub use parser::{Limits, ParseOutcome, ParseStep, Parser, ProtocolError};
 pub(crate) use pipeline::UpcomingKeys;
 pub use pipeline::{Commands, MAX_BATCH_COMMANDS, RequestBatch, Requests, each_command};
-pub use reply::{Protocol, Reply};
+pub use reply::{Protocol, ReplyBuffer};
+
+/// The name by which the module `lua` uses [`ReplyBuffer`].
+pub(crate) type Reply = ReplyBuffer;
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.4.1";

@@ -14,7 +14,7 @@
 
 use super::args::{self, Args, Span};
 use super::parser::{Limits, ParseOutcome, ParseStep, Parser, complete_array, short_length};
-use super::reply::Reply;
+use super::reply::ReplyBuffer;
 
 /// Maximum number of commands in a batch. The records of 32 lookups fit into the first-level cache.
 pub const MAX_BATCH_COMMANDS: usize = 32;
@@ -157,7 +157,7 @@ impl ExactSizeIterator for Requests<'_> {}
 /// Commands, each encoded as a RESP array of strings.
 #[derive(Default)]
 pub struct Commands {
-    encoded: Reply,
+    encoded: ReplyBuffer,
     count: usize,
 }
 

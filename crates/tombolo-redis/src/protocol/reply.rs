@@ -1,13 +1,14 @@
 //! Encodes replies as RESP2 or RESP3.
 //!
-//! A command writes its reply once, in the types of RESP3, and [`Reply`] converts them for a RESP2
-//! client. An aggregate is written as its header, followed by its elements. For example,
+//! A command writes its reply once, in the types of RESP3, and [`ReplyBuffer`] converts them for a
+//! RESP2 client. An aggregate is written as its header, followed by its elements. For example,
 //! `reply.map(1)`, `reply.text("a")` and `reply.integer(1)` give a map in RESP3, and an array of
 //! two elements in RESP2.
 //!
-//! Each command's reply has a size limit, set by [`Reply::begin`]. The writing methods never fail.
-//! Beyond the limit they drop their output, and set a flag. The executor checks
-//! [`Reply::has_overflowed`] after the command, undoes the command, and replies with an error.
+//! Each command's reply has a size limit, set by [`ReplyBuffer::begin`]. The writing methods never
+//! fail. Beyond the limit they drop their output, and set a flag. The executor checks
+//! [`ReplyBuffer::has_overflowed`] after the command, undoes the command, and replies with an
+//! error.
 
 use std::mem::take;
 
@@ -41,7 +42,7 @@ impl Protocol {
 const INITIAL_CAPACITY: usize = 1024;
 
 /// The reply buffer of a connection.
-pub struct Reply {
+pub struct ReplyBuffer {
     bytes: Vec<u8>,
     /// The version in which replies are encoded.
     pub protocol: Protocol,
@@ -55,10 +56,10 @@ pub struct Reply {
     pushed: bool,
 }
 
-impl Reply {
+impl ReplyBuffer {
     /// Creates an empty buffer, without allocating.
-    pub fn new(protocol: Protocol) -> Reply {
-        Reply {
+    pub fn new(protocol: Protocol) -> ReplyBuffer {
+        ReplyBuffer {
             bytes: Vec::new(),
             protocol,
             max_len: usize::MAX,
@@ -69,8 +70,8 @@ impl Reply {
     }
 
     /// Creates a buffer that appends RESP2 to `bytes`.
-    pub(crate) fn after(bytes: Vec<u8>) -> Reply {
-        Reply { bytes, ..Reply::default() }
+    pub(crate) fn after(bytes: Vec<u8>) -> ReplyBuffer {
+        ReplyBuffer { bytes, ..ReplyBuffer::default() }
     }
 
     /// Begins the reply to a command, limited to `limit` bytes, and returns its offset. The string
@@ -208,7 +209,7 @@ impl Reply {
     }
 
     /// The name of a field of a map. Its value has to follow.
-    pub fn field(&mut self, name: &str) -> &mut Reply {
+    pub fn field(&mut self, name: &str) -> &mut ReplyBuffer {
         self.text(name);
         self
     }
@@ -222,7 +223,7 @@ impl Reply {
     pub fn each<T>(
         &mut self,
         items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
-        mut write: impl FnMut(&mut Reply, T),
+        mut write: impl FnMut(&mut ReplyBuffer, T),
     ) {
         let items = items.into_iter();
         self.array(items.len());
@@ -230,7 +231,7 @@ impl Reply {
     }
 
     /// The output of `write` for an item, or the null reply without one.
-    pub fn or_null<T>(&mut self, item: Option<T>, write: impl FnOnce(&mut Reply, T)) {
+    pub fn or_null<T>(&mut self, item: Option<T>, write: impl FnOnce(&mut ReplyBuffer, T)) {
         match item {
             Some(item) => write(self, item),
             None => self.null(),
@@ -348,11 +349,12 @@ impl Reply {
 
     /// Inserts the output of `write` at offset `start`. Used for arrays whose length is known only
     /// at the end.
-    pub fn put_before(&mut self, start: usize, write: impl FnOnce(&mut Reply)) {
+    pub fn put_before(&mut self, start: usize, write: impl FnOnce(&mut ReplyBuffer)) {
         // Write without the size limit. The elements may have crossed the limit with a single large
         // value, which is allowed, and they still need their header.
         let end = self.bytes.len();
-        let mut unlimited = Reply { bytes: take(&mut self.bytes), ..Reply::new(self.protocol) };
+        let mut unlimited =
+            ReplyBuffer { bytes: take(&mut self.bytes), ..ReplyBuffer::new(self.protocol) };
         write(&mut unlimited);
         self.bytes = unlimited.bytes;
         self.bytes[start..].rotate_left(end - start);
@@ -420,25 +422,25 @@ impl Reply {
     }
 }
 
-impl Default for Reply {
-    fn default() -> Reply {
-        Reply::new(Protocol::default())
+impl Default for ReplyBuffer {
+    fn default() -> ReplyBuffer {
+        ReplyBuffer::new(Protocol::default())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Protocol, Reply};
+    use super::{Protocol, ReplyBuffer};
 
-    fn written(protocol: Protocol, write: impl FnOnce(&mut Reply)) -> String {
-        let mut reply = Reply::new(protocol);
+    fn written(protocol: Protocol, write: impl FnOnce(&mut ReplyBuffer)) -> String {
+        let mut reply = ReplyBuffer::new(protocol);
         write(&mut reply);
         String::from_utf8(reply.bytes).unwrap()
     }
 
     #[test]
     fn each_protocol_has_its_own_types() {
-        type Case = (fn(&mut Reply), &'static str, &'static str);
+        type Case = (fn(&mut ReplyBuffer), &'static str, &'static str);
         let cases: [Case; 13] = [
             (|r| r.ok(), "+OK\r\n", "+OK\r\n"),
             (|r| r.simple("PONG"), "+PONG\r\n", "+PONG\r\n"),
@@ -462,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_reply_over_its_limit_stops_growing() {
-        let mut reply = Reply::default();
+        let mut reply = ReplyBuffer::default();
         reply.text("of an earlier command");
         let start = reply.begin(20);
         (0..2).for_each(|_| reply.bulk(&[b'v'; 100]));
@@ -476,10 +478,10 @@ mod tests {
 
     #[test]
     fn numbers_and_headers_count_for_the_limit() {
-        let writers: [fn(&mut Reply); 3] =
+        let writers: [fn(&mut ReplyBuffer); 3] =
             [|it| it.integer(1), |it| it.simple("a"), |it| it.set(0)];
         for write in writers {
-            let mut reply = Reply::default();
+            let mut reply = ReplyBuffer::default();
             reply.begin(20);
             (0..100).for_each(|_| write(&mut reply));
             assert!(reply.has_overflowed() && reply.len() < 30);
@@ -488,7 +490,7 @@ mod tests {
 
     #[test]
     fn a_header_is_inserted_before_a_value_that_has_crossed_the_limit() {
-        let mut reply = Reply::default();
+        let mut reply = ReplyBuffer::default();
         reply.ok();
         let start = reply.begin(4);
         reply.text("long value");

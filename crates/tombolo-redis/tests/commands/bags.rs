@@ -11,7 +11,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use tombolo_core::{Kind, LeaseId, OwnerDown, Policy, TableConfig};
 use tombolo_data::{Allowance, Meter, Transaction, TransactionError};
-use tombolo_redis::protocol::{Failure, Reply};
+use tombolo_redis::protocol::{Failure, ReplyBuffer};
 use tombolo_redis::{CallHeader, Executor, ExecutorHost};
 
 use crate::costs::{SIZES, Work};
@@ -38,7 +38,7 @@ fn revoke(database: &mut Database, lease: LeaseId) {
 fn call(at: &mut Transaction<'_>, lease: Option<LeaseId>, line: &str) -> String {
     let command = command(line);
     let header = CallHeader::default();
-    let mut reply = Reply::new(header.protocol);
+    let mut reply = ReplyBuffer::new(header.protocol);
     let mut run = |at: &mut Transaction<'_>| {
         let host = ExecutorHost::new(&TABLE);
         Executor::new(&host, &header).execute(at, spec_of(line), command.args(), &mut reply)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_data::MemoryPressure;
-use tombolo_redis::{ChunkedRemoval, protocol::Reply, spec::REMOVES};
+use tombolo_redis::{ChunkedRemoval, protocol::ReplyBuffer, spec::REMOVES};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, show, spec_of};
 
@@ -61,7 +61,7 @@ fn a_removal_in_chunks_has_the_same_result_as_an_undivided_one() {
                 database.pressure = MemoryPressure::Over;
             }
             let mut removal = ChunkedRemoval::new(command(line).args());
-            let mut reply = Reply::default();
+            let mut reply = ReplyBuffer::default();
             while let Some(call) = removal.next_call() {
                 let response = divided.transact(|at| ChunkedRemoval::serve(at, &TABLE, call));
                 removal.apply_response(&response, &mut reply).unwrap();

@@ -17,7 +17,7 @@ use tombolo_data::{
 use tombolo_redis::{
     Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
     SideEffects,
-    protocol::{Command, Failure, Reply, split_inline},
+    protocol::{Command, Failure, ReplyBuffer, split_inline},
     serve,
     spec::{Route, Spec},
 };
@@ -204,7 +204,7 @@ impl Database {
         let args = command.args();
         let spec = spec_of(line);
         assert!(spec.accepts_arity(args.len()), "{line}");
-        let mut reply = Reply::new(header.protocol);
+        let mut reply = ReplyBuffer::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
             reply.truncate(0);
             // The server drops the transaction of a command that fails.

@@ -10,7 +10,7 @@ use tombolo_node::Node;
 
 use super::access::ClientAddress;
 use super::connection::{PROBE_LIMITS, serve_connection};
-use super::{Access, ApiState, Settings, router};
+use super::{Access, ApiState, HttpSettings, router};
 use crate::resp::fuzzing::SecretRecord;
 
 /// A password-protected node: its runtime, its router, and a secret record that must not leak.
@@ -24,7 +24,7 @@ static SERVER: LazyLock<(Runtime, Router, SecretRecord)> = LazyLock::new(|| {
     });
     let password = Some("a password that no input has".into());
     let access = Access { password, hosts: vec!["node".to_owned()], ..Access::default() };
-    let state = ApiState::new(node, Settings { access, ..Settings::default() });
+    let state = ApiState::new(node, HttpSettings { access, ..HttpSettings::default() });
     let unauthenticated = ClientAddress("192.0.2.1:1".parse().unwrap());
     (runtime, router(state).layer(Extension(unauthenticated)), secret)
 });

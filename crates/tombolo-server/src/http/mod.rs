@@ -31,7 +31,7 @@ mod status;
 pub mod view;
 mod watch;
 
-pub use state::{Access, Settings};
+pub use state::{Access, HttpSettings};
 
 use std::io;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ use state::ApiState;
 pub async fn run(
     listener: impl Into<Listener>,
     node: Node,
-    settings: Settings,
+    settings: HttpSettings,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
     let limit = settings.max_connections;

@@ -23,7 +23,7 @@ use crate::resp::{ServerMetrics, risky_uses};
 /// State shared by all handlers.
 pub(super) struct ApiState {
     pub(super) node: Node,
-    pub(super) settings: Settings,
+    pub(super) settings: HttpSettings,
     pub(super) users: Users,
     /// Admits one digest at a time, because each walks an entire table.
     pub(super) walk: Arc<Semaphore>,
@@ -47,7 +47,7 @@ pub(super) struct ApiState {
 }
 
 impl ApiState {
-    pub(super) fn new(node: Node, settings: Settings) -> Arc<ApiState> {
+    pub(super) fn new(node: Node, settings: HttpSettings) -> Arc<ApiState> {
         let Access { password, acl_file, .. } = &settings.access;
         Arc::new(ApiState {
             users: Users::new(node.clone(), &TABLE, password.as_deref(), acl_file.clone()),
@@ -124,7 +124,7 @@ impl ConcurrencyLimit {
 
 /// Options of the HTTP interface.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct HttpSettings {
     /// Rules for requests other than those for health, readiness and metrics.
     pub access: Access,
     /// Certificate for clients. With one, clients on other machines must use TLS.
@@ -138,11 +138,11 @@ pub struct Settings {
     pub activity: Arc<ServerMetrics>,
 }
 
-impl Default for Settings {
+impl Default for HttpSettings {
     /// Returns settings without a password or fault injection, and with enough connections for
     /// probes, scrapers and dashboards.
-    fn default() -> Settings {
-        Settings {
+    fn default() -> HttpSettings {
+        HttpSettings {
             access: Access::default(),
             tls: None,
             fault_injection: false,

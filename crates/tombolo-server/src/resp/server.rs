@@ -594,8 +594,8 @@ pub(crate) fn random_id() -> String {
 /// Gives the HTTP interface access to the clients, counters and slow log of a Redis server.
 ///
 /// Create one, and put it into both [`resp::Settings`](super::Settings) and
-/// [`http::Settings`](crate::http::Settings). It reads the counters that `INFO` uses, so it adds
-/// nothing to the cost of a command.
+/// [`http::HttpSettings`](crate::http::HttpSettings). It reads the counters that `INFO` uses, so it
+/// adds nothing to the cost of a command.
 #[derive(Default)]
 pub struct ServerMetrics {
     /// How long the replies to writes have waited for acknowledgements.

@@ -80,7 +80,7 @@ pub struct Settings {
     /// Default: 10 s.
     pub login_timeout: Duration,
     /// Access to the statistics of this server. Share it with
-    /// [`http::Settings`](crate::http::Settings), for the metrics and the dashboard.
+    /// [`http::HttpSettings`](crate::http::HttpSettings), for the metrics and the dashboard.
     pub activity: Arc<ServerMetrics>,
     /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
     /// adds the refused HTTP requests.

@@ -223,7 +223,7 @@ fn busy_unauthenticated_clients_are_evicted_for_probes() {
     // minutes.
     let guesses = "GET / HTTP/1.1\r\nAuthorization: Bearer x\r\n\r\n".repeat(1_200);
     let connect = || Client::connect(server.http);
-    let max_connections = http::Settings::default().max_connections;
+    let max_connections = http::HttpSettings::default().max_connections;
     let mut outsiders: Vec<_> = (0..max_connections).map(|_| connect()).collect();
     outsiders.iter_mut().for_each(|outsider| outsider.send(&guesses));
     for outsider in &mut outsiders {

@@ -53,13 +53,13 @@ const LEAF_OVERHEAD: usize = size_of::<Child>() + 108;
 /// Invariant: `root` is `None` exactly if `len` is 0.
 #[derive(Clone, Default)]
 pub(super) struct Tree {
-    root: Option<Node>,
+    root: Option<TreeNode>,
     len: usize,
     bytes: usize,
 }
 
 #[derive(Clone)]
-enum Node {
+enum TreeNode {
     Leaf(Record),
     Inner(CowArc<Vec<Child>>),
 }
@@ -70,7 +70,7 @@ struct Child {
     /// not used.
     low: LowerBound,
     len: usize,
-    node: Node,
+    node: TreeNode,
 }
 
 #[derive(Clone, Default)]
@@ -138,7 +138,11 @@ impl Tree {
     }
 
     fn of_leaf(leaf: Record) -> Tree {
-        Tree { len: elements_in(leaf.value()), bytes: size(&leaf), root: Some(Node::Leaf(leaf)) }
+        Tree {
+            len: elements_in(leaf.value()),
+            bytes: size(&leaf),
+            root: Some(TreeNode::Leaf(leaf)),
+        }
     }
 
     /// Number of elements.
@@ -159,7 +163,7 @@ impl Tree {
 
     /// The leaf of a tree that has only one.
     pub(super) fn only_leaf(&self) -> Option<&Record> {
-        if let Node::Leaf(leaf) = self.root.as_ref()? { Some(leaf) } else { None }
+        if let TreeNode::Leaf(leaf) = self.root.as_ref()? { Some(leaf) } else { None }
     }
 
     /// Returns the leaf in which the element at `sort_key` is or would be. Calls `pass` with the
@@ -173,8 +177,8 @@ impl Tree {
         let mut node = self.root.as_ref()?;
         loop {
             let children = match node {
-                Node::Leaf(leaf) => return Some(leaf),
-                Node::Inner(children) => children,
+                TreeNode::Leaf(leaf) => return Some(leaf),
+                TreeNode::Inner(children) => children,
             };
             let at = child_of(children, &sort_key);
             children[..at].iter().for_each(|child| pass(child.len));
@@ -189,8 +193,8 @@ impl Tree {
         let mut len = self.len;
         loop {
             let children = match node {
-                Node::Leaf(leaf) => return Some((leaf, rank)),
-                Node::Inner(children) => children,
+                TreeNode::Leaf(leaf) => return Some((leaf, rank)),
+                TreeNode::Inner(children) => children,
             };
             let at = child_at(children, len, &mut rank);
             len = children[at].len;
@@ -248,7 +252,7 @@ impl Tree {
         let TreeEdit { is_done, len, bytes, copied, split, .. } = put;
         self.len = self.len.wrapping_add(len);
         self.bytes = self.bytes.wrapping_add(bytes);
-        let is_thin = matches!(root, Node::Inner(children) if children.len() == 1);
+        let is_thin = matches!(root, TreeNode::Inner(children) if children.len() == 1);
         if is_thin || self.len == 0 || split.is_some() {
             self.change_root(split);
         }
@@ -296,9 +300,9 @@ impl Tree {
         };
         if let Some(second) = split {
             let first = Child::new(LowerBound::default(), root.clone());
-            *root = Node::Inner(CowArc::new(vec![first, *second]));
+            *root = TreeNode::Inner(CowArc::new(vec![first, *second]));
         }
-        while let Node::Inner(children) = root
+        while let TreeNode::Inner(children) = root
             && let [only] = &children[..]
         {
             *root = only.node.clone();
@@ -319,12 +323,12 @@ impl Tree {
             if let Some(copy) = leaf.moved(compaction) {
                 let mut node = self.root.as_mut()?;
                 let mut len = self.len;
-                while let Node::Inner(children) = node {
+                while let TreeNode::Inner(children) = node {
                     let at = child_at(children, len, &mut rank);
                     len = children[at].len;
                     node = &mut children.make_mut()[at].node;
                 }
-                *node = Node::Leaf(copy);
+                *node = TreeNode::Leaf(copy);
             }
             rank = next;
         }
@@ -334,12 +338,12 @@ impl Tree {
     /// Consumes the tree, and yields its leaves in order. Inner nodes are freed gradually, as the
     /// iterator passes them.
     pub(super) fn into_leaves(self) -> impl Iterator<Item = Record> + Send {
-        let mut open: Vec<Node> = self.root.into_iter().collect();
+        let mut open: Vec<TreeNode> = self.root.into_iter().collect();
         iter::from_fn(move || {
             loop {
                 match open.pop()? {
-                    Node::Leaf(leaf) => return Some(leaf),
-                    Node::Inner(children) => {
+                    TreeNode::Leaf(leaf) => return Some(leaf),
+                    TreeNode::Inner(children) => {
                         open.extend(children.iter().rev().map(|child| child.node.clone()));
                     }
                 }
@@ -354,10 +358,10 @@ fn size(leaf: &Record) -> usize {
 }
 
 impl Child {
-    fn new(low: LowerBound, node: Node) -> Child {
+    fn new(low: LowerBound, node: TreeNode) -> Child {
         let len = match &node {
-            Node::Leaf(leaf) => elements_in(leaf.value()),
-            Node::Inner(children) => children.iter().map(|child| child.len).sum(),
+            TreeNode::Leaf(leaf) => elements_in(leaf.value()),
+            TreeNode::Inner(children) => children.iter().map(|child| child.len).sum(),
         };
         Child { low, len, node }
     }
@@ -365,8 +369,8 @@ impl Child {
     /// Returns how full the node is, in quarters of its limit, rounded down.
     fn quarters(&self, kind: PageKind) -> usize {
         match &self.node {
-            Node::Leaf(leaf) => 4 * leaf.value().len() / leaf_limit(kind),
-            Node::Inner(children) => 4 * children.len() / MAX_CHILDREN,
+            TreeNode::Leaf(leaf) => 4 * leaf.value().len() / leaf_limit(kind),
+            TreeNode::Inner(children) => 4 * children.len() / MAX_CHILDREN,
         }
     }
 }
@@ -459,10 +463,10 @@ fn child_at(children: &[Child], len: usize, rank: &mut usize) -> usize {
 
 impl TreeEdit<'_, '_> {
     #[inline]
-    fn below(&mut self, node: &mut Node) {
+    fn below(&mut self, node: &mut TreeNode) {
         match node {
-            Node::Leaf(leaf) => self.in_leaf(leaf),
-            Node::Inner(children) => self.in_inner(children.make_mut()),
+            TreeNode::Leaf(leaf) => self.in_leaf(leaf),
+            TreeNode::Inner(children) => self.in_inner(children.make_mut()),
         }
     }
 
@@ -488,7 +492,7 @@ impl TreeEdit<'_, '_> {
             self.split = insert_child(children, at + 1, *split);
         } else if children[at].len > 0 {
             self.merge(children, at);
-        } else if let Node::Leaf(empty) = children.remove(at).node {
+        } else if let TreeNode::Leaf(empty) = children.remove(at).node {
             self.bytes = self.bytes.wrapping_sub(size(&empty));
         }
     }
@@ -540,7 +544,7 @@ impl TreeEdit<'_, '_> {
             [0..cut, cut..page.len()].map(|ranks| PageBuilder::part_of(&page, ranks));
         self.copied = if leaf.is_shared() { size(leaf) } else { 0 };
         self.bytes = (size(&left) + size(&right)).wrapping_sub(size(leaf));
-        self.split = Some(Box::new(Child::new(low, Node::Leaf(right))));
+        self.split = Some(Box::new(Child::new(low, TreeNode::Leaf(right))));
         self.is_done = false;
         *leaf = left;
     }
@@ -563,7 +567,7 @@ impl TreeEdit<'_, '_> {
         if !is_last {
             mem::swap(leaf, &mut new);
         }
-        self.split = Some(Box::new(Child::new(low, Node::Leaf(new))));
+        self.split = Some(Box::new(Child::new(low, TreeNode::Leaf(new))));
     }
 
     /// Merges the child `at` with a neighbour, if the merged node has enough free space to grow.
@@ -579,7 +583,7 @@ impl TreeEdit<'_, '_> {
         let right = children.remove(left + 1);
         children[left].len += right.len;
         match (&mut children[left].node, right.node) {
-            (Node::Leaf(one), Node::Leaf(other)) => {
+            (TreeNode::Leaf(one), TreeNode::Leaf(other)) => {
                 let kept = [&*one, &other].into_iter().filter(|leaf| leaf.is_shared());
                 self.copied += kept.map(size).sum::<usize>();
                 let pages = [&*one, &other].map(|leaf| Page::of(kind, leaf));
@@ -590,7 +594,7 @@ impl TreeEdit<'_, '_> {
                     self.bytes.wrapping_add(size(&both)).wrapping_sub(size(one) + size(&other));
                 *one = both;
             }
-            (Node::Inner(one), Node::Inner(other)) => {
+            (TreeNode::Inner(one), TreeNode::Inner(other)) => {
                 let mut more = other.into_inner();
                 more[0].low = right.low;
                 one.make_mut().append(&mut more);
@@ -616,10 +620,10 @@ struct LeafInsertion<'p> {
 impl LeafInsertion<'_> {
     /// Inserts the leaf, whose first element has this `sort_key`, into the subtree `node`. If
     /// `node` was split, returns its new right sibling.
-    fn below(&mut self, node: &mut Node, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
+    fn below(&mut self, node: &mut TreeNode, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
         let children = match node {
-            Node::Leaf(old) => return Some(Box::new(self.split_for_new_leaf(old, sort_key))),
-            Node::Inner(children) => children.make_mut(),
+            TreeNode::Leaf(old) => return Some(Box::new(self.split_for_new_leaf(old, sort_key))),
+            TreeNode::Inner(children) => children.make_mut(),
         };
         let at = child_of(children, sort_key);
         let split = self.below(&mut children[at].node, sort_key);
@@ -646,14 +650,14 @@ impl LeafInsertion<'_> {
             self.copied = if old.is_shared() { size(old) } else { 0 };
             self.bytes = (size(&left) + size(&right)).wrapping_sub(size(old));
             *old = left;
-            return Child::new(low, Node::Leaf(right));
+            return Child::new(low, TreeNode::Leaf(right));
         }
         let mut new = self.leaf.take().expect("one leaf is reached");
         self.bytes = size(&new);
         if rank == 0 {
             mem::swap(old, &mut new);
         }
-        Child::new(low, Node::Leaf(new))
+        Child::new(low, TreeNode::Leaf(new))
     }
 }
 
@@ -676,7 +680,7 @@ fn insert_child(children: &mut Vec<Child>, at: usize, new: Child) -> Option<Box<
     };
     let right = children.split_off(cut);
     children.shrink_to_fit();
-    Some(Box::new(Child::new(right[0].low.clone(), Node::Inner(CowArc::new(right)))))
+    Some(Box::new(Child::new(right[0].low.clone(), TreeNode::Inner(CowArc::new(right)))))
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ const SIZE_STEP: usize = 64;
 
 /// The ordered set of a table's keys. One writer at a time; readers never wait.
 pub(crate) struct OrderedIndex {
-    root: ArcSwap<Node>,
+    root: ArcSwap<IndexNode>,
 }
 
 impl OrderedIndex {
@@ -54,7 +54,8 @@ impl OrderedIndex {
     pub(crate) fn insert(&self, key: &[u8]) {
         if let InsertResult::Split(left, low, right) = put(&self.root, key) {
             let children = Box::new([left, right].map(ArcSwap::new));
-            self.root.store(Arc::new(Node::inner(KeyBlock::pack(&[KeyRun::one(&low)]), children)));
+            self.root
+                .store(Arc::new(IndexNode::inner(KeyBlock::pack(&[KeyRun::one(&low)]), children)));
         }
     }
 
@@ -63,7 +64,9 @@ impl OrderedIndex {
         remove(&self.root, key);
         loop {
             let only = match &**self.root.load() {
-                Node::Inner(inner) if inner.children.len() == 1 => inner.children[0].load_full(),
+                IndexNode::Inner(inner) if inner.children.len() == 1 => {
+                    inner.children[0].load_full()
+                }
                 _ => return,
             };
             self.root.store(only);
@@ -121,13 +124,13 @@ impl OrderedIndex {
 
     /// Finds the leaf whose range contains the bound `from`. Also returns the lower bound of the
     /// next leaf, or `None` for the last leaf.
-    fn leaf_after(&self, from: Bound<&[u8]>) -> (Guard<Arc<Node>>, Option<Vec<u8>>) {
+    fn leaf_after(&self, from: Bound<&[u8]>) -> (Guard<Arc<IndexNode>>, Option<Vec<u8>>) {
         let mut node = self.root.load();
         let mut end = None;
         loop {
             let next = match &**node {
-                Node::Leaf(_) => return (node, end),
-                Node::Inner(inner) => {
+                IndexNode::Leaf(_) => return (node, end),
+                IndexNode::Inner(inner) => {
                     let at = match from {
                         Bound::Unbounded => 0,
                         Bound::Included(key) | Bound::Excluded(key) => inner.child_of(key),
@@ -142,13 +145,13 @@ impl OrderedIndex {
 
     /// Finds the leaf whose range contains the bound `to`. Also returns the lower bound of that
     /// leaf, or `None` for the first leaf.
-    fn leaf_before(&self, to: Bound<&[u8]>) -> (Guard<Arc<Node>>, Option<Vec<u8>>) {
+    fn leaf_before(&self, to: Bound<&[u8]>) -> (Guard<Arc<IndexNode>>, Option<Vec<u8>>) {
         let mut node = self.root.load();
         let mut begin = None;
         loop {
             let next = match &**node {
-                Node::Leaf(_) => return (node, begin),
-                Node::Inner(inner) => {
+                IndexNode::Leaf(_) => return (node, begin),
+                IndexNode::Inner(inner) => {
                     let at = match to {
                         Bound::Unbounded => inner.children.len() - 1,
                         Bound::Included(key) => inner.child_of(key),
@@ -165,34 +168,34 @@ impl OrderedIndex {
 
 impl Default for OrderedIndex {
     fn default() -> OrderedIndex {
-        OrderedIndex { root: ArcSwap::from_pointee(Node::Leaf(KeyBlock::default())) }
+        OrderedIndex { root: ArcSwap::from_pointee(IndexNode::Leaf(KeyBlock::default())) }
     }
 }
 
-enum Node {
+enum IndexNode {
     Leaf(KeyBlock),
     /// An inner node. Boxed, because inner nodes are rare and would make every leaf larger.
     Inner(Box<Inner>),
 }
 
-impl Node {
-    fn inner(lows: KeyBlock, children: Box<[ArcSwap<Node>]>) -> Node {
-        Node::Inner(Box::new(Inner { lows, children }))
+impl IndexNode {
+    fn inner(lows: KeyBlock, children: Box<[ArcSwap<IndexNode>]>) -> IndexNode {
+        IndexNode::Inner(Box::new(Inner { lows, children }))
     }
 
     /// The keys of a leaf, or the separators of an inner node.
     fn keys(&self) -> KeyRun<'_> {
         match self {
-            Node::Leaf(keys) => keys.all(),
-            Node::Inner(inner) => inner.lows.all(),
+            IndexNode::Leaf(keys) => keys.all(),
+            IndexNode::Inner(inner) => inner.lows.all(),
         }
     }
 
     /// Size of the node in bytes, without the common prefix.
     fn size(&self) -> usize {
         match self {
-            Node::Leaf(keys) => keys.size(),
-            Node::Inner(inner) => inner.size(),
+            IndexNode::Leaf(keys) => keys.size(),
+            IndexNode::Inner(inner) => inner.size(),
         }
     }
 
@@ -200,8 +203,10 @@ impl Node {
     /// never empty, because empty children are merged away.
     fn is_empty(&self) -> bool {
         match self {
-            Node::Leaf(keys) => keys.all().is_empty(),
-            Node::Inner(inner) => inner.children.len() == 1 && inner.children[0].load().is_empty(),
+            IndexNode::Leaf(keys) => keys.all().is_empty(),
+            IndexNode::Inner(inner) => {
+                inner.children.len() == 1 && inner.children[0].load().is_empty()
+            }
         }
     }
 }
@@ -210,7 +215,7 @@ struct Inner {
     /// The lower bound of each child except the first. These are separators, not necessarily
     /// existing keys.
     lows: KeyBlock,
-    children: Box<[ArcSwap<Node>]>,
+    children: Box<[ArcSwap<IndexNode>]>,
 }
 
 impl Inner {
@@ -233,8 +238,8 @@ impl Inner {
     fn children_with<const N: usize>(
         &self,
         gone: Range<usize>,
-        new: [Arc<Node>; N],
-    ) -> Box<[ArcSwap<Node>]> {
+        new: [Arc<IndexNode>; N],
+    ) -> Box<[ArcSwap<IndexNode>]> {
         let before = &self.children[..gone.start];
         let after = &self.children[gone.end..];
         let new = new.map(ArcSwap::new);
@@ -247,7 +252,7 @@ enum InsertResult {
     Done,
     /// The node was split into two, which the parent must insert. The key between them is the lower
     /// bound of the second.
-    Split(Arc<Node>, Vec<u8>, Arc<Node>),
+    Split(Arc<IndexNode>, Vec<u8>, Arc<IndexNode>),
 }
 
 /// True if `to` excludes `key` and all greater keys.
@@ -284,15 +289,15 @@ fn within<'a>(keys: KeyRun<'a>, from: Bound<&[u8]>, to: Bound<&[u8]>) -> KeyRun<
 }
 
 /// A new slot that points to the same node.
-fn clone_slot(child: &ArcSwap<Node>) -> ArcSwap<Node> {
+fn clone_slot(child: &ArcSwap<IndexNode>) -> ArcSwap<IndexNode> {
     ArcSwap::new(child.load_full())
 }
 
-fn put(slot: &ArcSwap<Node>, key: &[u8]) -> InsertResult {
+fn put(slot: &ArcSwap<IndexNode>, key: &[u8]) -> InsertResult {
     let node = slot.load();
     match &**node {
-        Node::Leaf(keys) => put_into_leaf(slot, keys.all(), key),
-        Node::Inner(inner) => {
+        IndexNode::Leaf(keys) => put_into_leaf(slot, keys.all(), key),
+        IndexNode::Inner(inner) => {
             let at = inner.child_of(key);
             let InsertResult::Split(left, low, right) = put(&inner.children[at], key) else {
                 return InsertResult::Done;
@@ -305,7 +310,7 @@ fn put(slot: &ArcSwap<Node>, key: &[u8]) -> InsertResult {
     }
 }
 
-fn put_into_leaf(slot: &ArcSwap<Node>, keys: KeyRun<'_>, key: &[u8]) -> InsertResult {
+fn put_into_leaf(slot: &ArcSwap<IndexNode>, keys: KeyRun<'_>, key: &[u8]) -> InsertResult {
     let at = keys.below(key);
     if keys.has(at, key) {
         return InsertResult::Done;
@@ -314,7 +319,7 @@ fn put_into_leaf(slot: &ArcSwap<Node>, keys: KeyRun<'_>, key: &[u8]) -> InsertRe
     let all = [before, KeyRun::one(key), after];
     let layout = BlockLayout::of(&all);
     if layout.size() <= MAX_NODE_BYTES || layout.len() == 1 {
-        slot.store(Arc::new(Node::Leaf(layout.pack())));
+        slot.store(Arc::new(IndexNode::Leaf(layout.pack())));
         return InsertResult::Done;
     }
     // The middle is the best place to split for random keys. If keys arrive in ascending or
@@ -333,38 +338,41 @@ fn put_into_leaf(slot: &ArcSwap<Node>, keys: KeyRun<'_>, key: &[u8]) -> InsertRe
     let left = KeyBlock::pack(&halves.map(|(left, _)| left));
     let right = KeyBlock::pack(&halves.map(|(_, right)| right));
     let low = separator(left.all(), right.all());
-    InsertResult::Split(Arc::new(Node::Leaf(left)), low, Arc::new(Node::Leaf(right)))
+    InsertResult::Split(Arc::new(IndexNode::Leaf(left)), low, Arc::new(IndexNode::Leaf(right)))
 }
 
-fn put_inner(slot: &ArcSwap<Node>, new: Inner) -> InsertResult {
+fn put_inner(slot: &ArcSwap<IndexNode>, new: Inner) -> InsertResult {
     if new.size() <= MAX_NODE_BYTES || new.children.len() < MIN_CHILDREN_TO_SPLIT {
-        slot.store(Arc::new(Node::Inner(Box::new(new))));
+        slot.store(Arc::new(IndexNode::Inner(Box::new(new))));
         return InsertResult::Done;
     }
     let middle = new.children.len() / 2;
     let (children, others) = new.children.split_at(middle);
     let (lows, rest) = new.lows.all().split(middle - 1);
     let (low, others_lows) = rest.split(1);
-    let half = |lows: KeyRun<'_>, children: &[ArcSwap<Node>]| {
-        Arc::new(Node::inner(KeyBlock::pack(&[lows]), children.iter().map(clone_slot).collect()))
+    let half = |lows: KeyRun<'_>, children: &[ArcSwap<IndexNode>]| {
+        Arc::new(IndexNode::inner(
+            KeyBlock::pack(&[lows]),
+            children.iter().map(clone_slot).collect(),
+        ))
     };
     InsertResult::Split(half(lows, children), low.first_key(), half(others_lows, others))
 }
 
 /// Removes a key below this slot. A child may become empty; then a neighbour takes over its range.
-fn remove(slot: &ArcSwap<Node>, key: &[u8]) {
+fn remove(slot: &ArcSwap<IndexNode>, key: &[u8]) {
     let node = slot.load();
     match &**node {
-        Node::Leaf(keys) => {
+        IndexNode::Leaf(keys) => {
             let keys = keys.all();
             let at = keys.below(key);
             if keys.has(at, key) {
                 let (before, after) = keys.split(at);
                 let left = KeyBlock::pack(&[before, after.split(1).1]);
-                slot.store(Arc::new(Node::Leaf(left)));
+                slot.store(Arc::new(IndexNode::Leaf(left)));
             }
         }
-        Node::Inner(inner) => {
+        IndexNode::Inner(inner) => {
             let at = inner.child_of(key);
             remove(&inner.children[at], key);
             if inner.children[at].load().size() >= MERGE_BELOW_BYTES {
@@ -382,7 +390,7 @@ fn remove(slot: &ArcSwap<Node>, key: &[u8]) {
 
 /// Merges the child `first` with the next one, if one of them is empty or if the merged node has
 /// enough free space to grow. Returns true if it did.
-fn merge_children(slot: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
+fn merge_children(slot: &ArcSwap<IndexNode>, inner: &Inner, first: usize) -> bool {
     let left = inner.children[first].load_full();
     let right = inner.children[first + 1].load_full();
     let (before, after) = inner.lows.all().split(first);
@@ -398,26 +406,26 @@ fn merge_children(slot: &ArcSwap<Node>, inner: &Inner, first: usize) -> bool {
         return false;
     };
     let children = inner.children_with(first..first + 2, [merged]);
-    slot.store(Arc::new(Node::inner(KeyBlock::pack(&[before, after]), children)));
+    slot.store(Arc::new(IndexNode::inner(KeyBlock::pack(&[before, after]), children)));
     true
 }
 
 /// Merges two neighbours of the same height, if the result has enough free space to grow. `low` is
 /// the lower bound of the second.
-fn merged(left: &Node, low: KeyRun<'_>, right: &Node) -> Option<Node> {
+fn merged(left: &IndexNode, low: KeyRun<'_>, right: &IndexNode) -> Option<IndexNode> {
     let fits = |size| size <= MAX_NODE_BYTES / 2;
     match (left, right) {
-        (Node::Inner(one), Node::Inner(other)) => {
+        (IndexNode::Inner(one), IndexNode::Inner(other)) => {
             let lows = [one.lows.all(), low, other.lows.all()];
             let layout = BlockLayout::of(&lows);
             let children = || one.children.iter().chain(&other.children).map(clone_slot).collect();
             let size = layout.size() + size_of_val(&*one.children) + size_of_val(&*other.children);
-            fits(size).then(|| Node::inner(layout.pack(), children()))
+            fits(size).then(|| IndexNode::inner(layout.pack(), children()))
         }
         _ => {
             let keys = [left.keys(), right.keys()];
             let layout = BlockLayout::of(&keys);
-            fits(layout.size()).then(|| Node::Leaf(layout.pack()))
+            fits(layout.size()).then(|| IndexNode::Leaf(layout.pack()))
         }
     }
 }

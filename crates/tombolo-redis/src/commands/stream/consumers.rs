@@ -27,7 +27,7 @@ use super::{
 use crate::commands::arguments::parse_integer;
 use crate::commands::blocking::BlockingResult;
 use crate::commands::expiry::millis;
-use crate::protocol::{Args, Command, Failure, Protocol, Reply, parse_i64, quoted};
+use crate::protocol::{Args, Command, Failure, Protocol, ReplyBuffer, parse_i64, quoted};
 use crate::spec::{ClaimWait, CommandResult, Executed, Wait};
 
 /// The longest timeout of `BLOCK`, in milliseconds. Redis adds it to the current time, and the sum
@@ -108,8 +108,8 @@ impl<'a> ReadOptions<'a> {
     fn read_each(
         &self,
         args: Args<'_>,
-        reply: &mut Reply,
-        mut read: impl FnMut(&[u8], &[u8], &mut Reply) -> Result<Option<usize>, Failure>,
+        reply: &mut ReplyBuffer,
+        mut read: impl FnMut(&[u8], &[u8], &mut ReplyBuffer) -> Result<Option<usize>, Failure>,
     ) -> BlockingResult {
         let is_map = reply.protocol == Protocol::Resp3;
         let start = reply.len();
@@ -206,7 +206,7 @@ fn parse_read_id(stream: &Stream, id: &[u8]) -> Result<StreamId, Failure> {
 pub(super) fn xread(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> BlockingResult {
     let options = ReadOptions::parse(args)?;
     options.read_each(args, reply, |key, id, reply| {
@@ -240,7 +240,7 @@ fn parse_history(id: &[u8]) -> Result<StreamId, Failure> {
 pub(super) fn xreadgroup(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> BlockingResult {
     let options = ReadOptions::parse(args)?;
     let [name, consumer] = options.reader.ok_or(Failure::Syntax)?;
@@ -280,7 +280,7 @@ pub(super) fn xreadgroup(
 
 /// Writes an entry for `XREADGROUP … CLAIM`, followed by its idle time in milliseconds and its
 /// number of earlier deliveries.
-fn write_with_delivery(reply: &mut Reply, entry: StreamEntry<'_>, numbers: [u64; 2]) {
+fn write_with_delivery(reply: &mut ReplyBuffer, entry: StreamEntry<'_>, numbers: [u64; 2]) {
     reply.array(4);
     write_id(reply, entry.id);
     reply.array(entry.fields().count());
@@ -289,7 +289,7 @@ fn write_with_delivery(reply: &mut Reply, entry: StreamEntry<'_>, numbers: [u64;
 }
 
 /// Writes a pending entry. If the stream no longer has the entry, its fields are null.
-fn write_again(reply: &mut Reply, id: StreamId, entry: Option<StreamEntry<'_>>) {
+fn write_again(reply: &mut ReplyBuffer, id: StreamId, entry: Option<StreamEntry<'_>>) {
     if let Some(entry) = entry {
         return write_entry(reply, entry);
     }
@@ -418,7 +418,7 @@ fn open_stream<'t, 'a>(
 pub(super) fn xgroup_create(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let (read, creates) = parse_xgroup_options(args)?;
     let mut stream = open_stream(txn, args, creates)?;
@@ -442,7 +442,7 @@ pub(super) fn xgroup_create(
 pub(super) fn xgroup_setid(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let (read, _) = parse_xgroup_options(args)?;
     let mut stream = open_stream(txn, args, false)?;
@@ -464,7 +464,7 @@ pub(super) fn xgroup_setid(
 pub(super) fn xgroup_destroy(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let was_there = open_stream(txn, args, false)?.destroy_group(args.at(3))?;
     if was_there {
@@ -477,7 +477,7 @@ pub(super) fn xgroup_destroy(
 pub(super) fn xgroup_createconsumer(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let mut stream = open_stream(txn, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
@@ -492,7 +492,7 @@ pub(super) fn xgroup_createconsumer(
 pub(super) fn xgroup_delconsumer(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let mut stream = open_stream(txn, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
@@ -510,7 +510,11 @@ pub(super) fn xgroup_delconsumer(
 const DEFAULT_AUTOCLAIM_COUNT: i64 = 100;
 const MAX_AUTOCLAIM_COUNT: i64 = i64::MAX / 16;
 
-pub(super) fn xack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn xack(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let mut stream = txn.stream_mut(args.at(1))?;
     let mut acknowledged = 0;
     match stream.group_mut(args.at(2)) {
@@ -574,7 +578,11 @@ impl XnackOptions {
     }
 }
 
-pub(super) fn xnack(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn xnack(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let [key, name] = [1, 2].map(|index| args.at(index));
     let mut opened = txn.stream_mut(key)?;
     let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
@@ -621,7 +629,12 @@ impl<'a> XpendingFilter<'a> {
         })
     }
 
-    fn write<'p>(&self, all: impl Iterator<Item = PendingEntry<'p>>, now: u64, reply: &mut Reply) {
+    fn write<'p>(
+        &self,
+        all: impl Iterator<Item = PendingEntry<'p>>,
+        now: u64,
+        reply: &mut ReplyBuffer,
+    ) {
         let idle = all.filter(|pending| pending.is_idle(now, self.idle));
         write_all(reply, idle.take(self.count), |reply, pending| {
             reply.array(4);
@@ -641,7 +654,7 @@ fn at_least_0(number: i64) -> u64 {
 pub(super) fn xpending(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let filter = (args.len() > 3).then(|| XpendingFilter::parse(args)).transpose()?;
     let stream = txn.stream(args.at(1))?;
@@ -657,7 +670,7 @@ pub(super) fn xpending(
     Ok(())
 }
 
-fn write_pending_summary(group: &Group<'_>, reply: &mut Reply) {
+fn write_pending_summary(group: &Group<'_>, reply: &mut ReplyBuffer) {
     let first = group.pending(StreamId::MIN..=StreamId::MAX).next();
     reply.array(4);
     reply.count(group.pending_count());
@@ -724,14 +737,14 @@ impl XclaimOptions {
     }
 }
 
-fn write_claimed(reply: &mut Reply, entry: StreamEntry<'_>, shows_only_ids: bool) {
+fn write_claimed(reply: &mut ReplyBuffer, entry: StreamEntry<'_>, shows_only_ids: bool) {
     if shows_only_ids { write_id(reply, entry.id) } else { write_entry(reply, entry) }
 }
 
 pub(super) fn xclaim(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let [key, name, consumer] = [1, 2, 3].map(|index| args.at(index));
     announce_if_new(txn, [key, name, consumer]);
@@ -775,7 +788,7 @@ pub(super) fn xclaim(
 pub(super) fn xautoclaim(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let [key, name, consumer] = [1, 2, 3].map(|index| args.at(index));
     announce_if_new(txn, [key, name, consumer]);

@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::arguments::parse_integer;
 use super::blocking::blocking;
 use super::expiry::millis;
-use crate::protocol::{Args, Command, Failure, Reply, is_keyword, parse_i64, quoted};
+use crate::protocol::{Args, Command, Failure, ReplyBuffer, is_keyword, parse_i64, quoted};
 use crate::spec::Run::Data;
 use crate::spec::{
     Access, CommandResult, FAST, Group, Keys, LEADER, NONE, ONE, READ, REMOVAL_CHUNK_LEN,
@@ -78,13 +78,13 @@ pub(super) const COMMANDS: &[Spec] = &[
     command("xread", -4, READ, NONE,
         "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
         "Returns the entries after an id from each stream, optionally blocking until there is one.",
-        blocking(consumers::xread, consumers::parse_read_wait, Reply::null_array))
+        blocking(consumers::xread, consumers::parse_read_wait, ReplyBuffer::null_array))
         .keys_found_by(consumers::read_key_positions),
     command("xreadgroup", -7, WRITE | LEADER, NONE,
         "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] \
          STREAMS key [key ...] id [id ...]",
         "Delivers new or pending entries to a consumer, optionally blocking until there is one.",
-        blocking(consumers::xreadgroup, consumers::parse_read_wait, Reply::null_array))
+        blocking(consumers::xreadgroup, consumers::parse_read_wait, ReplyBuffer::null_array))
         .keys_found_by(consumers::read_key_positions)
         .takes_from(consumers::read_group_name)
         .needs(Access::READ, Access::READ),
@@ -249,7 +249,7 @@ fn parse_new_id(text: &[u8]) -> Result<NewId, Failure> {
     }
 }
 
-fn xadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = AddOrTrimOptions::parse(args)?;
     let id = args.get(options.rest).map(parse_new_id).transpose()?;
     if options.idempotency.is_some() && id.is_some_and(|id| id != NewId::Generated) {
@@ -295,7 +295,7 @@ fn xadd(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = AddOrTrimOptions::parse(args)?;
     if options.rest < args.len() {
         return Err(Failure::Syntax);
@@ -340,7 +340,7 @@ fn split_xtrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit
     Ok(Some([first, rest]))
 }
 
-fn xdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut stream = txn.stream_mut(args.at(1))?;
     let mut removed = 0;
     // As in Redis, the ids are not checked if the key is missing.
@@ -356,7 +356,7 @@ fn xdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn xsetid(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xsetid(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let refuse = |what: &str, than: &str| {
         Err(Failure::Other(format!("ERR The {what} specified in XSETID is smaller than {than}")))
     };
@@ -395,7 +395,7 @@ fn xsetid(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
     Ok(())
 }
 
-fn xlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(txn.stream(args.at(1))?.len());
     Ok(())
 }
@@ -404,7 +404,7 @@ fn xlen(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Command
 fn xrange(
     txn: &mut Transaction<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     is_reversed: bool,
 ) -> CommandResult {
     let [start, end] = if is_reversed { [3, 2] } else { [2, 3] };
@@ -472,7 +472,7 @@ fn parse_ids(id_args: &[&[u8]]) -> Result<Vec<StreamId>, Failure> {
     id_args.iter().map(|arg| parse_id(arg)).collect()
 }
 
-fn xdelex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xdelex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut stream = txn.stream_mut(args.at(1))?;
     let (references, id_args) = parse_delete_options(args, 2)?;
     // As in Redis, the ids are not checked if the key is missing.
@@ -484,11 +484,14 @@ fn xdelex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comma
         txn.announce(b't', "xdel", args.at(1));
     }
     let code = |was_there| if was_there { ID_REMOVED } else { ID_UNKNOWN };
-    reply.each(results.into_iter().map(|it| it.map_or(ID_STILL_REFERENCED, code)), Reply::integer);
+    reply.each(
+        results.into_iter().map(|it| it.map_or(ID_STILL_REFERENCED, code)),
+        ReplyBuffer::integer,
+    );
     Ok(())
 }
 
-fn xackdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xackdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut stream = txn.stream_mut(args.at(1))?;
     let (references, id_args) = parse_delete_options(args, 3)?;
     let mut were_pending = vec![false; id_args.len()];
@@ -510,7 +513,7 @@ fn xackdel(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     let mut codes = results.into_iter().map(|it| it.map_or(ID_STILL_REFERENCED, |_| ID_REMOVED));
     let code =
         |was_pending: bool| was_pending.then(|| codes.next()).flatten().unwrap_or(ID_UNKNOWN);
-    reply.each(were_pending.into_iter().map(code), Reply::integer);
+    reply.each(were_pending.into_iter().map(code), ReplyBuffer::integer);
     Ok(())
 }
 
@@ -576,7 +579,7 @@ impl<'a> IdempotencyOption<'a> {
     }
 }
 
-fn xcfgset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xcfgset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let before = existing_stream(txn, args.at(1))?.dedup_limits();
     let limits = [("IDMP-DURATION", 86_400, "seconds"), ("IDMP-MAXSIZE", 10_000, "entries")];
     let mut given = [None; 2];
@@ -604,7 +607,11 @@ fn xcfgset(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-fn xidmprecord(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xidmprecord(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let [key, producer, name] = [1, 2, 3].map(|index| args.at(index));
     let stream = existing_stream(txn, key)?;
     let id = parse_id(args.at(4))?;
@@ -629,7 +636,11 @@ const DEFAULT_XINFO_COUNT: usize = 10;
 /// its size in `XINFO STREAM`, so the reply has an estimate.
 const RADIX_NODE_ENTRIES: usize = 100;
 
-fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xinfo_stream(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let stream = existing_stream(txn, args.at(2))?;
     let listed = match args.len() {
         3 => None,
@@ -676,14 +687,14 @@ fn xinfo_stream(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     Ok(())
 }
 
-fn write_progress(reply: &mut Reply, group: &tombolo_data::Group<'_>) {
+fn write_progress(reply: &mut ReplyBuffer, group: &tombolo_data::Group<'_>) {
     write_id(reply.field("last-delivered-id"), group.last_delivered());
-    reply.field("entries-read").or_null(group.entries_read(), Reply::unsigned);
-    reply.field("lag").or_null(group.lag(), Reply::integer);
+    reply.field("entries-read").or_null(group.entries_read(), ReplyBuffer::unsigned);
+    reply.field("lag").or_null(group.lag(), ReplyBuffer::integer);
 }
 
 /// Writes a group with its consumers, and the first `listed` pending entries of each.
-fn write_full(reply: &mut Reply, group: &tombolo_data::Group<'_>, listed: usize) {
+fn write_full(reply: &mut ReplyBuffer, group: &tombolo_data::Group<'_>, listed: usize) {
     let all = || StreamId::MIN..=StreamId::MAX;
     let owned: usize = group.consumers().map(|it| group.pending_count_of(it.name)).sum();
     let released = group.pending_count().saturating_sub(owned);
@@ -717,7 +728,11 @@ fn write_full(reply: &mut Reply, group: &tombolo_data::Group<'_>, listed: usize)
     });
 }
 
-fn xinfo_groups(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xinfo_groups(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let stream = existing_stream(txn, args.at(2))?;
     write_all(reply, stream.groups(), |reply, group| {
         reply.map(6);
@@ -729,7 +744,11 @@ fn xinfo_groups(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) ->
     Ok(())
 }
 
-fn xinfo_consumers(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn xinfo_consumers(
+    txn: &mut Transaction<'_>,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let stream = existing_stream(txn, args.at(2))?;
     let group = stream.group(args.at(3)).ok_or_else(|| no_group(args))?;
     let now = millis(txn.now());
@@ -805,7 +824,7 @@ fn existing_stream(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Stream, Fail
     Some(txn.stream(key)?).filter(Stream::exists).ok_or_else(|| Failure::other("ERR no such key"))
 }
 
-fn write_id(reply: &mut Reply, id: StreamId) {
+fn write_id(reply: &mut ReplyBuffer, id: StreamId) {
     let mut text = [0; 41];
     let mut length = 0;
     for part in [Buffer::new().format(id.ms), "-", Buffer::new().format(id.seq)] {
@@ -815,7 +834,7 @@ fn write_id(reply: &mut Reply, id: StreamId) {
     reply.bulk(&text[..length]);
 }
 
-fn write_entry(reply: &mut Reply, entry: StreamEntry<'_>) {
+fn write_entry(reply: &mut ReplyBuffer, entry: StreamEntry<'_>) {
     reply.array(2);
     write_id(reply, entry.id);
     reply.array(entry.fields().count());
@@ -824,9 +843,9 @@ fn write_entry(reply: &mut Reply, entry: StreamEntry<'_>) {
 
 /// Writes an array of `items`, whose number is known only at the end.
 fn write_all<T>(
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
     items: impl Iterator<Item = T>,
-    mut write: impl FnMut(&mut Reply, T),
+    mut write: impl FnMut(&mut ReplyBuffer, T),
 ) {
     let start = reply.len();
     let count = items.map(|item| write(reply, item)).fold(0, |count, ()| count + 1);

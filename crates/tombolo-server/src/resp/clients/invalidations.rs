@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use tombolo_node::Account;
-use tombolo_redis::protocol::{Protocol, Reply};
+use tombolo_redis::protocol::{Protocol, ReplyBuffer};
 
 use crate::lock::lock;
 
@@ -111,7 +111,7 @@ impl InvalidationQueue {
 
     /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
     /// because it would mistake them for replies.
-    pub(crate) fn write(&self, listens: bool, reply: &mut Reply) {
+    pub(crate) fn write(&self, listens: bool, reply: &mut ReplyBuffer) {
         if let Some(waiting) = self.take_waiting() {
             waiting.render(listens, reply);
         }
@@ -124,7 +124,7 @@ impl InvalidationQueue {
         &self,
         command: &CommandKeys,
         start: usize,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Range<usize> {
         let end = reply.len();
         let Some(mut after) = self.take_waiting() else { return start..end };
@@ -139,7 +139,7 @@ impl InvalidationQueue {
             after.messages.extend((!own.is_empty()).then_some(own));
             before.messages.extend((!others.is_empty()).then_some(others));
         }
-        let mut pushes = Reply::new(reply.protocol);
+        let mut pushes = ReplyBuffer::new(reply.protocol);
         before.render(false, &mut pushes);
         reply.insert(start, pushes.bytes());
         after.render(false, reply);
@@ -190,7 +190,7 @@ impl QueuedInvalidations {
         self.messages.is_empty() && !self.all && self.lost_redirect.is_none()
     }
 
-    fn render(self, listens: bool, reply: &mut Reply) {
+    fn render(self, listens: bool, reply: &mut ReplyBuffer) {
         let QueuedInvalidations { messages, all, lost_redirect, .. } = self;
         // The size limit of the last reply does not apply to push messages.
         reply.begin(usize::MAX);
@@ -204,7 +204,7 @@ impl QueuedInvalidations {
         if !is_resp3 && !listens {
             return;
         }
-        let begin = |reply: &mut Reply| {
+        let begin = |reply: &mut ReplyBuffer| {
             if is_resp3 {
                 reply.push(2);
                 reply.text("invalidate");
@@ -228,7 +228,7 @@ impl QueuedInvalidations {
 
 #[cfg(test)]
 mod tests {
-    use super::{InvalidationQueue, MAX_QUEUED_BYTES, Protocol, Reply};
+    use super::{InvalidationQueue, MAX_QUEUED_BYTES, Protocol, ReplyBuffer};
     use std::sync::Arc;
 
     async fn queue() -> InvalidationQueue {
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn written(queue: &InvalidationQueue, protocol: Protocol, listens: bool) -> String {
-        let mut reply = Reply::new(protocol);
+        let mut reply = ReplyBuffer::new(protocol);
         queue.write(listens, &mut reply);
         String::from_utf8(reply.bytes().to_vec()).unwrap().replace("\r\n", "|")
     }
@@ -263,7 +263,7 @@ mod tests {
     async fn a_message_after_an_oversized_reply_is_not_truncated() {
         let queue = queue().await;
         queue.add(vec![Arc::from(&b"k"[..])]);
-        let mut reply = Reply::new(Protocol::Resp3);
+        let mut reply = ReplyBuffer::new(Protocol::Resp3);
         reply.begin(0);
         reply.bulk(b"a single value has no limit");
         let start = reply.len();

@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 use tombolo_io::net::Stream;
 use tombolo_node::{Account, Node, TableBackend};
 use tombolo_redis::CommandTable;
-use tombolo_redis::protocol::{Protocol, Reply};
+use tombolo_redis::protocol::{Protocol, ReplyBuffer};
 
 use super::acl::DEFAULT_USER;
 use super::statistics::RedactedArgs;
@@ -514,7 +514,7 @@ impl MonitorReceiver {
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Poll<io::Result<()>> {
         let unread = || io::Error::other("the client does not read its MONITOR output fast enough");
         self.0
@@ -523,7 +523,7 @@ impl MonitorReceiver {
     }
 
     /// Writes the queued lines, until `reply` has more than `limit` bytes.
-    pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
+    pub(crate) fn write(&mut self, reply: &mut ReplyBuffer, limit: usize) {
         while reply.len() <= limit
             && let Ok(line) = self.0.try_recv()
         {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tombolo_io::task;
 use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
-use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Command, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, boxed, help, later, now};
@@ -62,24 +62,24 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("acl|help", Group::Server)),
 ];
 
-fn whoami(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn whoami(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.text(session.login().name());
     Ok(())
 }
 
-fn users(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn users(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let users = session.server().users().all();
     reply.each(users.keys(), |reply, name| reply.text(name));
     Ok(())
 }
 
-fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn list(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let users = session.server().users().all();
     reply.each(users.iter(), |reply, (name, user)| reply.bulk(&line(name, user)));
     Ok(())
 }
 
-fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getuser(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let Some(user) = session.server().users().find(&String::from_utf8_lossy(args.at(2))) else {
         reply.null();
         return Ok(());
@@ -106,7 +106,7 @@ fn getuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
 
 /// Writes the fields of a selector. `databases` is not a Redis field, and is omitted unless
 /// databases are restricted.
-fn describe(selector: &Selector, reply: &mut Reply) {
+fn describe(selector: &Selector, reply: &mut ReplyBuffer) {
     reply.field("commands").text(&selector.describe_commands());
     reply.field("keys").bulk(&selector.describe_keys());
     reply.field("channels").bulk(&selector.describe_channels());
@@ -116,7 +116,7 @@ fn describe(selector: &Selector, reply: &mut Reply) {
     }
 }
 
-fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn cat(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Other(format!(
             "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
@@ -140,7 +140,7 @@ fn cat(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResul
 /// Maximum size of an ACL GENPASS password, in bits.
 const MAX_PASSWORD_BITS: i64 = 4096;
 
-fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn genpass(_: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let bits = args.get(2).map_or(Some(256), parse_i64).ok_or(Failure::NotInteger)?;
     if !(1..=MAX_PASSWORD_BITS).contains(&bits) {
         return Err(Failure::Other(format!(
@@ -157,7 +157,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult 
     Ok(())
 }
 
-fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn log(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let log = &session.server().settings().refusals;
     if args.get(2).is_some_and(|arg| arg.eq_ignore_ascii_case(b"reset")) {
         log.clear();
@@ -184,7 +184,7 @@ fn log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResul
     Ok(())
 }
 
-fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = quoted(args.at(2), 256);
     let user = session.server().users().find(&name);
     let user = user.ok_or_else(|| Failure::Other(format!("ERR User '{name}' not found")))?;
@@ -216,7 +216,7 @@ fn dryrun(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRe
     Ok(())
 }
 
-async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = std::str::from_utf8(args.at(2)).ok().filter(|name| !has_spaces(name.as_bytes()));
     let text = "ERR Usernames can't contain spaces or null characters";
     let name = name.ok_or_else(|| Failure::other(text))?;
@@ -248,7 +248,7 @@ pub(super) async fn apply_rules(
     change_users(session, set).await
 }
 
-async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT_USER.as_bytes()) {
         return Err(Failure::other("ERR The 'default' user cannot be removed"));
     }
@@ -274,7 +274,7 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
                        node with --acl-file, or change users with ACL SETUSER, which is replicated \
                        to all nodes";
 
-async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn load(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let file = session.server().users().file().ok_or_else(|| Failure::other(NO_FILE))?;
     let path = file.path().to_owned();
     let commands = session.server().commands();
@@ -292,7 +292,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn save(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let server = Arc::clone(session.server());
     let file = server.users().file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // Save the table of users first. At startup its snapshot overrides the file, so the snapshot

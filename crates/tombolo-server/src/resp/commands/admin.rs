@@ -14,7 +14,7 @@ use tombolo_node::Policy;
 use tombolo_node::status::{
     LinkStatus, NodeStatus, PendingMerge, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
-use tombolo_redis::protocol::{Args, Failure, Reply, name_from_arg, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, name_from_arg, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, LEASE_COMMANDS};
 
@@ -76,7 +76,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("tombolo|help", Group::Server)),
 ];
 
-fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn status(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut status = databases::status(session.server().node());
     session.record_permissions().redact_previews(&mut status.tables);
     reply.map(12);
@@ -95,40 +95,40 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResul
     Ok(())
 }
 
-fn site(reply: &mut Reply, site: &SiteStatus) {
+fn site(reply: &mut ReplyBuffer, site: &SiteStatus) {
     reply.map(3);
     reply.field("name").text(&site.name);
     reply.field("nodes").each(&site.nodes, |reply, name| reply.text(name));
     reply.field("lag_ms").unsigned(site.lag.as_millis() as u64);
 }
 
-fn strict(reply: &mut Reply, group: &StrictStatus) {
+fn strict(reply: &mut ReplyBuffer, group: &StrictStatus) {
     reply.map(8);
-    reply.field("leader").or_null(group.leader.as_deref(), Reply::text);
-    reply.field("unavailable").or_null(group.unavailable.as_deref(), Reply::text);
+    reply.field("leader").or_null(group.leader.as_deref(), ReplyBuffer::text);
+    reply.field("unavailable").or_null(group.unavailable.as_deref(), ReplyBuffer::text);
     reply.field("alarms").each(&group.alarms, |reply, alarm| reply.text(alarm));
     reply.field("warnings").each(&group.warnings, |reply, warning| reply.text(warning));
-    reply.field("survives").or_null(group.survives.map(u64::from), Reply::unsigned);
+    reply.field("survives").or_null(group.survives.map(u64::from), ReplyBuffer::unsigned);
     reply.field("clock_offset_ms").integer(group.clock_offset_ms);
     reply.field("applied").unsigned(group.applied);
     reply.field("nodes").each(&group.nodes, |reply, node| {
         reply.map(5);
         reply.field("name").text(&node.name);
-        reply.field("zone").or_null(node.zone.as_deref(), Reply::text);
+        reply.field("zone").or_null(node.zone.as_deref(), ReplyBuffer::text);
         reply.field("votes").boolean(node.votes);
         reply.field("up").boolean(node.up);
-        reply.field("lag").or_null(node.lag, Reply::unsigned);
+        reply.field("lag").or_null(node.lag, ReplyBuffer::unsigned);
     });
 }
 
-fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn list(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut tables = databases::status(session.server().node()).tables;
     session.record_permissions().redact_previews(&mut tables);
     reply.each(&tables, table);
     Ok(())
 }
 
-fn node(reply: &mut Reply, node: &NodeStatus) {
+fn node(reply: &mut ReplyBuffer, node: &NodeStatus) {
     reply.map(5);
     reply.field("name").text(&node.name);
     reply.field("address").text(&node.address);
@@ -137,7 +137,7 @@ fn node(reply: &mut Reply, node: &NodeStatus) {
     reply.field("self").boolean(node.is_self);
 }
 
-fn link(reply: &mut Reply, link: &LinkStatus) {
+fn link(reply: &mut ReplyBuffer, link: &LinkStatus) {
     reply.map(4);
     reply.field("peer").text(&link.peer);
     reply.field("lag_ops").unsigned(link.lag_ops);
@@ -145,10 +145,10 @@ fn link(reply: &mut Reply, link: &LinkStatus) {
     reply.field("round_trip_ms").double(link.round_trip.as_secs_f64() * 1000.0);
 }
 
-fn table(reply: &mut Reply, table: &TableStatus) {
+fn table(reply: &mut ReplyBuffer, table: &TableStatus) {
     reply.map(16);
     reply.field("name").text(&table.name);
-    reply.field("database").or_null(table.database.map(u64::from), Reply::unsigned);
+    reply.field("database").or_null(table.database.map(u64::from), ReplyBuffer::unsigned);
     reply.field("config").text(&table.config.to_string());
     reply.field("config_version").unsigned(table.config_version.into());
     reply.field("records").unsigned(table.records as u64);
@@ -165,7 +165,7 @@ fn table(reply: &mut Reply, table: &TableStatus) {
     reply.field("guards").unsigned(table.paused.as_ref().map_or(0, |it| it.guards as u64));
 }
 
-fn pending_merge(reply: &mut Reply, pending_merge: &PendingMerge) {
+fn pending_merge(reply: &mut ReplyBuffer, pending_merge: &PendingMerge) {
     reply.map(5);
     reply.field("peer").text(&pending_merge.peer);
     reply.field("since").unsigned(millis(pending_merge.since));
@@ -181,7 +181,7 @@ fn pending_merge(reply: &mut Reply, pending_merge: &PendingMerge) {
     );
 }
 
-fn preview(reply: &mut Reply, preview: &PreviewStatus) {
+fn preview(reply: &mut ReplyBuffer, preview: &PreviewStatus) {
     reply.map(8);
     reply.field("looked").unsigned(millis(preview.looked));
     reply.field("adds").unsigned(preview.adds);
@@ -194,7 +194,7 @@ fn preview(reply: &mut Reply, preview: &PreviewStatus) {
     }
 }
 
-fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn progress(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let tables = session.server().node().status().tables;
     let open: Vec<_> =
         // A table can be incomplete without progress: it then waits for a peer to sync with.
@@ -207,7 +207,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRes
         reply.field("expected").unsigned(progress.map_or(0, |it| it.expected));
         reply.field("received").unsigned(progress.map_or(0, |it| it.received));
         let remaining = progress.and_then(|it| it.remaining).map(|rest| rest.as_millis() as u64);
-        reply.field("remaining_ms").or_null(remaining, Reply::unsigned);
+        reply.field("remaining_ms").or_null(remaining, ReplyBuffer::unsigned);
         let from = progress.map_or(&[][..], |it| &it.from);
         reply.field("from").each(from, |reply, peer| reply.text(peer));
         reply.field("missing").each(&table.missing, |reply, peer| reply.text(peer));
@@ -215,7 +215,7 @@ fn progress(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn converged(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = args.get(2).map(name_from_arg);
     let tables = admin::tables(session.server().node(), name.as_deref())?;
     reply.map(tables.len());
@@ -237,34 +237,34 @@ fn converged(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn approve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn approve(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = name_from_arg(args.at(2));
     session.server().node().admin().approve(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn forget(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = name_from_arg(args.at(2));
     session.server().node().admin().forget(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn remove(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     admin::remove(session.server().node(), &name_from_arg(args.at(2))).await?;
     reply.integer(1);
     Ok(())
 }
 
-fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn choose(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = name_from_arg(args.at(2));
     session.server().node().admin().choose_side(&name).map_err(AdminFailure::from)?;
     reply.ok();
     Ok(())
 }
 
-fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = match args.get(2) {
         None => session.table().clone(),
         Some(name) => admin::table(session.server().node(), &name_from_arg(name))?,
@@ -273,7 +273,7 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
     Ok(())
 }
 
-async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn create(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let spec = parse_create(args)?;
     check_may_set_policy(session, spec.name(), &spec.config().policy)?;
     let server = session.server();
@@ -292,7 +292,7 @@ fn parse_create(args: Args<'_>) -> Result<TableSpec, Failure> {
     spec.map_err(|text| Failure::Other(format!("ERR {text}")))
 }
 
-async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn alter(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (mut changes, index) = parse_changes(args)?;
     if index.is_some() {
         return Err(Failure::Other(format!("ERR {}", table_spec::INDEX_NOT_ALTERED)));
@@ -315,7 +315,11 @@ fn check_may_set_policy(session: &mut Session, table: &str, policy: &Policy) -> 
     Ok(())
 }
 
-async fn drop_table(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn drop_table(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     admin::drop(session.server().node(), &name_from_arg(args.at(2))).await?;
     reply.ok();
     Ok(())
@@ -392,7 +396,7 @@ pub(super) const PAUSE_COMMANDS: &[CommandEntry] = &[
 /// Maximum number of pauses that one connection may have at a time.
 const MAX_PAUSES: usize = 1024;
 
-fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = admin::table(session.server().node(), &name_from_arg(args.at(2)))?;
     if !table.backend().can_pause() {
         let text = "ERR a strict table cannot be paused on one node; use CLIENT PAUSE to suspend \
@@ -426,7 +430,7 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn unpause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn unpause(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let name = name_from_arg(args.at(2));
     let Some(index) = session.pauses_mut().iter().rposition(|pause| pause.blocks(&name)) else {
         return Err(Failure::Other(format!(
@@ -454,14 +458,18 @@ pub(super) const LEASE_ADMIN_COMMANDS: &[CommandEntry] = &[
         .scope(|_| Scope::Named(2))).takes_mib(2),
 ];
 
-async fn list_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn list_leases(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let options = parse_options(args)?;
     let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
     let user_names = session.server().users().names_by_number();
     let page = leases::list(&table, options, &user_names).await?;
     reply.map(2);
     reply.field("leases").each(&page.leases, lease);
-    reply.field("next").or_null(page.next.as_deref(), Reply::text);
+    reply.field("next").or_null(page.next.as_deref(), ReplyBuffer::text);
     Ok(())
 }
 
@@ -486,16 +494,20 @@ fn parse_options(args: Args<'_>) -> Result<LeaseListOptions<'_>, Failure> {
     Ok(options)
 }
 
-fn lease(reply: &mut Reply, lease: &LeaseView) {
+fn lease(reply: &mut ReplyBuffer, lease: &LeaseView) {
     reply.map(5);
     reply.field("id").text(&lease.id);
-    reply.field("user").or_null(lease.user.as_deref(), Reply::text);
+    reply.field("user").or_null(lease.user.as_deref(), ReplyBuffer::text);
     reply.field("term_ms").unsigned(lease.term_ms);
     reply.field("ttl_ms").unsigned(lease.ttl_ms);
     reply.field("records").count(lease.records);
 }
 
-async fn revoke_leases(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn revoke_leases(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let ids = args.from(3).map(leases::parse_id).collect::<Result<Vec<_>, _>>()?;
     let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();

@@ -1,7 +1,7 @@
 //! `FLUSHALL` and `SYNC`: the commands that act on all numbered databases.
 
 use tombolo_redis::check_flush_mode;
-use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, quoted};
 use tombolo_redis::spec::{
     ADMIN, Access, Category, CommandResult, Group, NOT_QUEUED, Scope, Spec, WRITE,
 };
@@ -20,7 +20,7 @@ pub(super) const FLUSH_COMMANDS: &[CommandEntry] = &[
 
 /// Empties the selected table and all tables with a database number, one after the other. Other
 /// tables stay, because they may belong to applications that do not use the Redis protocol.
-async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     check_flush_mode(args)?;
     session.server().databases_known().await?;
     let others =
@@ -73,7 +73,7 @@ pub(super) const SYNC_COMMANDS: &[CommandEntry] = &[
         .scope(|_| Scope::All).needs_on_all(|_| Some(Access::READ))),
 ];
 
-fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn replconf(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.len().is_multiple_of(2) {
         return Err(Failure::Syntax);
     }
@@ -100,7 +100,7 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
 
 /// Executes `SYNC`, which starts an export. It writes no reply: the connection streams the RDB file
 /// afterwards.
-async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
+async fn sync(session: &mut Session, _: Args<'_>, _: &mut ReplyBuffer) -> CommandResult {
     if session.queue().is_some() {
         return Err(Failure::NotInside("sync"));
     }

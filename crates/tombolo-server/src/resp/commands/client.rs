@@ -24,7 +24,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
@@ -81,12 +81,12 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
     help(Spec::help("client|help", Group::Connection)),
 ];
 
-fn id(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn id(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.integer(session.client().id as i64);
     Ok(())
 }
 
-fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getname(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let details = session.client().details();
     match details.name.as_str() {
         // As in Redis, an empty name is reported as null.
@@ -96,14 +96,14 @@ fn getname(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResu
     Ok(())
 }
 
-fn setname(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn setname(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.client().details().name =
         check_name(args.at(2), "Client names").map(|()| to_text(args.at(2)))?;
     reply.ok();
     Ok(())
 }
 
-fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let attribute = args.at(2);
     let value = args.at(3);
     if attribute.eq_ignore_ascii_case(b"lib-name") {
@@ -120,7 +120,7 @@ fn setinfo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-fn capa(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn capa(_: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.ok();
     Ok(())
 }
@@ -145,7 +145,7 @@ fn to_text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn info(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     // `CLIENT INFO` must show itself as the last command, but that field is normally updated only
     // at the end of a batch.
     session.touch();
@@ -153,7 +153,7 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult 
     Ok(())
 }
 
-fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn reply(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     *session.reply_mode_mut() = match args.at(2).to_ascii_lowercase().as_slice() {
         b"on" => ReplyMode::All,
         b"off" => ReplyMode::None,
@@ -166,7 +166,7 @@ fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn unblock(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let id = parse_i64(args.at(2)).ok_or(Failure::NotInteger)?;
     let reason = args.get(3).unwrap_or(b"timeout").to_ascii_lowercase();
     let unblock = match reason.as_slice() {
@@ -186,7 +186,7 @@ fn unblock(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
 
 /// Executes `CLIENT NO-EVICT` and `CLIENT NO-TOUCH`, which have no effect: any client can be
 /// disconnected for its memory, and every read counts as a use of its key.
-fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn on_off(_: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if !args.at(2).eq_ignore_ascii_case(b"on") && !args.at(2).eq_ignore_ascii_case(b"off") {
         return Err(Failure::Syntax);
     }
@@ -194,7 +194,7 @@ fn on_off(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
     Ok(())
 }
 
-fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn pause(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let text = "ERR timeout is not an integer or out of range";
     let time = parse_i64(args.at(2)).ok_or_else(|| Failure::other(text))?;
     let time = u64::try_from(time).map_err(|_| Failure::other("ERR timeout is negative"))?;
@@ -209,7 +209,7 @@ fn pause(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn unpause(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.server().clients().pause().end();
     reply.ok();
     Ok(())
@@ -353,14 +353,22 @@ fn wrong_id() -> Failure {
     Failure::other("ERR client-id should be greater than 0")
 }
 
-pub(super) fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn list(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     session.touch();
     let clients = ClientFilter::parse(args)?.apply(session)?;
     reply.verbatim(&clients.into_iter().map(|(_, line)| line + "\n").collect::<String>());
     Ok(())
 }
 
-pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn kill(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     // The old syntax takes a single address, and fails if no client has that address.
     let is_old = args.len() == 3;
     let mut filter = match is_old {
@@ -396,7 +404,11 @@ pub(super) fn kill(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 
 // `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
 
-pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn tracking(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     if args.at(2).eq_ignore_ascii_case(b"off") {
         session.stop_tracking();
         session.client().details().cache = None;
@@ -434,7 +446,11 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     Ok(())
 }
 
-pub(super) fn caching(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn caching(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let tracking = session.tracking_mut();
     let Some(tracking) = tracking.filter(|it| it.options.opt_in || it.options.opt_out) else {
         return Err(Failure::other(
@@ -469,12 +485,12 @@ fn redirect(session: &Session) -> i64 {
     }
 }
 
-fn getredir(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn getredir(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.integer(redirect(session));
     Ok(())
 }
 
-fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn tracking_info(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut flags = Vec::new();
     let mut prefixes: &[Vec<u8>] = &[];
     match session.tracking() {

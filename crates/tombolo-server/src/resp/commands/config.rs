@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tombolo_node::{Evict, TableConfig};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, CommandResult, FAST, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, glob};
 
@@ -199,7 +199,7 @@ fn between(value: &[u8], range: RangeInclusive<u64>) -> Result<u64, String> {
     number.ok_or_else(|| format!("argument must be between {least} and {max} inclusive"))
 }
 
-fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn get(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_wanted = |name: &str| {
         args.from(2).any(|pattern| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
     };
@@ -214,7 +214,7 @@ fn get(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResul
 }
 
 /// Executes CONFIG SET. Changes all named settings, or none if one of them is refused.
-async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn set(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if !args.len().is_multiple_of(2) {
         return Err(Failure::Arity("config|set"));
     }
@@ -322,7 +322,7 @@ fn refusal(name: &str, why: &str) -> Failure {
 }
 
 /// Executes CONFIG RESETSTAT.
-fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.server().counters().reset();
     session.server().statistics().reset();
     session.server().settings().refusals.reset_totals();
@@ -331,12 +331,12 @@ fn reset_counters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Comm
 }
 
 /// Refuses CLUSTER with the error that clients expect from a Redis without cluster mode.
-fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut Reply) -> CommandResult {
+fn no_cluster(_: &mut Session, _: Args<'_>, _: &mut ReplyBuffer) -> CommandResult {
     Err(Failure::other("ERR This instance has cluster support disabled"))
 }
 
 /// Executes `MODULE LIST`.
-fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn no_modules(_: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.array(0);
     Ok(())
 }

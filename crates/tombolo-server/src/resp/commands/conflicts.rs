@@ -11,7 +11,7 @@
 
 use tombolo_node::Choice;
 use tombolo_node::status::{Conflict, KeyVersion, Unresolved};
-use tombolo_redis::protocol::{Args, Failure, Reply, name_from_arg, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, name_from_arg, parse_i64, quoted};
 use tombolo_redis::spec::{Access, Category, CommandResult, Group, Keys, READ, Scope, Spec};
 
 use super::entry::{CommandEntry, boxed, later, now};
@@ -55,7 +55,7 @@ fn listed_table(args: Args<'_>) -> Scope {
     keyword.map_or(Scope::All, |at| Scope::Named(at + 1))
 }
 
-async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let options = ConflictListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login().is_unrestricted();
@@ -101,7 +101,7 @@ impl ConflictListOptions {
     }
 }
 
-fn conflict(reply: &mut Reply, conflict: &Conflict) {
+fn conflict(reply: &mut ReplyBuffer, conflict: &Conflict) {
     reply.map(10);
     reply.field("id").text(&conflict.id);
     reply.field("at").unsigned(millis(conflict.at));
@@ -113,10 +113,10 @@ fn conflict(reply: &mut Reply, conflict: &Conflict) {
     reply.field("outcome").text(&conflict.outcome.to_string());
     reply.field("kept").or_null(conflict.kept.as_ref(), version);
     reply.field("lost").each(&conflict.lost, version);
-    reply.field("settled").or_null(conflict.settled.map(millis), Reply::unsigned);
+    reply.field("settled").or_null(conflict.settled.map(millis), ReplyBuffer::unsigned);
 }
 
-fn unresolved(reply: &mut Reply, unresolved: &Unresolved) {
+fn unresolved(reply: &mut ReplyBuffer, unresolved: &Unresolved) {
     reply.map(6);
     reply.field("table").text(&unresolved.table);
     reply.field("key").bulk(&unresolved.key);
@@ -126,16 +126,16 @@ fn unresolved(reply: &mut Reply, unresolved: &Unresolved) {
     reply.field("siblings").each(&unresolved.siblings, version);
 }
 
-fn version(reply: &mut Reply, version: &KeyVersion) {
+fn version(reply: &mut ReplyBuffer, version: &KeyVersion) {
     reply.map(5);
     reply.field("dot").text(&version.dot);
     reply.field("written").unsigned(millis(version.written));
     reply.field("value").bulk_or_null(version.value.as_deref());
-    reply.field("expires").or_null(version.expires.map(millis), Reply::unsigned);
+    reply.field("expires").or_null(version.expires.map(millis), ReplyBuffer::unsigned);
     reply.field("outcome").boolean(version.outcome);
 }
 
-fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn siblings(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.authorize_record(session.table(), args.at(2))?;
     reply.each(&session.table().siblings(args.at(2)), version);
     Ok(())
@@ -162,7 +162,7 @@ fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failu
     parse().ok_or_else(|| Failure::other(text))
 }
 
-async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (choice, expected) = parse_choice(args)?;
     let table = admin::table(session.server().node(), &name_from_arg(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
@@ -180,7 +180,7 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
     Ok(())
 }
 
-async fn undo(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn undo(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_unrestricted = session.login().is_unrestricted();
     let tables = admin::tables_in_conflict(session.server().node(), None, is_unrestricted)?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();

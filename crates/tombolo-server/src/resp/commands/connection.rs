@@ -7,7 +7,7 @@
 //! `SELECT` differs from Redis: it accepts the name of a table as well as a number, and it may have
 //! to wait until the node knows which table has that number (see `resp::server`).
 
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{
     ADMIN, CommandResult, FAST, Group, NO_AUTH, NOT_QUEUED, Spec, WHILE_JOINING, WHILE_SUBSCRIBED,
 };
@@ -38,7 +38,11 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         "Always returns master, because every node accepts writes.")),
 ];
 
-pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn ping(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     if session.subscriptions().restricts(reply.protocol) && args.len() <= 2 {
         // A subscribed RESP2 client expects the reply to PING in the form of a message.
         reply.array(2);
@@ -50,7 +54,7 @@ pub(super) fn ping(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> 
 }
 
 /// Executes `ROLE`. Every node accepts writes, so each reports a master without replicas.
-fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn role(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if let Some(sentinel) = session.sentinel() {
         reply.array(2);
         reply.text("sentinel");
@@ -64,20 +68,20 @@ fn role(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult 
     Ok(())
 }
 
-fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn quit(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.ok();
     session.close_after_reply();
     Ok(())
 }
 
-fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn reset(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.reset();
     reply.protocol = Protocol::Resp2;
     reply.simple("RESET");
     Ok(())
 }
 
-async fn auth(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn auth(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (user, password) = match args.len() {
         2 if session.server().users().default_user().needs_no_password() => {
             return Err(Failure::other(
@@ -136,7 +140,7 @@ impl<'a> HelloOptions<'a> {
     }
 }
 
-async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn hello(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let protocol = match args.get(1).map(parse_i64) {
         None => None,
         Some(Some(2)) => Some(Protocol::Resp2),
@@ -174,7 +178,7 @@ async fn hello(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comm
 
 /// Replies to HELLO. The server calls itself `redis`, because clients choose their features by name
 /// and version.
-fn write_hello_reply(session: &Session, reply: &mut Reply) {
+fn write_hello_reply(session: &Session, reply: &mut ReplyBuffer) {
     let is_sentinel = session.client().is_sentinel;
     reply.map(if is_sentinel { 6 } else { 7 });
     reply.field("server").text("redis");
@@ -194,7 +198,7 @@ fn write_hello_reply(session: &Session, reply: &mut Reply) {
 pub(crate) async fn select(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let server = session.server();
     let number = parse_i64(args.at(1)).map(|number| {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use tombolo_redis::spec::{ADMIN, CommandResult, Group, Scope, Spec};
 
 use super::entry::{CommandEntry, help, now};
@@ -44,7 +44,7 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// Number of entries that SLOWLOG GET returns by default.
 const DEFAULT_SLOW_LOG_COUNT: i64 = 10;
 
-fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let count = match args.get(2) {
         None => Some(DEFAULT_SLOW_LOG_COUNT),
         Some(count) => parse_i64(count).filter(|count| *count >= -1),
@@ -64,18 +64,18 @@ fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
     Ok(())
 }
 
-fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(session.server().statistics().slow_log.len());
     Ok(())
 }
 
-fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.server().statistics().slow_log.clear();
     reply.ok();
     Ok(())
 }
 
-fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn latest(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let events = session.server().statistics().monitor.events();
     reply.array(events.len());
     for (name, samples) in events {
@@ -87,7 +87,7 @@ fn latest(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResul
     Ok(())
 }
 
-fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn history(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let events = session.server().statistics().monitor.events();
     // An unknown event gives an empty history, not an error.
     let is_requested = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
@@ -102,13 +102,13 @@ fn history(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-fn reset(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn reset(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let names: Vec<&[u8]> = args.from(2).collect();
     reply.count(session.server().statistics().monitor.reset(&names));
     Ok(())
 }
 
-fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn doctor(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let monitor = &session.server().statistics().monitor;
     let mut text = String::new();
     for (name, samples) in monitor.events() {
@@ -134,7 +134,7 @@ fn doctor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResul
     Ok(())
 }
 
-fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn histogram(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_wanted = |name: &str| {
         // The name of a command also selects its subcommands.
         let command = name.split('|').next().unwrap_or_default();
@@ -164,7 +164,7 @@ fn histogram(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn monitor(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn monitor(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.start_monitoring();
     reply.ok();
     Ok(())

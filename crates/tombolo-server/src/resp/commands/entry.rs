@@ -8,16 +8,16 @@
 use std::pin::Pin;
 
 use tombolo_redis::glob::Matcher;
-use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer};
 use tombolo_redis::spec::{CommandResult, Spec};
 
 use crate::resp::session::Session;
 
 /// A handler that has written its reply when it returns.
-pub(crate) type SyncHandler = fn(&mut Session, Args<'_>, &mut Reply) -> CommandResult;
+pub(crate) type SyncHandler = fn(&mut Session, Args<'_>, &mut ReplyBuffer) -> CommandResult;
 /// A handler that may wait. [`boxed`] makes one from an `async fn`.
 pub(crate) type AsyncHandler =
-    for<'a> fn(&'a mut Session, Args<'a>, &'a mut Reply) -> BoxedResult<'a>;
+    for<'a> fn(&'a mut Session, Args<'a>, &'a mut ReplyBuffer) -> BoxedResult<'a>;
 pub(crate) type BoxedResult<'a> = Pin<Box<dyn Future<Output = CommandResult> + Send + 'a>>;
 
 /// Makes an [`AsyncHandler`] from an `async fn`.
@@ -126,7 +126,11 @@ pub(super) const fn exec(spec: Spec) -> CommandEntry {
 }
 
 /// Executes the subcommand `HELP` of any command.
-pub(super) fn help_text(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn help_text(
+    session: &mut Session,
+    _: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     session.server().commands().help(session.spec(), reply);
     Ok(())
 }

@@ -12,7 +12,7 @@ use tombolo_io::disk;
 use tombolo_node::status::StrictStatus;
 use tombolo_node::{Kind, RawTable};
 use tombolo_redis::REDIS_VERSION;
-use tombolo_redis::protocol::{Args, Reply};
+use tombolo_redis::protocol::{Args, ReplyBuffer};
 use tombolo_redis::spec::{Category, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, now};
@@ -57,7 +57,7 @@ const SECTIONS: [(&str, SectionGroup, Section); 13] = [
     ("Keyspace", SectionGroup::Default, keyspace),
 ];
 
-fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_wanted = |name: &str, group: SectionGroup| {
         let means = |arg: &[u8]| match arg.to_ascii_lowercase().as_slice() {
             b"default" => group == SectionGroup::Default,

@@ -6,7 +6,7 @@
 //! command needs no change here.
 
 use tombolo_redis::CommandTable;
-use tombolo_redis::protocol::{Args, Command, Failure, Reply};
+use tombolo_redis::protocol::{Args, Command, Failure, ReplyBuffer};
 use tombolo_redis::spec::{
     ADMIN, Category, CommandResult, FAST, Group, Keys, NO_AUTH, READ, Spec, WHILE_JOINING, WRITE,
 };
@@ -35,20 +35,20 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 /// The version of Tombolo that `COMMAND DOCS` reports in the field `since` of every command.
 const SINCE: &str = "0.1.0";
 
-fn command(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn command(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     reply.array(table.commands().count());
     table.commands().for_each(|spec| describe(table, spec, reply));
     Ok(())
 }
 
-fn count(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn count(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     reply.count(table.commands().count());
     Ok(())
 }
 
-fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     if args.len() == 2 {
         return command(session, args, reply);
@@ -65,7 +65,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResu
     Ok(())
 }
 
-fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn docs(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     let found: Vec<_> = match args.len() {
         2 => table.commands().collect(),
@@ -80,7 +80,7 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResu
     Ok(())
 }
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     let mut names: Vec<&Spec> = table.all().iter().collect();
     match (args.get(2), args.get(3), args.len()) {
@@ -105,7 +105,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResu
 }
 
 /// Executes COMMAND GETKEYS.
-fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     let command: Command = args.from(2).collect();
     let args = command.args();
@@ -125,7 +125,7 @@ fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Command
 }
 
 /// Writes the ten elements that COMMAND INFO has for a command.
-fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
+fn describe(table: &CommandTable, spec: &Spec, reply: &mut ReplyBuffer) {
     let Keys(first, last, step) = spec.keys;
     let flags = flags(spec);
     let categories: Vec<Category> = spec.categories().collect();
@@ -145,7 +145,7 @@ fn describe(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
     table.subcommands(spec).iter().for_each(|sub| describe(table, sub, reply));
 }
 
-fn document(table: &CommandTable, spec: &Spec, reply: &mut Reply) {
+fn document(table: &CommandTable, spec: &Spec, reply: &mut ReplyBuffer) {
     reply.text(spec.name);
     reply.map(if table.subcommands(spec).is_empty() { 3 } else { 4 });
     reply.field("summary").text(spec.summary);

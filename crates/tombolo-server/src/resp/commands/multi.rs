@@ -2,7 +2,7 @@
 //!
 //! The dispatch itself runs `MULTI` and `EXEC`, and queues the commands between them.
 
-use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer};
 use tombolo_redis::spec::{
     Access, CommandResult, FAST, Group, Keys, NOT_QUEUED, READ, Spec, WHILE_JOINING,
 };
@@ -26,14 +26,14 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
         "Stops watching all keys.")),
 ];
 
-fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn discard(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (queue, _) =
         session.take_multi().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
     session.select(queue.original_table);
     unwatch(session, args, reply)
 }
 
-fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn watch(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if session.queue().is_some() {
         return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
     }
@@ -43,7 +43,7 @@ fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRes
     Ok(())
 }
 
-fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.unwatch();
     reply.ok();
     Ok(())

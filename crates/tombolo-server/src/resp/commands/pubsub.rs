@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer};
 use tombolo_redis::spec::{
     self, Channels, CommandResult, Group, Keys, Spec, WHILE_JOINING, WHILE_SUBSCRIBED,
 };
@@ -66,7 +66,11 @@ pub(super) const COMMANDS: &[CommandEntry] = &[
 ];
 
 /// PUBLISH and SPUBLISH.
-pub(super) fn publish(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn publish(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let is_shard = matches!(session.spec().run, spec::Run::Publish { is_shard: true });
     reply.count(session.publish(is_shard, args.at(1), args.at(2))?);
     Ok(())
@@ -77,7 +81,7 @@ fn listen(
     kind: SubscriptionKind,
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     // Reload `notify-keyspace-events`, because a client of another node may just have turned
     // notifications on.
@@ -111,7 +115,7 @@ fn stop_listening(
     kind: SubscriptionKind,
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let names = match args.len() {
         1 => session.subscriptions().names(kind),
@@ -148,7 +152,7 @@ fn confirm(
     what: &str,
     name: Option<&[u8]>,
     count: usize,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) {
     let letter = match kind {
         SubscriptionKind::Channel => "",
@@ -166,7 +170,7 @@ fn list(
     kind: SubscriptionKind,
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     if args.len() > 3 {
         return Err(Failure::Syntax);
@@ -183,7 +187,7 @@ fn count_each(
     kind: SubscriptionKind,
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     reply.array(2 * (args.len() - 2));
     for name in args.from(2) {
@@ -193,7 +197,7 @@ fn count_each(
     Ok(())
 }
 
-fn numpat(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn numpat(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.count(BTreeMap::len(&session.server().node().topic_patterns()));
     Ok(())
 }

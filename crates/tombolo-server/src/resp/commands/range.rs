@@ -7,7 +7,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use tombolo_node::{RawRecord, ReadError};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{Access, CommandResult, Group, READ, Spec};
 
 use super::entry::{CommandEntry, boxed, later, now};
@@ -95,7 +95,7 @@ fn parse_end(arg: &[u8]) -> Result<Bound<Vec<u8>>, Failure> {
 
 /// Reads a range in steps, and lets other connections run in between. The result is not a snapshot:
 /// it may include writes that were made meanwhile.
-async fn range(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn range(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut range = parse(args)?;
     // Probe the table, so that a table of another kind fails even for an empty range.
     session.table().first(|_, _| ()).map_err(not_ordered)?;
@@ -153,33 +153,33 @@ fn is_empty(range: &RangeOptions) -> bool {
     }
 }
 
-fn pair(key: &[u8], record: RawRecord<'_>, reply: &mut Reply) {
+fn pair(key: &[u8], record: RawRecord<'_>, reply: &mut ReplyBuffer) {
     reply.array(2);
     reply.bulk(key);
     reply.bulk(record.value);
 }
 
-fn first(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn first(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let shown = session.table().first(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn last(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn last(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let shown = session.table().last(|key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn next(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn next(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let shown = session.table().next(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn previous(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn previous(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let shown = session.table().previous(args.at(2), |key, record| pair(key, record, reply));
     or_null(shown, reply)
 }
 
-fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut Reply) -> CommandResult {
+fn or_null(shown: Result<Option<()>, ReadError>, reply: &mut ReplyBuffer) -> CommandResult {
     if shown.map_err(not_ordered)?.is_none() {
         reply.null();
     }

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use tombolo_data::{Allowance, Meter};
 use tombolo_node::RawTable;
 use tombolo_redis::lua::{self, Library, LibraryFunction};
-use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, quoted};
 use tombolo_redis::rdb;
 use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 
@@ -54,13 +54,17 @@ pub(super) const SCRIPT_COMMANDS: &[CommandEntry] = &[
     help(Spec::help("script|help", Group::Scripting)),
 ];
 
-async fn script_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn script_load(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     scripts::load(session, args.at(2)).await?;
     reply.text(&lua::sha1_of(args.at(2)));
     Ok(())
 }
 
-fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.array(args.len() - 2);
     for sha1 in args.from(2) {
         reply.integer(ScriptStore(session.server().node()).find(sha1).is_some().into());
@@ -68,12 +72,12 @@ fn script_exists(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
     Ok(())
 }
 
-fn script_show(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn script_show(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.bulk(&ScriptStore(session.server().node()).find(args.at(2)).ok_or(Failure::NoScript)?);
     Ok(())
 }
 
-pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if !kill_scripts(session.server().node()) {
         return Err(Failure::other("NOTBUSY No scripts in execution right now."));
     }
@@ -81,7 +85,7 @@ pub(super) fn kill(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Com
     Ok(())
 }
 
-fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn script_flush(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     if args.len() > 3 || args.get(2).is_some_and(|arg| !is_mode(arg)) {
         return Err(Failure::other("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
@@ -144,7 +148,11 @@ enum LibraryPayload {
     Dump(Vec<u8>),
 }
 
-async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn function_load(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let options = args.len() - 3;
     let mut replaces = false;
     for arg in args.from(2).take(options) {
@@ -162,7 +170,7 @@ async fn function_load(session: &mut Session, args: Args<'_>, reply: &mut Reply)
 async fn function_delete(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let libraries = session.server().libraries().all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
@@ -170,7 +178,11 @@ async fn function_delete(
     apply(session, LibraryChange::deleting(vec![found.library.name.clone()]), reply).await
 }
 
-async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn function_flush(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     if args.len() > 3 {
         return Err(wrong_arguments(args));
     }
@@ -189,7 +201,7 @@ async fn function_flush(session: &mut Session, args: Args<'_>, reply: &mut Reply
 async fn function_restore(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     if args.len() > 4 {
         return Err(wrong_arguments(args));
@@ -219,7 +231,7 @@ fn wrong_arguments(args: Args<'_>) -> Failure {
 async fn apply(
     session: &mut Session,
     change: LibraryChange,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<(), Failure> {
     let LibraryChange { texts, deleted, replaces, replies_with_name } = change;
     let table = session.server().libraries().table().await?;
@@ -282,7 +294,7 @@ async fn load_all(
         .ok_or(Failure::Loading)?
 }
 
-fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn function_list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let mut pattern = None;
     let mut with_code = false;
     let mut rest = args.from(2);
@@ -318,21 +330,21 @@ fn function_list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
     Ok(())
 }
 
-fn describe(reply: &mut Reply, function: &LibraryFunction) {
+fn describe(reply: &mut ReplyBuffer, function: &LibraryFunction) {
     reply.map(3);
     reply.field("name").text(&function.name);
-    reply.field("description").or_null(function.description.as_deref(), Reply::text);
+    reply.field("description").or_null(function.description.as_deref(), ReplyBuffer::text);
     reply.field("flags").set(function.flags.len());
     function.flags.iter().for_each(|flag| reply.simple(flag));
 }
 
-fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn function_dump(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let libraries = session.server().libraries().all()?;
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }
 
-fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn function_stats(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     session.server().libraries().check_synced()?;
     let (libraries, functions) = session.server().libraries().counts();
     reply.map(2);

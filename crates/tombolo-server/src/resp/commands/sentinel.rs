@@ -11,7 +11,7 @@
 use std::fmt::Write as _;
 
 use tombolo_redis::REDIS_VERSION;
-use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, quoted};
 use tombolo_redis::spec::{CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
@@ -92,7 +92,7 @@ fn named<'s>(session: &'s Session, args: Args<'_>) -> Result<(&'s Sentinel, &'s 
     Ok((sentinel, name))
 }
 
-fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn address(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     sentinel_of(session)?;
     // Some clients try the next Sentinel after a null, but not after an error.
     match named(session, args).ok().and_then(|(sentinel, _)| sentinel.master().ok()) {
@@ -104,7 +104,7 @@ fn address(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandR
     Ok(())
 }
 
-fn master(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn master(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (sentinel, name) = named(session, args)?;
     let master =
         sentinel.master().map_err(|why| Failure::Other(format!("ERR no master: {why}")))?;
@@ -112,7 +112,7 @@ fn master(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandRe
     Ok(())
 }
 
-fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn masters(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let sentinel = sentinel_of(session)?;
     match sentinel.master() {
         Ok(master) => reply.each(sentinel.names.iter(), |reply, name| {
@@ -123,7 +123,12 @@ fn masters(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResu
     Ok(())
 }
 
-fn describe_master(session: &Session, name: &str, master: &SentinelCandidate, reply: &mut Reply) {
+fn describe_master(
+    session: &Session,
+    name: &str,
+    master: &SentinelCandidate,
+    reply: &mut ReplyBuffer,
+) {
     let nodes = session.server().node().nodes().len();
     let more = [
         ("role-reported", "master".to_owned()),
@@ -144,7 +149,7 @@ fn describe(
     node: &str,
     flags: &str,
     more: &[(&str, String)],
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) {
     reply.map(5 + more.len());
     reply.field("name").text(name);
@@ -157,7 +162,7 @@ fn describe(
     }
 }
 
-fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (sentinel, _) = named(session, args)?;
     let mut others = sentinel.sentinel_candidates();
     others.retain(|other| other.node != sentinel.own.node);
@@ -167,13 +172,13 @@ fn sentinels(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comman
     Ok(())
 }
 
-fn replicas(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn replicas(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     named(session, args)?;
     reply.array(0);
     Ok(())
 }
 
-fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn check_quorum(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     named(session, args)?;
     if let Some(why) = session.server().node().lacks_majority() {
         return Err(Failure::Other(format!("NOQUORUM {why}")));

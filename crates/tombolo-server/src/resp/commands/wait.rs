@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_node::{Ack, Node};
-use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{Category, CommandResult, Group, Spec};
 
 use super::entry::{CommandEntry, boxed, now, waits};
@@ -47,7 +47,7 @@ fn parse_timeout(arg: &[u8]) -> Result<Duration, Failure> {
 
 /// Replies with the number of peers that have all of this connection's writes. For a connection
 /// without writes, this is the number of linked peers.
-async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn wait(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (peers, timeout) = parse(args)?;
     let deadline = Instant::now() + timeout;
     let mut fewest = None;
@@ -70,7 +70,7 @@ async fn wait(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Comma
 
 /// Executes `WAIT` inside a script. It replies 0, because the script's writes are sent only when it
 /// has ended.
-fn wait_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn wait_in_script(args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     parse(args).map(|_| reply.integer(0))
 }
 
@@ -97,7 +97,7 @@ fn parse_waitaof(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Fa
 /// Executes `WAITAOF`. Only strict tables write to disk before they reply, on a majority of the
 /// voters. The reply reports one of these disks as the local disk, and the others as those of
 /// replicas.
-async fn waitaof(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn waitaof(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_on_disk = session.table().backend().has_durable_writes()
         && session.writes().latest_of_each().all(|(table, _)| table.backend().has_durable_writes());
     let (peers, timeout) = parse_waitaof(args, is_on_disk)?;
@@ -107,12 +107,12 @@ async fn waitaof(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Co
         tokio::time::sleep(timeout).await;
     }
     let others = if is_on_disk { rest_of_majority(session.server().node()) } else { 0 };
-    reply.each([is_on_disk.into(), others], Reply::count);
+    reply.each([is_on_disk.into(), others], ReplyBuffer::count);
     Ok(())
 }
 
-fn waitaof_in_script(args: Args<'_>, reply: &mut Reply) -> CommandResult {
-    parse_waitaof(args, false).map(|_| reply.each([0, 0], Reply::count))
+fn waitaof_in_script(args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    parse_waitaof(args, false).map(|_| reply.each([0, 0], ReplyBuffer::count))
 }
 
 /// Returns the size of a majority of the voters, minus one: the number of peers that certainly have
@@ -135,7 +135,7 @@ pub(super) const RECEIPT_COMMANDS: &[CommandEntry] = &[
 
 /// Replies with the receipt of the connection's latest write: the incarnation that made it, as 16
 /// hexadecimal digits like in `/api/v1/digest`, and its sequence number.
-fn receipt(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> CommandResult {
+fn receipt(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     reply.or_null(session.writes().latest(), |reply, (_, receipt)| {
         reply.array(2);
         reply.text(&format!("{:016x}", receipt.origin()));
@@ -165,7 +165,7 @@ fn parse_waitfor(args: Args<'_>) -> Result<(Ack, Duration), Failure> {
 }
 
 /// Waits for the latest write of this connection, and replies with the linked peers that have it.
-async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn waitfor(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let (ack, timeout) = parse_waitfor(args)?;
     let Some((table, receipt)) = session.writes().latest() else {
         return Err(Failure::other("ERR this connection has not written anything to wait for"));

@@ -40,7 +40,8 @@ use tombolo_io::current;
 use tombolo_node::{block_in_place, has_stayed_busy};
 use tombolo_redis::CallResponse;
 use tombolo_redis::protocol::{
-    Args, Command, Failure, Limits, ParseOutcome, ParseStep, Parser, Protocol, Reply, RequestBatch,
+    Args, Command, Failure, Limits, ParseOutcome, ParseStep, Parser, Protocol, ReplyBuffer,
+    RequestBatch,
 };
 use tombolo_redis::spec::CommandResult;
 
@@ -89,7 +90,7 @@ pub(crate) struct Connection {
     read_buffer: ReadBuffer,
     parser: Parser,
     session: Session,
-    reply: Reply,
+    reply: ReplyBuffer,
     /// Deadline for the rest of a partly received request.
     unfinished: StallTimer,
     /// True if input was buffered during a blocked write, and has not been executed yet.
@@ -131,7 +132,7 @@ impl Connection {
             read_buffer: ReadBuffer::default(),
             parser: Parser::new(limits),
             session: Session::new(server, client),
-            reply: Reply::default(),
+            reply: ReplyBuffer::default(),
             unfinished: StallTimer::default(),
             has_read_ahead: false,
             input_seen_at: Some(input_seen_at),
@@ -382,7 +383,7 @@ impl Connection {
             // The first argument of a command that has a key is almost always that key.
             _ => session.table().prefetch(requests.clone().filter_map(|args| args.get(1))),
         }
-        let may_continue = |session: &Session, reply: &Reply| {
+        let may_continue = |session: &Session, reply: &ReplyBuffer| {
             !are_replies_full(session, reply) && !session.meter().is_turn_over()
         };
         let step = loop {
@@ -1036,7 +1037,7 @@ impl Connection {
         let Some(settled) = self.session.subscriptions().settled() else { return Ok(()) };
         let mut settled = pin!(settled);
         if timeout(CONFIRMATION_OVERTAKE_DELAY, &mut settled).await.is_err() {
-            let mut withheld = Reply::new(self.reply.protocol);
+            let mut withheld = ReplyBuffer::new(self.reply.protocol);
             withheld.raw(&self.reply.bytes()[withheld_from..]);
             self.reply.truncate(withheld_from);
             self.deliver_until(settled, &unconfirmed, &mut withheld).await?;
@@ -1054,7 +1055,7 @@ impl Connection {
         &mut self,
         mut settled: Pin<&mut impl Future<Output = ()>>,
         unconfirmed: &PendingConfirmations,
-        withheld: &mut Reply,
+        withheld: &mut ReplyBuffer,
     ) -> io::Result<()> {
         let max_withheld =
             withheld.len().saturating_add(self.session.server().settings().max_unread);
@@ -1124,7 +1125,7 @@ enum BatchEnd {
 
 /// Returns true if the replies have to be sent before another command runs.
 #[inline]
-fn are_replies_full(session: &Session, reply: &Reply) -> bool {
+fn are_replies_full(session: &Session, reply: &ReplyBuffer) -> bool {
     reply.len() + session.outbox().memory_bytes() > MAX_UNSENT_BYTES
         || session.writes().pending() > MAX_PENDING_WRITES
 }

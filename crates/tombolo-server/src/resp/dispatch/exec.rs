@@ -17,7 +17,7 @@ use std::collections::{HashSet, VecDeque};
 use std::mem::take;
 
 use tombolo_node::{KeyWatch, RawTable};
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer};
 use tombolo_redis::spec::{self, CommandResult, FLUSHES, Spec, WRITE};
 use tombolo_redis::{Call, CallHeader, CallResponse, CommandOutcome, SideEffects};
 
@@ -214,7 +214,7 @@ impl ExecState {
         self,
         session: &mut Session,
         results: &mut CallResults<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> CommandResult {
         let MultiQueue { original_table, order, later, .. } = *self.queue;
         session.select(original_table);
@@ -314,7 +314,7 @@ async fn execute_server_command(
     session: &mut Session,
     args: Args<'_>,
     transaction_start: usize,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) {
     let spec = session.spec();
     let limit = session.server().settings().max_reply;

@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use tombolo_data::Order;
 use tombolo_node::RawTable;
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, Requests, quoted};
+use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer, Requests, quoted};
 use tombolo_redis::spec::{
     self, ADMIN, CommandResult, FAST, FLUSHES, Group, NO_AUTH, NOT_QUEUED, READ, READS_TIME, Route,
     Run, ScriptKind, Spec, WHILE_SUBSCRIBED, WRITE,
@@ -112,8 +112,8 @@ impl From<Executed> for Step {
 pub(crate) fn run_batch(
     session: &mut Session,
     requests: &mut Requests<'_>,
-    reply: &mut Reply,
-    may_continue: impl Fn(&Session, &Reply) -> bool,
+    reply: &mut ReplyBuffer,
+    may_continue: impl Fn(&Session, &ReplyBuffer) -> bool,
 ) -> Step {
     let Some(mut args) = requests.current() else { return Step::Done };
     let first = session.is_ordinary(reply.protocol).then(|| admit(session, args)).flatten();
@@ -164,7 +164,7 @@ fn run_checked(
     session: &mut Session,
     requests: &mut Requests<'_>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Step {
     let step = begin(session, args, reply);
     if let Step::Done = step {
@@ -218,7 +218,7 @@ fn run_admitted(
     batch: &mut LocalBatch<'_>,
     spec: &'static Spec,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Step {
     let start = reply.len();
     session.receive_command(Some(spec));
@@ -253,7 +253,7 @@ fn run_tracked(
     spec: &'static Spec,
     args: Args<'_>,
     deferred: &mut Option<usize>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Step {
     session.tracking_mut().into_iter().for_each(|tracking| tracking.take_caching_choice());
     if let Some(tracking) = session.suspend_tracking_for(spec, args) {
@@ -272,7 +272,7 @@ fn run_tracked(
 // The general path: one attempt to run one command.
 
 /// Checks a command that has just arrived, and runs it as far as possible without waiting.
-pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
+pub(crate) fn begin(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> Step {
     let start = reply.begin(session.server().settings().max_reply);
     let attempted = first_attempt(session, args, reply);
     finish_attempt(session, attempted, start, reply)
@@ -284,7 +284,7 @@ pub(crate) fn retry(
     session: &mut Session,
     args: Args<'_>,
     has_turn: bool,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Step {
     let start = reply.begin(session.server().settings().max_reply);
     // The user may have been deleted or changed while the command waited.
@@ -302,7 +302,7 @@ pub(crate) fn retry(
 fn first_attempt(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Step, Failure> {
     let found = session.server().commands().resolve(args);
     // Select a provisional database number again before the checks, so that they apply to the table
@@ -340,7 +340,7 @@ fn attempt(
     spec: &'static Spec,
     args: Args<'_>,
     has_turn: bool,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Step, Failure> {
     if session.subscriptions().delays(spec) {
         return Ok(Step::BehindMessages);
@@ -387,7 +387,7 @@ fn run_data_command(
     batch: &mut LocalBatch<'_>,
     spec: &Spec,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Step, Failure> {
     // Validate the timeout of a blocking command. A bad one is an error even if an element is
     // there.
@@ -427,7 +427,7 @@ fn execute_with_own_header(
     spec: &Spec,
     order: Option<Order>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Option<Executed>, Failure> {
     let needs_client_context =
         order.is_some() || session.server().notifier().publisher.classes().has(b'm');
@@ -668,7 +668,7 @@ fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
 // Queueing commands between `MULTI` and `EXEC`.
 
 /// Executes `MULTI`.
-fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, Failure> {
+fn begin_transaction(session: &mut Session, reply: &mut ReplyBuffer) -> Result<Step, Failure> {
     if session.queue().is_some() {
         return Err(Failure::other("ERR MULTI calls can not be nested"));
     }
@@ -683,7 +683,7 @@ fn queue_command(
     session: &mut Session,
     checked: Result<&'static Spec, Failure>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Step, Failure> {
     let spec = checked.and_then(|spec| add_to_queue(session, spec, args).map(|()| spec));
     let spec = spec.inspect_err(|_| mark_failed(session))?;
@@ -695,7 +695,11 @@ fn queue_command(
     Ok(Step::Done)
 }
 
-async fn select_now(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> CommandResult {
+async fn select_now(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     select(session, args, reply).await.inspect_err(|_| mark_failed(session))
 }
 
@@ -750,7 +754,7 @@ pub(crate) fn finish_attempt(
     session: &mut Session,
     attempted: Result<Step, Failure>,
     start: usize,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Step {
     let is_replied = matches!(attempted, Ok(Step::Done)) && !reply.has_overflowed();
     let position = if is_replied && session.tracking().is_none() {
@@ -773,7 +777,7 @@ fn finish_unusual_attempt(
     session: &mut Session,
     attempted: Result<Step, Failure>,
     start: usize,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> ControlFlow<Step, Range<usize>> {
     let written = session.writes().current();
     if let Some(tracking) = session.tracking_mut()
@@ -796,7 +800,12 @@ fn finish_unusual_attempt(
 
 /// Replaces the reply from `start` on with an error, if the command has failed or its reply is too
 /// large.
-fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply: &mut Reply) {
+fn replace_if_failed(
+    session: &Session,
+    done: CommandResult,
+    start: usize,
+    reply: &mut ReplyBuffer,
+) {
     let failure = match done {
         Ok(()) if !reply.has_overflowed() => return,
         Ok(()) => Failure::ReplyTooLarge(reply.limit()),
@@ -810,7 +819,7 @@ fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply
 
 /// Replies with an error to a command that was never dispatched, for example because it was too
 /// large to read.
-pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
+pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut ReplyBuffer) {
     session.receive_command(None);
     if let Some(queue) = session.queue_mut() {
         queue.has_error = true;

@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tombolo_node::{Refused, WriteError};
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer};
 use tombolo_redis::spec::{self, CommandResult, NOT_QUEUED, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, CallHeader, CommandOutcome, CommandOutcomes, SideEffects};
 
@@ -361,7 +361,7 @@ impl Pipeline {
         index: usize,
         parse: impl FnOnce() -> Args<'a>,
         results: &mut CallResults<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Step {
         assert!(index < self.len(), "only a command that has travelled gets its reply here");
         let JoinedCommand { spec, risky_use, .. } = self.joined[index];

@@ -13,7 +13,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use tombolo_node::{self, KeyWatch, RawTable, Refused, WriteError};
-use tombolo_redis::protocol::{Args, Failure, Reply};
+use tombolo_redis::protocol::{Args, Failure, ReplyBuffer};
 use tombolo_redis::spec::{self, CommandResult, FLUSHES, READ, Run, ScriptKind, Spec, WRITE};
 use tombolo_redis::{
     Call, CallHeader, CallResponse, ChunkedRemoval, CommandOutcome, Executed, NotificationMode,
@@ -38,7 +38,7 @@ const FLUSH_CHUNK: (usize, usize) = (256, 256 << 10);
 pub(crate) async fn execute_long(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Executed, Failure> {
     let spec = session.spec();
     // Store a script before it runs, so that EVALSHA works once the client has the reply.
@@ -74,7 +74,7 @@ async fn attempt_long(
     session: &mut Session,
     selected: Option<u8>,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<Executed, Failure> {
     let spec = session.spec();
     if spec.has(READ | WRITE) {
@@ -117,7 +117,7 @@ async fn attempt_long(
 async fn remove_in_chunks(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let table = session.table().clone();
     let mut removal = ChunkedRemoval::new(args);

@@ -36,7 +36,7 @@ use tombolo_node::{
     self, ForwardReason, KeyWatch, LocalOutcome, Node, RawTable, Refused, TransactionBatch,
     WriteError,
 };
-use tombolo_redis::protocol::{Args, Command, Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Args, Command, Failure, Protocol, ReplyBuffer};
 use tombolo_redis::spec::{CommandResult, Spec};
 use tombolo_redis::{
     Call, CallHeader, CallResponse, CommandOutcome, CommandTable, Executed, Executor, ExecutorHost,
@@ -117,7 +117,7 @@ impl LocalBatch<'_> {
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Option<Executed>, Failure> {
         self.transactions.execute(session, &mut self.executor, spec, order, args, reply)
     }
@@ -131,7 +131,7 @@ impl LocalBatch<'_> {
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Option<Executed>, Failure> {
         let mut executor = Executor::new(self.host, header);
         self.transactions.execute(session, &mut executor, spec, order, args, reply)
@@ -156,7 +156,7 @@ impl MeteredTransactions<'_> {
         spec: &Spec,
         order: Option<Order>,
         args: Args<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Result<Option<Executed>, Failure> {
         let earlier_work = if self.batch.is_locked() { self.work_under_lock } else { 0 };
         let mut command = MeteredCommand {
@@ -278,7 +278,7 @@ struct MeteredCommand<'c, 'e> {
     executor: &'c mut Executor<'e>,
     spec: &'c Spec,
     args: Args<'c>,
-    reply: &'c mut Reply,
+    reply: &'c mut ReplyBuffer,
     reply_start: usize,
     /// Units of work that were done before the next run, since the table's lock was taken.
     earlier_work: u64,
@@ -551,7 +551,7 @@ fn apply_rare_side_effects(session: &mut Session, side_effects: &mut SideEffects
 }
 
 /// Copies the encoded reply of a command in a call to the client, and counts it if it is an error.
-pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut Reply) {
+pub(crate) fn relay_reply(session: &Session, spec: &Spec, replied: &[u8], reply: &mut ReplyBuffer) {
     if let Some(error) = replied.strip_prefix(b"-") {
         let statistics = session.server().statistics();
         session.meter().record_error(

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tombolo_node::{Kind, RawTable, Refused, WriteError};
-use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
+use tombolo_redis::protocol::{Args, Command, Failure, ReplyBuffer, parse_i64};
 use tombolo_redis::spec::{CommandResult, Route, Transfer};
 use tombolo_redis::{Call, CallHeader, CommandOutcome, NotificationMode};
 
@@ -67,7 +67,7 @@ impl Dump {
 pub(crate) async fn transfer(
     session: &mut Session,
     args: Args<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let Route::Transfer(transfer) = session.spec().route(args) else {
         unreachable!("the dispatch has asked for the route");

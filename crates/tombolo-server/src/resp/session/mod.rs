@@ -44,7 +44,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tombolo_io::task;
 use tombolo_node::{Account, RawTable, Receipt, SubscribeError, WriteError};
 use tombolo_redis::acl::{Denied, Request, User};
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer};
 use tombolo_redis::spec::{
     self, ADMIN, CommandResult, Group, NO_AUTH, READ, REMOVES, Spec, WHILE_JOINING, WRITE,
 };
@@ -941,7 +941,7 @@ impl Session {
 
     /// Waits until the pending writes are acknowledged. For each write that times out, replaces
     /// its reply in `reply` with a `NOACK` error, and discards the messages of its script.
-    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut Reply) {
+    pub(crate) async fn await_acknowledgements(&mut self, reply: &mut ReplyBuffer) {
         let withheld_from = self.subscriptions.withheld_from();
         let failed = self.writes.settle(self.server.settings(), reply, withheld_from).await;
         self.outbox.discard_of_writes(&failed);
@@ -1043,7 +1043,7 @@ impl Session {
     }
 
     /// Writes the invalidations of all finished writes, if this connection receives invalidations.
-    pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
+    pub(crate) fn write_invalidations(&self, reply: &mut ReplyBuffer) {
         if self.tracking.is_some() || self.client.invalidations.is_redirect_target() {
             self.server.notifier().catch_up_all();
             self.client.invalidations.write(self.subscriptions.is_subscribed(), reply);
@@ -1055,7 +1055,7 @@ impl Session {
     pub(crate) fn write_invalidations_around(
         &mut self,
         start: usize,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Range<usize> {
         let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
         let command = command.unwrap_or_default();
@@ -1073,7 +1073,7 @@ impl Session {
 
     /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
     /// that have no invalidations of their own.
-    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut Reply) {
+    pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut ReplyBuffer) {
         self.selection.table.wait_for_current_write();
         self.server.notifier().catch_up_all();
         if reply.protocol == Protocol::Resp3 {
@@ -1411,7 +1411,7 @@ impl ReplyMode {
     /// Notes that a command has ended. Removes its reply, which begins at `start`, if the client
     /// does not want it.
     #[inline]
-    pub(crate) fn end(&mut self, reply: &mut Reply, start: usize) {
+    pub(crate) fn end(&mut self, reply: &mut ReplyBuffer, start: usize) {
         // As in Redis, pushes are sent all the same, such as the confirmation of SUBSCRIBE.
         if *self != ReplyMode::All && !reply.has_pushed() {
             reply.truncate(start);
@@ -1469,12 +1469,12 @@ type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
 #[cfg(test)]
 mod tests {
-    use super::{Reply, ReplyMode};
+    use super::{ReplyBuffer, ReplyMode};
 
     #[test]
     fn a_client_gets_the_replies_that_it_wants() {
         let mut reply_mode = ReplyMode::default();
-        let mut reply = Reply::default();
+        let mut reply = ReplyBuffer::default();
         let steps = [
             ("a", None),
             ("-", Some(ReplyMode::AllButNext)),

@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 
 use tombolo_node::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
-use tombolo_redis::protocol::{Failure, Protocol, Reply};
+use tombolo_redis::protocol::{Failure, Protocol, ReplyBuffer};
 use tombolo_redis::spec::{CommandResult, Group, Spec, WHILE_SUBSCRIBED};
 use tombolo_redis::{INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX};
 
@@ -239,7 +239,7 @@ impl Subscriptions {
         &mut self,
         context: &mut Context<'_>,
         unconfirmed: &PendingConfirmations,
-        [due, withheld]: [&mut Reply; 2],
+        [due, withheld]: [&mut ReplyBuffer; 2],
         limit: usize,
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
@@ -256,11 +256,11 @@ impl Subscriptions {
     /// Writes all messages that have arrived into the reply of the current command. While
     /// confirmations are waiting, the messages of confirmed subscriptions are queued ahead of those
     /// instead.
-    pub(crate) fn write_all(&mut self, reply: &mut Reply) {
+    pub(crate) fn write_all(&mut self, reply: &mut ReplyBuffer) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while let Some(message) = subscriber.try_next() {
             // The size limit of the reply does not apply to messages.
-            let mut rendered = Reply::new(reply.protocol);
+            let mut rendered = ReplyBuffer::new(reply.protocol);
             render(&message, self.permissions.as_deref(), &mut rendered);
             match self.unconfirmed.as_mut().filter(|it| !it.matches(&message)) {
                 Some(unconfirmed) => unconfirmed.ahead.extend_from_slice(rendered.bytes()),
@@ -273,7 +273,7 @@ impl Subscriptions {
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
         let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?;
@@ -282,7 +282,7 @@ impl Subscriptions {
     }
 
     /// Writes the messages that have arrived, until `reply` has more than `limit` bytes.
-    pub(crate) fn write(&mut self, reply: &mut Reply, limit: usize) {
+    pub(crate) fn write(&mut self, reply: &mut ReplyBuffer, limit: usize) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while reply.len() <= limit
             && let Some(message) = subscriber.try_next()
@@ -310,7 +310,7 @@ pub(crate) fn missed() -> io::Error {
 fn render(
     message: &Published,
     permissions: Option<&(Arc<ServerState>, Arc<User>)>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) {
     let Published { topic, pattern, message, .. } = message;
     if let Some((server, user)) = permissions {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::PendingMessage;
-use tombolo_redis::protocol::Reply;
+use tombolo_redis::protocol::ReplyBuffer;
 
 use crate::resp::failure;
 use crate::resp::settings::Settings;
@@ -189,7 +189,7 @@ impl WriteTracker {
     pub(crate) async fn settle(
         &mut self,
         settings: &Settings,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
         offset: Option<&mut usize>,
     ) -> Vec<usize> {
         debug_assert!(
@@ -218,12 +218,12 @@ impl WriteTracker {
     async fn refuse_unacknowledged(
         &self,
         settings: &Settings,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
         mut offset: Option<&mut usize>,
     ) -> Vec<usize> {
         let old_offset = offset.as_deref().copied().unwrap_or(0);
         // An error rarely has the length of the reply that it replaces, so the buffer is rebuilt.
-        let mut rebuilt = Reply::new(reply.protocol);
+        let mut rebuilt = ReplyBuffer::new(reply.protocol);
         let mut copied = 0;
         let mut refused = Vec::new();
         for (index, write) in self.pending.iter().enumerate() {

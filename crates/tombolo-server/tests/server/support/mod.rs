@@ -97,8 +97,12 @@ impl Server {
             let acl_file = settings.acl_file.clone();
             let access = http::Access { refusals, acl_file, ..http::Access::default() };
             let activity = settings.activity.clone();
-            let settings_of_http =
-                http::Settings { access, fault_injection, activity, ..http::Settings::default() };
+            let settings_of_http = http::HttpSettings {
+                access,
+                fault_injection,
+                activity,
+                ..http::HttpSettings::default()
+            };
             let web = http::run(web, node.clone(), settings_of_http, token.clone());
             let redis = resp::run(listener, sentinel, node.clone(), settings, token);
             let (web, redis) = tokio::join!(web, redis);
