@@ -1,4 +1,6 @@
-/** Asks the node. An error carries the node's own words, which say what to do. */
+// Requests to the node's HTTP API under `/api/v1/`.
+
+/** Sends a request to the node. If the node refuses it, throws an error with the node's message. */
 async function ask<T>(path: string, options?: RequestInit): Promise<T> {
   let response: Response;
   try {

@@ -25,10 +25,10 @@ export function remarks(live: Live): Remark[] {
   return [...ofService(live), ...ofMemory(live), ...ofTables(live), ...ofMachine(live)];
 }
 
-/** Ends a text of the node with a full stop. */
+/** Ends a message from the node with a full stop. */
 const sentence = (text: string) => (text.endsWith(".") ? text : `${text}.`);
 
-/** Starts a text of the node with a capital letter, unless its first word may be a name. */
+/** Capitalises a message from the node, unless its first word may be a name. */
 const capital = (text: string) =>
   text.replace(/^(?=(this|the|no) )./, (first) => first.toUpperCase());
 

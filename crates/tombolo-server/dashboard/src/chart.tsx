@@ -4,7 +4,7 @@ import { useWidth } from "./parts";
 
 const HEIGHT = 110;
 
-/** Distances between the lines of a chart: whole numbers, because most figures count things. */
+/** The allowed distances between grid lines. They are integers, because most charts show counts. */
 const STEPS = [1, 2, 5]
   .flatMap((digit) => Array.from({ length: 12 }, (_, zeros) => digit * 10 ** zeros))
   .sort((one, other) => one - other);
@@ -57,7 +57,10 @@ function options(
   };
 }
 
-/** A small chart of the last minutes, with the latest value or that under the pointer in words. */
+/**
+ * A small chart of the last minutes. It also prints one value: the value under the pointer, or else
+ * the latest.
+ */
 export function Chart(props: {
   title: string;
   times: number[];

@@ -1,3 +1,7 @@
+// The page Cluster: the nodes and their links as this node sees them, and what needs attention.
+//
+// `picture.tsx` draws the picture, and `attention.ts` finds the faults.
+
 import { post } from "./api";
 import { remarks } from "./attention";
 import type { Live } from "./feed";

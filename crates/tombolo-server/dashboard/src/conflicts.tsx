@@ -1,3 +1,9 @@
+// The page Conflicts: the keys that were written concurrently, for example on two sides of a
+// network partition.
+//
+// An unresolved key keeps all its values until an operator chooses one. The page lists these keys
+// first, and then the resolved conflicts from the conflict logs of the tables.
+
 import { useCallback, useContext, useEffect, useState } from "preact/hooks";
 import { get, post } from "./api";
 import type { Live } from "./feed";
@@ -7,7 +13,7 @@ import { Action, Permissions, Tag } from "./parts";
 
 const LISTED = "100";
 
-/** The page about conflicts: first what waits for somebody, then what merges decided. */
+/** Lists the unresolved conflicts, and then the resolved ones. */
 export function Conflicts({ live }: { live: Live }) {
   const [listing, setListing] = useState<Listing | null>(null);
   const [error, setError] = useState("");
@@ -19,7 +25,7 @@ export function Conflicts({ live }: { live: Live }) {
       setError((problem as Error).message);
     }
   }, []);
-  // The list is asked for again only when one of the ledgers has changed.
+  // Request the list again only when the conflict log of some table has changed.
   const ledgers = [...live.tables.values()].map(({ conflict_log: ledger }) =>
     Object.values(ledger).join(),
   );
@@ -33,7 +39,7 @@ export function Conflicts({ live }: { live: Live }) {
   if (!listing) return <p class="empty">Loading…</p>;
   const { unresolved } = listing;
   const decided = listing.conflicts.filter((one) => one.outcome !== "unresolved");
-  // The ledger also lists what waits for a decision.
+  // The conflict log also lists unresolved conflicts. Keep those that were resolved later.
   const settled = listing.conflicts.filter((one) => one.outcome === "unresolved" && one.settled);
   const now = live.status.now;
   return (
@@ -150,7 +156,7 @@ function Open({ open, now, done }: Done & { open: Unresolved }) {
   );
 }
 
-/** A conflict that somebody has decided, with the choice to decide otherwise. */
+/** A formerly unresolved conflict that is now resolved, with the option to choose another value. */
 function Settled({ conflict, now, done }: Done & { conflict: Conflict }) {
   const { table, key_base64, lost } = conflict;
   const write = async ({ value_base64 }: KeyEvent) => {

@@ -1,3 +1,5 @@
+// The page Data: searches the keys of a table with a Redis pattern. `record.tsx` shows one key.
+
 import { useEffect, useState } from "preact/hooks";
 import { get } from "./api";
 import type { Live } from "./feed";
@@ -12,7 +14,7 @@ const SHOWN = 50;
 
 const { compare } = new Intl.Collator("en", { numeric: true });
 
-/** A Redis pattern for what somebody typed: text without special characters is found anywhere. */
+/** Turns the search text into a Redis pattern. Plain text such as "ada" becomes "*ada*". */
 const pattern = (text: string) => (/[*?[\\]/.test(text) ? text : `*${text}*`);
 
 const numbered = (database?: number | null) => (database == null ? undefined : `DB ${database}`);
@@ -73,7 +75,7 @@ function Found({ table, match, live }: { table: string; match: string; live: Liv
         cursor,
       });
       setRecords((before) => {
-        // A scan may pass a key twice.
+        // A scan may return a key twice, so remove duplicates.
         const all = [...new Map([...before, ...page.records].map((one) => [one.id, one])).values()];
         return kind === "ordered_set" ? all : all.sort((one, other) => compare(one.key, other.key));
       });

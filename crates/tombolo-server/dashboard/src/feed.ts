@@ -1,26 +1,35 @@
+// Follows the node's status through server-sent events from `/api/v1/status/live`.
+//
+// The first event of a stream lists all tables. Later events update or remove single tables, and
+// add samples for the charts. `advance` merges each event into a `Live`, from which all pages
+// render.
+
 import type { LiveEvent, Sample, Status, Table, User } from "./model";
 
-/** The node's view of the cluster, as far as its events have told. */
+/** The node's view of the cluster, built from the events received so far. */
 export interface Live {
   fault_injection: boolean;
   /** True while the node closes the connections of Redis clients, because it has no majority. */
   refuses_clients: boolean;
   /** The N of `--ack N`: how many nodes must acknowledge a write, including this node. */
   required_acks: number | null;
-  /** The user that the node takes the browser for. */
+  /** The user as whom the node has authenticated this browser. */
   user: User;
   status: Status;
   tables: Map<string, Table>;
-  /** Writes a second of each table that is being written. */
+  /** Writes per second, by table name. Tables without new writes are left out. */
   rates: Map<string, number>;
   samples: Sample[];
-  /** False while the node does not answer, so that the rest is old. */
+  /** False while the node does not respond. The other fields are then outdated. */
   connected: boolean;
 }
 
 /** Time for which samples are kept, in milliseconds. */
 const KEPT = 600_000;
-/** Pause before the page calls a node lost: its streams end after some minutes and open again. */
+/**
+ * Milliseconds without a stream before the page shows the node as disconnected. The delay is needed
+ * because even a healthy stream ends after some minutes, and is opened again.
+ */
 const GRACE = 2_000;
 const RETRY = 5_000;
 
@@ -30,7 +39,7 @@ export function follow(show: (live: Live) => void): void {
   let lost = 0;
   const connect = () => {
     const source = new EventSource("/api/v1/status/live");
-    // The first event of a stream has all tables, so those of the stream before do not count.
+    // The first event of a stream lists all tables, so it replaces the state from earlier streams.
     let isFirst = true;
     source.onmessage = (message) => {
       clearTimeout(lost);

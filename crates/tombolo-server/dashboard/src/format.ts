@@ -1,10 +1,12 @@
+// Formats numbers, times, sizes and lists for display.
+
 const whole = new Intl.NumberFormat("en");
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-/** 1234567 as 1,234,567. */
+/** Formats 1234567 as "1,234,567". */
 export const count = (number: number) => whole.format(number);
 
-/** 1234567 as 1.23M, for charts and rates. */
+/** Formats 1234567 as "1.23M", for charts and rates. */
 export const compact = (number: number) => short.format(number);
 
 export const plural = (number: number, thing: string) =>
@@ -18,7 +20,7 @@ export const byName = (one: { name: string }, other: { name: string }) =>
 export const pageLink = (title: string) =>
   title === "Cluster" ? "#/" : `#/${title.toLowerCase().replace(" ", "-")}`;
 
-/** A number of milliseconds as a person would say it. */
+/** Formats milliseconds in a unit that suits their size, as in "12 s" or "3 min". */
 export function span(millis: number): string {
   const seconds = Math.max(0, millis) / 1000;
   if (seconds < 1) return `${Math.round(Math.max(0, millis))} ms`;
@@ -28,7 +30,7 @@ export function span(millis: number): string {
   return `${count(Math.floor(seconds / 86400))} days`;
 }
 
-/** A short time, such as that of a command or of a message there and back. */
+/** Formats a short time in microseconds, such as the run time of a command or a round trip. */
 export const trip = (micros: number) =>
   micros < 1_000
     ? `${Math.round(micros)} µs`
@@ -43,13 +45,13 @@ export function size(bytes: number): string {
   return `${(bytes / 1024 ** step).toFixed(1)} ${units[step - 1]}`;
 }
 
-/** The list "a, b and 3 more". */
+/** Lists the first `most` names and counts the rest, as in "a, b and 3 more". */
 export function some(names: string[], most = 5): string {
   const rest = names.length - most;
   return names.slice(0, most).join(", ") + (rest > 0 ? ` and ${rest} more` : "");
 }
 
-/** Bytes that are not text, in hexadecimal; null if they are text. */
+/** Returns a binary value in hexadecimal, or null if the value is text. */
 export function hex(text: string, base64: string): string | null {
   // The node replaces what is not UTF-8. A value may also contain that character itself, and is
   // then shown in hexadecimal although it is text.

@@ -1,3 +1,9 @@
+// Divides the nodes into the groups that the picture of the cluster draws, here called islands.
+//
+// For example, this node is n1, and has a link with n2. The node n3 has timed out, and may be
+// running on another side of a network partition. The process of n4 is known to have ended. The
+// islands are then `here` (n1 and n2), `beyond` (n3) and `ended` (n4).
+
 import { byName } from "./format";
 import type { Member, Status } from "./model";
 
@@ -6,7 +12,10 @@ export interface Island {
   /** `here`: this node's side. `beyond`: not reached, but maybe running. `ended`: not running. */
   kind: "here" | "beyond" | "ended";
   members: Member[];
-  /** Pairs that are linked, and pairs of which one does not hear the other. */
+  /**
+   * Pairs of nodes that report a link with each other. `gaps` has the other pairs. Both are empty
+   * unless `kind` is `here`.
+   */
   links: [Member, Member][];
   gaps: [Member, Member][];
 }
@@ -36,7 +45,8 @@ export function islands(status: Status): Island[] {
   const near = reached(members, status);
   const kind = (member: Member): Island["kind"] => {
     if (near.has(member)) return "here";
-    // The protocol of the members needs seconds to call a node down whose links are gone.
+    // After its links are gone, a node stays "up" until the failure detector decides, seconds
+    // later.
     if (member.state === "up") return "beyond";
     return ["timeout", "answered"].includes(member.evidence) ? "beyond" : "ended";
   };
@@ -53,7 +63,7 @@ export function islands(status: Status): Island[] {
 function reached(members: Member[], status: Status): Set<Member> {
   const peers = new Set(status.links.map((link) => link.peer));
   const found = new Set(members.filter((member) => member.is_self || peers.has(member.name)));
-  // The loop also visits what is added meanwhile.
+  // A breadth-first search: the loop also visits the nodes that it adds to `found`.
   for (const one of found) {
     for (const other of members) {
       if (
@@ -91,7 +101,7 @@ export function caption({ kind, members }: Island): string {
     : "Down, may still be running";
 }
 
-/** The picture in words, for those who do not see it. */
+/** Describes the picture as text, for screen readers. */
 export function described(all: Island[]): string {
   const names = (island: Island) => island.members.map((member) => member.name).join(", ");
   return all

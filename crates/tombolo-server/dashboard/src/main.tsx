@@ -1,3 +1,9 @@
+// The entry point of the dashboard, a Preact application that each node serves.
+//
+// `feed.ts` follows the status of that node, and the dashboard is rendered again after each event.
+// The part of the URL after `#` selects the page, as in `#/data?table=carts`. Everything shown is
+// the view of this one node, so two sides of a network partition show different things.
+
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import "uplot/dist/uPlot.min.css";

@@ -1,3 +1,5 @@
+// The components that several pages share: buttons, tables, texts and coloured tags.
+
 import { createContext, Fragment, type ComponentChildren } from "preact";
 import { useContext, useEffect, useRef, useState } from "preact/hooks";
 import type { Permission } from "./model";
@@ -76,7 +78,7 @@ export interface Head {
   name: string;
   /** Explains the column when the pointer rests on its name. */
   hint?: string;
-  /** Numbers stand at the right. */
+  /** True for a column of numbers, which is aligned to the right. */
   number?: boolean;
   /** Sorts by this column. */
   sort?: () => void;
@@ -138,14 +140,14 @@ export function Grid(props: { label: string; heads: Head[]; rows: Row[] }) {
   );
 }
 
-/** A text of the node, in which backticks enclose commands and settings. */
+/** Renders a message from the node, in which backticks enclose commands and settings. */
 export function Text({ children }: { children: string }) {
   return <>{children.split("`").map((part, at) => (at % 2 ? <code>{part}</code> : part))}</>;
 }
 
 export type Tone = "good" | "busy" | "bad" | "calm";
 
-/** A word with a colour. The word says everything, the colour only helps to find it. */
+/** A coloured label. The text must be sufficient without the colour. */
 export function Tag(props: { tone: Tone; children: ComponentChildren }) {
   return <span class={`tag ${props.tone}`}>{props.children}</span>;
 }

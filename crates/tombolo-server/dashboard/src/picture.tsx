@@ -19,11 +19,11 @@ import {
   type SiteLink,
 } from "./sites";
 
-/** Number of nodes from which on this node is in the middle of its ring, and names are turned. */
+/** With this many nodes or more, this node is drawn in the middle, and the names are rotated. */
 const MANY = 13;
-/** Number of nodes up to which each link has its figures. */
+/** With at most this many nodes, links are labelled with their measurements. */
 const FEW = 6;
-/** Width from which on islands stand side by side. */
+/** The smallest width at which the groups of nodes are drawn side by side. */
 const WIDE = 560;
 /** Height of the line above the nodes that are down. */
 const CAPTION = 12;
@@ -314,7 +314,7 @@ function Links(props: {
   );
 }
 
-/** A link. Only those of this node have figures, because nodes do not tell each other theirs. */
+/** Draws a link. Only this node's links show measurements, because nodes do not exchange them. */
 function Bond(props: {
   status: Status;
   pair: [Member, Member];
@@ -358,7 +358,7 @@ function Spot(
       </g>
     );
   }
-  // Names on the left half are turned, so that none stands on its head.
+  // Names on the left half are flipped, so that no name is upside down.
   const isLeft = Math.cos(angle) < -0.001;
   const turn = (angle * 180) / Math.PI + (isLeft ? 180 : 0);
   return (

@@ -1,3 +1,5 @@
+// The dialog that shows one key of the page Data: its value, or the elements of its collection.
+
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, post } from "./api";
 import { count, hex, plural, size, span } from "./format";
@@ -11,7 +13,10 @@ export const expiry = (record: StoredRecord, now: number) =>
 
 const isCut = (base64: string, bytes: number) => atob(base64).length < bytes;
 
-/** True if a text field gives the value back byte for byte. It changes carriage returns. */
+/**
+ * True if the value can be edited in a text field without damage. For example, a text field would
+ * change carriage returns.
+ */
 const isEditable = (record: StoredRecord) =>
   record.members === null &&
   !isCut(record.value_base64, record.bytes) &&

@@ -1,3 +1,6 @@
+// Groups the nodes by site, sums up the links between sites, and computes where the picture of the
+// cluster draws each site.
+
 import { count } from "./format";
 import { unreached, type Island } from "./islands";
 import type { Member, Status } from "./model";
@@ -5,7 +8,7 @@ import type { Member, Status } from "./model";
 /** Lag above which a site stands out, in milliseconds. The alert has the same limit. */
 const LATE = 10_000;
 
-/** Members of one site, with the words that describe the site. */
+/** The nodes of one site, with the text that describes the state of the site. */
 export interface Group {
   name: string;
   /** For example "this site", "0.4 s behind" or "down". Empty if there is nothing to say. */
@@ -74,7 +77,7 @@ function behind(millis: number) {
   return `${millis > LATE ? count(Math.round(seconds)) : seconds.toFixed(1)} s behind`;
 }
 
-/** The sites in words, for those who do not see the picture. */
+/** Describes the sites as text, for screen readers. */
 export function describedSites(groups: Group[], links: SiteLink[]): string[] {
   const sites = groups.map(({ name, state, members }) => {
     const names = members.map((member) => member.name).join(", ");
@@ -127,7 +130,7 @@ export function arrange(groups: Group[]): Arrangement {
     const x = outer * Math.cos(outward);
     const y = outer * Math.sin(outward);
     const nodes = group.members.map((member, at, all) => {
-      // Half a step aside, so that no node hides the links of another.
+      // Turn the ring by half a step, so that no node hides the links of another node.
       const turn = outward + ((2 * at - 1) / all.length) * Math.PI;
       const right = inner(group) * Math.cos(turn);
       const down = inner(group) * Math.sin(turn);

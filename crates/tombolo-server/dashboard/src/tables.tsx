@@ -1,3 +1,6 @@
+// The page Tables: one row for each table, with its consistency mode, its size and the state of its
+// replication. Tables that need an operator come first.
+
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { post } from "./api";
@@ -26,7 +29,7 @@ export function Tables({ live }: { live: Live }) {
   const compare =
     order === "Writes/s" ? (one: Table, other: Table) => rate(other) - rate(one) : ORDERS[order];
   const matching = [...live.tables.values()].filter((table) => table.name.includes(filter));
-  // What needs somebody comes first, wherever its name would put it.
+  // Tables that need an operator come first, whatever the sort order.
   const urgent = (table: Table) => Number(needsSomebody(table));
   matching.sort((one, other) => urgent(other) - urgent(one) || compare(one, other));
   const sort = (name: typeof order) => ({

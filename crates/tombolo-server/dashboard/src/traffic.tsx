@@ -1,3 +1,5 @@
+// The charts of this node's last ten minutes, and the list of its slow commands.
+
 import { useEffect, useMemo, useState } from "preact/hooks";
 import { get } from "./api";
 import { Chart } from "./chart";
@@ -68,7 +70,7 @@ export function SlowCommands({ status }: { status: Status }) {
   const [commands, setCommands] = useState<SlowCommand[] | null>(null);
   const [error, setError] = useState("");
   const [all, setAll] = useState(false);
-  // The node's clock drives the requests, so they stop while the node does not answer.
+  // The request is repeated as `status.now` advances, so requests stop while no status arrives.
   useEffect(() => {
     get<{ commands: SlowCommand[] }>("slowlog").then(
       (answer) => {
