@@ -1,4 +1,8 @@
-//! Formats numbers, times and tables for people.
+//! Formats numbers, times and tables for the output of the command line.
+//!
+//! The subcommands share these functions, so that a quantity looks the same everywhere. For
+//! example, [`span`] shows 200 seconds as `3 min`. The results are meant for people, and may be
+//! rounded or shortened.
 
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};

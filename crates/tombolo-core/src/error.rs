@@ -1,4 +1,9 @@
-//! Errors of the core. Each error says what state it leaves.
+//! The errors of creating and administering tables.
+//!
+//! For example, node A has the table `users` with one configuration, and node B creates `users`
+//! with another. That is a [`TableConfigMismatch`], whose text names a remedy. [`CreateTableError`]
+//! and [`AdminError`] list the reasons for which a node refuses an operation. The documentation of
+//! each error says what state it leaves.
 
 use crate::config::{Kind, TableConfig, TableConfigError};
 use alloc::boxed::Box;

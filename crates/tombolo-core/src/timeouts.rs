@@ -92,8 +92,10 @@ pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
 
 // Cluster time.
 
-/// The time for which a node keeps its cluster time against a majority of the clocks, as long as
-/// its own or a linked node's clock still agrees with that time (10 min).
+/// The delay before a node follows a majority of clocks that has jumped away from the cluster time
+/// (10 min). For example, if the clocks of A and B jump an hour ahead, and C's clock does not, all
+/// three keep the old time for this long. There is no delay if neither this node's clock nor a
+/// linked node's clock shows the old time.
 pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
 /// The time for which the clock of a process that refused to link counts as a vote (1 min). It

@@ -1,4 +1,8 @@
 //! The error of an operation in a transaction.
+//!
+//! All data types share [`TransactionError`]. For example, adding 1 to a key that holds a hash
+//! fails with [`WrongType`](TransactionError::WrongType). Most errors leave the transaction as it
+//! was, so the caller may continue. The documentation of the type names the exceptions.
 
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Encoding, Kind, OwnerDown, Policy, TableConfig};

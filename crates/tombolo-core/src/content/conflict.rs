@@ -239,7 +239,8 @@ pub enum Resolution<'a> {
     Amend {
         /// The value that replaces the siblings.
         value: &'a [u8],
-        /// The sibling from which the value takes its original write and its expiry.
+        /// The sibling that is amended. The new value keeps this sibling's expiry time, and counts
+        /// as created by the write that created this sibling's value.
         sibling: &'a Entry,
     },
     /// Deletes all siblings.

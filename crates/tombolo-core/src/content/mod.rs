@@ -485,10 +485,11 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Prepares to reclaim the element `key`, whose collection has expired by `time`: publishes the
-    /// expiry first.
+    /// Call this before reclaiming the element `key`, whose collection has expired by `time`. It
+    /// tells the store and the watchers of the collection's expiry, unless they know of it already.
     pub fn prepare_reclaim(&mut self, key: &[u8], time: Millis) {
-        // A version that a range tombstone has deleted must die, and not become restorable.
+        // First remove the versions that a range tombstone has deleted. If they were reclaimed
+        // instead, a sync could restore them.
         self.free(key);
         if let Some(ttl_record) = self.replica.store().ttl_record_of(key) {
             self.note_expiry(&ttl_record, time);

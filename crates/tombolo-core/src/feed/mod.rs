@@ -527,8 +527,8 @@ impl Feed {
         let mut between = Vec::new();
         for entry in &values {
             let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
-                // The lease was live, so watchers still know the value even if it has expired,
-                // unless its expiry was published.
+                // The lease was live before, so watchers last saw this value. That holds even if
+                // the value has expired since, unless the feed has published the expiry.
                 Some(true) => (!active.was_expiry_published(key, entry.expires), false),
                 Some(false) => (false, entry.as_ref().is_visible(time)),
                 None if replica.shows(&entry.as_ref(), time) => (true, true),
@@ -623,7 +623,8 @@ impl ActiveFeed {
         self.expiries.as_ref().zip(expires).is_some_and(|(all, at)| all.was_published(at, key))
     }
 
-    /// Begins the scan for the owners that wait for one, unless a scan is under way.
+    /// Begins a scan for the records of the owners in `turned_next`, which have gone up or down.
+    /// Does nothing until the previous scan is complete, and all keys that it found are published.
     fn begin_next_scan(&mut self) {
         if self.next.is_none() && self.due.is_empty() {
             self.turned = core::mem::take(&mut self.turned_next);

@@ -517,7 +517,7 @@ pub struct BlockedMergeView {
 pub struct MemoryShortfall {
     /// True if this node lacks the memory, and false if the peer does.
     pub is_here: bool,
-    /// Bytes by which the limit is too low, at least.
+    /// The memory limit would have to be higher by at least this many bytes.
     pub bytes: u64,
 }
 

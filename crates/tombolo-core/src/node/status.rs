@@ -1,5 +1,10 @@
 //! The queries of [`Node`]: its state for status reports, health checks and the driver's decisions.
-//! No query changes anything.
+//!
+//! The driver changes the node machine with events, and reads it through the methods here. For
+//! example, [`Node::join_state`] says how far the node has come in joining its cluster, and
+//! [`Node::unsynced_peers`] names the peers with which a table is not synced yet.
+//!
+//! Invariant: no query changes anything.
 
 use super::Node;
 use super::catalog::{CatalogEntry, TableHost};

@@ -27,7 +27,9 @@ use alloc::vec::Vec;
 pub struct HighWaterMark {
     /// Empty unless the table is catching up.
     ahead: VersionVector,
-    /// The time since which `ahead` has not grown, and none of its missing writes could arrive.
+    /// The start of the current idle period, in which `ahead` has not grown, and none of the
+    /// missing writes could arrive. If that lasts long enough, the writes count as lost, and the
+    /// mark is dropped.
     idle_since: Option<Millis>,
 }
 

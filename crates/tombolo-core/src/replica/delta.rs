@@ -107,8 +107,9 @@ impl Delta {
         &self.removed
     }
 
-    /// Returns the original writes of the removed values, except for values that had expired by
-    /// `time`.
+    /// Returns, for each removed value, the write that had created the value. If the removed
+    /// version was a TTL update, that is an earlier write than the version itself. Values that had
+    /// expired by `time` are left out.
     pub(crate) fn removed_originals(
         &self,
         time: Millis,

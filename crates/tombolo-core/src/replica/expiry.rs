@@ -283,8 +283,11 @@ impl Deferral {
         self.change = self.since;
     }
 
-    /// Returns the time up to which `op` proves that its key's TTL was not extended. That is the
-    /// time of the op, unless this node lacks a write that came before the op.
+    /// Returns the time up to which `op` proves that its key's TTL was not extended.
+    ///
+    /// That is the time of `op` if this node has the origin's earlier ops, and every write that
+    /// `op` replaces. Otherwise one of the missing writes may be an extension, so the result is no
+    /// later than the start of the deferral.
     pub(super) fn time_proved_by(self, op: &OpRef<'_>, origins: &Origins) -> Millis {
         let written = op.entry.timestamp.millis();
         let Dot { origin, seq } = op.entry.dot;

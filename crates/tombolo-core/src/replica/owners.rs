@@ -165,8 +165,9 @@ impl<S: Store> Replica<S> {
         self.owners.refuses(owner)
     }
 
-    /// Returns the owner to use when the value of `entry` is written again unchanged: its current
-    /// owner, if that owner's records are visible. `None` stands for this process.
+    /// Returns the owner for a write that stores the value of `entry` again, unchanged. The value
+    /// keeps its owner, unless that owner's records are hidden. In that case the result is `None`,
+    /// and the value will belong to this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         Some(entry.as_ref().owner()).filter(|owner| !self.owners.hides(*owner))
     }

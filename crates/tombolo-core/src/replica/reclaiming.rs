@@ -27,8 +27,9 @@ use crate::time::Millis;
 pub enum Reclaimer<'a> {
     /// The reclaim came as an op, which does not say what its writer had seen.
     Unknown,
-    /// This node has reclaimed the dot, and a sync brings the record back. Every write in its
-    /// current `seen` counts as known, even one that a client has made since the sync began.
+    /// This node has reclaimed the dot, and a sync now brings the record back. This node counts as
+    /// having known every write in its current `seen`, even a write that a client has made since
+    /// the sync began.
     ThisNode,
     /// The requester of a sync, which has seen these writes.
     Requester(&'a VersionVector),

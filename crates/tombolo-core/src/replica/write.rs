@@ -460,8 +460,9 @@ impl<S: Store> Replica<S> {
         let owner = (owner != self.me).then_some(owner);
         let meta =
             WriteMeta { config_version: self.config_version(), owner, ..WriteMeta::default() };
-        // Watchers and leases must see each record right before it changes, so their tables refuse
-        // pages.
+        // Use the pages only if they were built with this origin and this metadata. A table with
+        // watchers or leases refuses pages too, because it must read each record right before the
+        // record changes.
         if built.origin != self.me || built.meta != meta || !self.allows_direct() {
             return 0;
         }

@@ -122,11 +122,12 @@ impl Removals {
         (is_gone && op.entry.value.is_some()).then(|| DeadVersion::of(op.key, &op.entry))
     }
 
-    /// Does one step of the search. Returns the dead versions that it has found, or `None` when the
-    /// search is complete.
+    /// Does one step of the search for dead versions. Returns those that the step has found, or
+    /// `None` when the search is complete.
     ///
-    /// With `until_none`, the search is repeated until it finds nothing, because the table may
-    /// change meanwhile.
+    /// A merge sets `until_none`, which repeats the search until it finds nothing, because the
+    /// table may change during the search. A preview of a merge removes nothing, and so searches
+    /// only once.
     pub(super) fn step<S: Store>(
         &mut self,
         seen: &VersionVector,
@@ -291,8 +292,9 @@ fn find_dead<S: Store>(
     if is_small { found } else { Vec::new() }
 }
 
-/// The values that must be removed from a small key, in the same step that adds the key's records
-/// from a chunk.
+/// The values that a sync must remove from one small key, such as the deleted fields of a small
+/// hash. They are removed in the same step that adds the key's new records from a chunk, so that
+/// readers never see half of the change.
 #[derive(Default)]
 pub(super) struct KeyRemovals {
     /// The values that the responder has seen, and does not list. TTL records come last.

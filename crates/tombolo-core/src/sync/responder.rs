@@ -540,8 +540,12 @@ fn take_siblings<S: Store>(replica: &Replica<S>, chunk_key: &mut ChunkKey, dots:
     });
 }
 
-/// Returns the digest parts in which the omitted origins differ. The requester and the responder
-/// never count as omitted, even if they have written nothing.
+/// Returns the parts of the [`OriginDigest`] whose checksums differ between the requester `peer`
+/// and this node.
+///
+/// To keep its request small, the requester omits origins from `seen`, and sends only their digest
+/// `rest`. This node computes the same digest of its own origins. The requester and the responder
+/// are never part of the digest, even if they have written nothing.
 fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,

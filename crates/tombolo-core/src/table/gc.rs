@@ -612,13 +612,15 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().set_absent_nodes(absent_since, stable, forgotten);
     }
 
-    /// Returns the forgotten nodes that were set last, and those that a snapshot or a sync has
-    /// named since then.
+    /// Returns the nodes that were removed from the membership, but may still be renewing leases on
+    /// another side of a partition. These are the nodes from the last call of
+    /// [`Table::set_absent_nodes`], and those that a snapshot or a sync has named since then.
     pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
         self.content.replica().forgotten_nodes()
     }
 
-    /// Returns false if all leases were granted after `time`.
+    /// Returns true if some client lease was granted at or before `time`, or if the time of its
+    /// grant is not known here.
     pub fn may_have_lease_from(&self, time: Millis) -> bool {
         self.content.replica().may_have_lease_from(time)
     }

@@ -523,8 +523,9 @@ impl<S: Store> Table<S> {
         self.content.replica().records_of_absent_owners(up)
     }
 
-    /// Returns the owner to use when the value of `entry` is written again unchanged: its current
-    /// owner, if that owner's records are visible. `None` stands for this process.
+    /// Returns the owner for a write that stores the value of `entry` again, unchanged. The value
+    /// keeps its owner, unless that owner's records are hidden. In that case the result is `None`,
+    /// and the value will belong to this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         self.content.replica().owner_of_copy(entry)
     }
@@ -579,7 +580,8 @@ impl<S: Store> Table<S> {
     /// number `delivered`. The newest 64 KiB of changes stay, and so do all after `delivered`.
     pub fn trim_changes(&mut self, delivered: u64) {
         self.content.feed_mut().trim(delivered);
-        // The delta of a watched table has copies of the values of the last key that changed.
+        // While the table is watched, the replica keeps copies of the values of the key that
+        // changed last, in its `delta`. Free these copies too.
         self.content.replica_mut().delta_mut().clear();
     }
 
@@ -588,7 +590,9 @@ impl<S: Store> Table<S> {
         self.content.feed_mut().take_changed()
     }
 
-    /// Returns true if changes of records whose owners went up or down are still to be published.
+    /// Returns true if watchers have yet to learn of some records that became hidden or visible. In
+    /// a table with `owner_down=hide`, that happens when the node or the client lease that owns the
+    /// records goes down or returns.
     pub fn has_visibility_changes(&self) -> bool {
         self.content.feed().has_visibility_changes() || self.content.replica().has_unsettled_keys()
     }

@@ -157,9 +157,10 @@ impl<S: Store> Table<S> {
             return OpArrival::Gap;
         };
         if is_new {
-            // While a merge is under way, some followers may lack this op: it may come from the
-            // leader of another side, or from another site without being forwarded to a merging
-            // peer. So this node's next op must name this op as a dependency (rule "Catching up").
+            // During a merge, this node's followers may lack this op. For example, the op comes
+            // from the leader of another side, or it comes from another site and is not forwarded
+            // to a merging peer. This node's next write may build on the op, so that write must
+            // name the op as a dependency (rule "Catching up").
             if self.peers.has_merging_peers() {
                 self.content.replica_mut().note_unrelayed();
             }
@@ -304,7 +305,8 @@ impl<S: Store> Table<S> {
         self.content.replica().high_water_mark().is_catching_up()
     }
 
-    /// The components of the high-water mark that `seen` does not cover.
+    /// Returns the part of the high-water mark that `seen` does not cover: the writes that readers
+    /// may already see in part. It is empty unless the table is catching up.
     pub(crate) fn ahead(&self) -> VersionVector {
         self.content.replica().ahead()
     }

@@ -252,7 +252,9 @@ impl<'a> Direct<'a> {
         self.restart.is_some()
     }
 
-    /// Begins an attempt, and returns the savepoint of the enclosing attempt.
+    /// Begins an *attempt*: a part of the transaction that [`Direct::roll_back`] can undo by
+    /// itself. Attempts can be nested. Returns the savepoint of the enclosing attempt, for
+    /// [`Direct::end_attempt`].
     #[inline]
     pub(crate) fn begin_attempt(&mut self) -> Savepoint {
         std::mem::replace(&mut self.savepoint, self.table.savepoint())

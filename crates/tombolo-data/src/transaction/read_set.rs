@@ -38,7 +38,9 @@ pub struct ReadSet {
     leader: Option<u64>,
 }
 
-/// The fingerprints of one key. `None` for what was not read, 0 for what was missing.
+/// What a transaction has read of one key, with a fingerprint for each part of the key. The commit
+/// compares the fingerprints with the table to detect a change. A field is `None` if the
+/// transaction has not read that part, and 0 if the part did not exist.
 #[derive(Clone, Copy, Default, Debug, Serialize, Deserialize)]
 struct KeyFingerprints {
     record: Option<u64>,

@@ -294,8 +294,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let limits = TableLimits { max_drift, step, ..usual };
         let due = Millis(self.now.0.saturating_sub(max_drift));
         for _ in 0..MAX_GARBAGE_SEARCH_STEPS {
-            // The remaining keys of the present round may have nothing to free. So stop only after
-            // a step with newly found keys has freed nothing.
+            // The keys that the collector has queued earlier may have nothing to free, although
+            // other keys do. So give up only when a step that began with an empty queue has freed
+            // nothing.
             let is_last = !self.keyspace.collector.has_work();
             let has_garbage = self.keyspace.rules.has_collections
                 && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
@@ -352,8 +353,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let has_more = self.table.free_leases(self.now, self.pressure > MemoryPressure::None);
         if !self.table.needs_lease_gc() {
-            // The table has no leases left, so nothing will update the contacts. Reset them, or
-            // they would be outdated when the next lease is granted.
+            // The table has no leases left, so nothing will update `lease_contacts`, the record of
+            // which nodes may be renewing leases. Reset the record, or it would be outdated when
+            // the next lease is granted.
             self.keyspace.collector.lease_contacts = LeaseContacts::default();
         }
         has_more

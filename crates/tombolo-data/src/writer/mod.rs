@@ -445,7 +445,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     }
 
     #[inline(never)]
-    #[allow(clippy::boxed_local, reason = "moving the draft out is the work to keep out of line")]
+    #[allow(clippy::boxed_local, reason = "unboxing the set is the work to keep out of line")]
     fn commit_staged(
         &mut self,
         read_write_set: Box<ReadWriteSet>,

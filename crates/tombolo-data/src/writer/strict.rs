@@ -48,8 +48,9 @@ struct EntryStep<'a> {
 }
 
 impl<'a> EntryStep<'a> {
-    /// Adds the keyspace events `announced` to the step: the record that carries them is put before
-    /// the step's writes, and deleted after them.
+    /// Adds the keyspace notifications `announced` to the step. They are sent as the value of an
+    /// internal record. The step puts that record before its other writes, and deletes it after
+    /// them, so the record does not stay in the table.
     fn announce(&mut self, announced: &'a [u8]) {
         let record = transaction::Announcement::RECORD;
         let write = |value, effect| EncodedChange::new(record, value, effect);

@@ -46,7 +46,9 @@ pub(crate) struct LinkMonitor {
     awaited: BTreeMap<TableId, RawTable>,
     /// The time at which the links were last measured.
     measured_at: Millis,
-    /// The time at which the previous tick ended. The node has read its links since.
+    /// The time at which the previous tick ended. This node has read its links since then, so it
+    /// has seen every reply that had arrived by this time. The age of an unanswered probe counts
+    /// only up to here, so that a reply which is still unread does not count as missing.
     read_until: Millis,
     incoming: IncomingWrites,
     /// True if a peer that still counts as responsive has not replied to a probe yet.
@@ -311,11 +313,13 @@ type MissingPeers = BTreeMap<Incarnation, MissingPeer>;
 
 #[derive(Clone, Default)]
 struct MissingPeer {
-    /// For a peer in another site: the version vector that it has reported, which the table has to
-    /// reach.
+    /// Only for a peer in another site: the version vector that the peer has reported. The table
+    /// has caught up with the peer once the table has all these writes.
     report: Option<VersionVector>,
-    /// Once the peer has replied, it is awaited until this time, whatever its state. So a link that
-    /// stalls for a moment during a long sync does not end the deferral.
+    /// The table waits for the peer until this time, even if the peer becomes unresponsive. So a
+    /// link that stalls for a moment during a long sync does not end the wait. Each check that
+    /// finds the peer responsive, with a reply since the pause, moves this time one node timeout
+    /// ahead.
     awaited_until: Millis,
 }
 

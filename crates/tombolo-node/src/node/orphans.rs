@@ -111,7 +111,8 @@ impl StaleWrites {
     }
 }
 
-/// The node names whose records are to be removed, each with the writes that are stale for it.
+/// The names of the nodes whose orphans are to be removed. For each name, [`StaleWrites`] says
+/// which writes are old enough that their records can be orphans.
 type CleanupPlan = BTreeMap<String, StaleWrites>;
 
 /// Makes a [`CleanupPlan`] from each two consecutive observations.

@@ -231,8 +231,8 @@ impl AckWaiters {
             drop(queue);
             woken += count;
             if count < due.len() {
-                // Store the count before waking the last group, because those writers read it at
-                // their next write.
+                // This is the last group, so `woken` is final. Store it before the writers wake up,
+                // because their next write calls `woke_many` to decide whether to share a flush.
                 self.woken.store(woken, Relaxed);
             }
             delegation.wake(due[..count].iter_mut().map(|due| due.take().expect("it was filled")));

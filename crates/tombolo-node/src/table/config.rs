@@ -244,7 +244,8 @@ pub(crate) struct ResolutionPasses {
     ///
     /// Invariant: `running <= MAX_CONCURRENT_PASSES`.
     running: AtomicUsize,
-    /// The number of passes that have found a resolution since a peer last wrote one.
+    /// Measures how long this node has waited for the nodes of lower ranks to write. It counts this
+    /// node's passes that have found a resolution, and restarts when a peer writes a resolution.
     passes_waited: AtomicUsize,
     /// Only the engine's periodic check for missing conflict functions writes this.
     function: Mutex<FunctionState>,

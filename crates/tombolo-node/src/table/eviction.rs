@@ -63,8 +63,9 @@ impl NeighbourTables for RawTable {
 }
 
 impl RawTable {
-    /// Adds the table to the [`EvictableTables`], or removes it, if its state has changed
-    /// accordingly.
+    /// Keeps the table listed in the [`EvictableTables`] exactly while this node may evict its
+    /// keys. For example, an `ordered` table is added when this node becomes its leader, and
+    /// removed when another node takes over.
     pub(crate) fn update_evictable(&self, locked: &mut LockedState) {
         let Some(is_evictable) = locked.update_evictable(self.is_writable()) else { return };
         match is_evictable {

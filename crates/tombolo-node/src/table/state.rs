@@ -534,10 +534,13 @@ impl KeyWaitQueues {
         first.is_some_and(|(_, first)| Arc::ptr_eq(first, client))
     }
 
-    /// Wakes the first client in each queue of a key that has changed.
+    /// Wakes the first client in each queue of `key`, which has changed. `is_arrival` is true if
+    /// the change has added an element.
     ///
-    /// If no element has arrived, only a client with a rank is woken. Ranks order clients across
-    /// nodes, so the change may mean that the client before it, on another node, has been served.
+    /// After any other change, the first client is woken only if it has a rank, which is its
+    /// position among the blocked clients of all nodes. For example, a client on node B waits
+    /// behind a client on node A. A pop from the list may mean that A's client has been served, and
+    /// that B's client is next.
     pub(crate) fn wake(&self, key: &[u8], is_arrival: bool) {
         let queues = self.0.get(key).into_iter().flat_map(BTreeMap::values);
         let woken = queues.filter_map(VecDeque::front).filter(|it| is_arrival || it.0.is_some());

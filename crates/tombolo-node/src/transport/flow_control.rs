@@ -196,8 +196,9 @@ impl WindowState {
         self.baseline.0
     }
 
-    /// Grows or shrinks the window after a report that covers `bytes` further bytes. `newest` is
-    /// the last piece that the report covers.
+    /// Grows or shrinks the window after the receiver has reported that it has processed `bytes`
+    /// further bytes. `newest` is the last of the processed pieces, and its delay decides the
+    /// direction.
     fn adapt(&mut self, bytes: u64, newest: &SentPiece) {
         let took = newest.sent_at.elapsed();
         let baseline = self.measure(took);

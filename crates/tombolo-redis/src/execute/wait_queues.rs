@@ -112,8 +112,9 @@ struct KeyQueues {
 #[derive(Default)]
 struct WaitQueue {
     tickets: BTreeSet<WaitTicket>,
-    /// The first ticket of the queue, with the first and the latest time at which it made another
-    /// command wait.
+    /// The ticket at the head of the queue, with the first and the latest time at which another
+    /// command had to wait for that ticket. If commands keep waiting for `HEAD_OF_QUEUE_TIMEOUT`,
+    /// the tickets of that client's node are removed from the queue.
     awaited: Option<(WaitTicket, [SystemTime; 2])>,
 }
 

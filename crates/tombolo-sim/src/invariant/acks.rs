@@ -57,7 +57,8 @@ pub(super) fn check(world: &World, process: &Process, id: TableId) -> Result<New
     Ok(acks)
 }
 
-/// Records the acknowledgements, and checks the writes that all links have acknowledged now.
+/// Stores the new `acks` for later checks. Then checks the invariant `AckedByAll` for each write
+/// that `process` has stopped waiting for.
 pub(super) fn remember(
     world: &mut World,
     process: usize,

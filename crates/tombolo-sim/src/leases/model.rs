@@ -238,8 +238,9 @@ impl World {
         }
     }
 
-    /// Adds to `freed` what `process` has reclaimed since the last call. `leases` and `values` are
-    /// what the process stores now.
+    /// Finds the values that have disappeared from `process` since the last call, and adds those
+    /// that the process was allowed to reclaim to the model's set `freed`. `leases` and `values`
+    /// are what the process stores now.
     fn note_reclaimed_values(
         &mut self,
         process: usize,

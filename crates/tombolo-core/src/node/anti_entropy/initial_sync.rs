@@ -221,8 +221,11 @@ impl Replication {
         }
     }
 
-    /// Returns the possible sources of an initial sync: those with an open copy, and the others. In
-    /// each list, peers of other sites are left out if this site has any.
+    /// Returns the peers that could send the initial sync of the table `id`, in two lists: the
+    /// peers whose replica is open, so that it already serves clients, and the other peers.
+    ///
+    /// A list has only peers of this node's site. If the list would then be empty, it has the peers
+    /// of other sites instead, unless the table may open without waiting for other sites.
     fn initial_sources(
         &self,
         cx: &Context<impl TableHost>,

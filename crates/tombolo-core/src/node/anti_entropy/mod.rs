@@ -120,8 +120,9 @@ pub(super) struct TableReplication {
     /// which that was noticed, the difference of the fingerprints, and the number of values that
     /// had expired here.
     differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
-    /// For each peer in another site that has sent a report: the writes of its first report, or
-    /// `None` once this node has those writes.
+    /// Tracks whether this node has caught up with each peer in another site. The peer's first
+    /// report sets the target: the entry is `Some` with the reported writes until this node has
+    /// them all, and `None` from then on.
     caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
     /// The peer in another site from which the last sync was requested.
     last_remote: Option<Incarnation>,

@@ -42,7 +42,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         if self.blocked_merges.sources.insert((id, peer)) {
             self.blocked_merges.sources.retain(|(table, source)| *table != id || *source == peer);
         }
-        // The previews for other sides do not include the conflicts with these writes, so discard
+        // A blocked merge has a preview, which shows the operator what the merge would do. The
+        // previews were computed without the adopted writes, and lack their conflicts, so discard
         // them.
         for ((table, other), blocked) in &mut self.blocked_merges.blocked {
             if *table == id

@@ -138,7 +138,8 @@ impl Dials {
         Dials { me, own, pause, reconnect: None, addresses: BTreeMap::new(), complete: false }
     }
 
-    /// Sets a fixed pause for the addresses of peers whose links are lost.
+    /// Sets the pause, in milliseconds, before an address is dialled again after its link was lost.
+    /// With `None`, the usual exponential backoff applies.
     pub(crate) fn reconnecting(self, reconnect: Option<u64>) -> Dials {
         Dials { reconnect, ..self }
     }
@@ -343,7 +344,10 @@ impl Dials {
         dials.filter(|dial| dial.is_wanted() && !dial.linked && !dial.is_abandoned())
     }
 
-    /// Returns true unless every address is linked, or is known to have no other process.
+    /// Returns true if a node may be running that this node has no link with. That is the case
+    /// while the discovery is incomplete, and while an address without a link may lead to another
+    /// node. An address is ruled out if its port is closed, if it leads back to this node, or if it
+    /// was abandoned.
     pub(crate) fn may_miss_nodes(&self) -> bool {
         let may_run = |dial: &AddressState| match &dial.met {
             _ if dial.is_abandoned() => false,

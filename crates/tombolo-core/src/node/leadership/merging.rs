@@ -304,8 +304,9 @@ impl MergingPeer {
         has_caught_up
     }
 
-    /// Decides whether this node waits for `peer`. `is_larger` is true if this node's side has more
-    /// nodes than the other sides together.
+    /// Updates the [`MergeRole`], which decides whether this node stops executing requests until
+    /// its merge with `peer` has ended. `is_larger` is true if this node's side has more nodes than
+    /// the other sides together. Such a side waits for [`LARGER_SIDE_WAIT`] at most.
     fn advance_role<S: Store>(
         &mut self,
         peer: Incarnation,

@@ -253,13 +253,16 @@ impl<S: Store> Replica<S> {
         self.store.show_hidden_keys(count);
     }
 
-    /// Returns true if a lease has ended or returned, and some of its keys are not settled yet.
+    /// Returns true if a lease has ended or become live again, and some of its keys are not
+    /// *settled* yet. [`Replica::settle_key`] settles a key, which updates the count of hidden
+    /// keys.
     #[inline]
     pub fn has_unsettled_keys(&self) -> bool {
         !self.owners.leases.unsettled.is_empty()
     }
 
-    /// Returns false if `owner` is a lease that has ended or returned since `key` was last settled.
+    /// Returns false if `owner` is a lease that has ended or become live again, and
+    /// [`Replica::settle_key`] has not processed `key` since then.
     pub fn is_key_settled(&self, key: &[u8], owner: Incarnation) -> bool {
         let index = &self.owners.leases;
         let id = LeaseId::of_owner(owner).filter(|id| index.unsettled.contains_key(id));

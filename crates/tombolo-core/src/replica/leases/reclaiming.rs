@@ -114,12 +114,14 @@ impl<S: Store> Replica<S> {
         reclaiming.age_losses(self.time);
     }
 
-    /// See [`Table::forgotten_nodes`](crate::Table::forgotten_nodes).
+    /// Returns the nodes that were removed from the membership, but may still be renewing leases on
+    /// another side of a partition.
     pub fn forgotten_nodes(&self) -> &[ForgottenNode] {
         &self.owners.leases.reclaiming.forgotten
     }
 
-    /// See [`Table::may_have_lease_from`](crate::Table::may_have_lease_from).
+    /// Returns true if some client lease was granted at or before `time`, or if the time of its
+    /// grant is not known here.
     pub fn may_have_lease_from(&self, time: Millis) -> bool {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }

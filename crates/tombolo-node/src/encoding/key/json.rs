@@ -1,5 +1,11 @@
-//! Converts the keys of sorted tables to and from JSON. The shape at the end of each key takes the
-//! place of its Rust type; see [`super::ser`]. Invalid bytes never cause a panic.
+//! Converts the keys of sorted tables to and from JSON.
+//!
+//! An application stores a key such as `(7u32, "a")` as bytes. A tool must show that key as
+//! `[7,"a"]`, and does not know its Rust type. Each key therefore ends with its *shape*, tokens
+//! that describe the bytes (see [`super::ser`]). [`show`] follows the shape of the key itself. JSON
+//! does not say whether 7 is a `u32` or a `u64`, so [`write()`] takes the shape from a stored key.
+//!
+//! Invariant: invalid bytes never cause a panic.
 
 use super::de::KeyReader;
 use super::ser::{self, KeyWriter, ScalarType};

@@ -229,7 +229,8 @@ impl Decryption {
 
 /// A packet whose last fragment has arrived.
 pub(super) struct CompletePacket {
-    /// The index of the last fragment among the frames of its read.
+    /// The index at which [`splice`] inserts the packet's frames among the other frames of the same
+    /// read. That is where the last fragment was, counted without the fragments.
     position: usize,
     bytes: Vec<u8>,
 }
