@@ -27,7 +27,7 @@ use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 
 /// The beginning of an entry. It is followed by the steps.
 #[derive(Serialize, Deserialize)]
-struct EntryHeader {
+struct LogEntryHeader {
     /// The sequence number of the last write in the state on which the batch was computed.
     after: u64,
     time: u64,
@@ -48,8 +48,9 @@ struct EntryStep<'a> {
 }
 
 impl<'a> EntryStep<'a> {
-    /// Adds the keyspace events `announced` to the step: the record that carries them is put before
-    /// the step's writes, and deleted after them.
+    /// Adds the keyspace notifications `announced` to the step. They are sent as the value of an
+    /// internal record. The step puts that record before its other writes, and deletes it after
+    /// them, so the record does not stay in the table.
     fn announce(&mut self, announced: &'a [u8]) {
         let record = transaction::Announcement::RECORD;
         let write = |value, effect| EncodedChange::new(record, value, effect);
@@ -109,7 +110,7 @@ impl<'a> LogEntry<'a> {
     ///
     /// [`LogMismatch`].
     pub fn parse(bytes: &'a [u8]) -> Result<LogEntry<'a>, LogMismatch> {
-        let (EntryHeader { after, time }, steps) =
+        let (LogEntryHeader { after, time }, steps) =
             postcard::take_from_bytes(bytes).or(Err(LogMismatch))?;
         Ok(LogEntry { time: Millis(time), after, steps })
     }
@@ -230,7 +231,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let transaction = self.begin();
         append(
             &mut entry,
-            &EntryHeader { after: self.table.last_log_seq(), time: transaction.start.now.0 },
+            &LogEntryHeader { after: self.table.last_log_seq(), time: transaction.start.now.0 },
         );
         LogEntryBuilder { transaction, memory: self.memory(), entry, has_steps: false }
     }
