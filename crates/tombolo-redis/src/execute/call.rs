@@ -227,7 +227,7 @@ impl CallExecution<'_> {
             if failure.ends_call() || is_exec && matches!(failure, Failure::MemoryFull) {
                 return Err(failure);
             }
-            reply.error(&failure.to_string());
+            reply.error_bytes(&failure.to_bytes());
             Ok(Executed::Replied)
         })?;
         lengths.push(reply.len() - start);

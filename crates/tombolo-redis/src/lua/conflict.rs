@@ -74,7 +74,7 @@ pub fn resolve_conflict(
         let limits = ScriptLimits::for_conflict(time);
         let called = with_engine(Purpose::Conflicts, &limits, library.len(), |engine| {
             let (succeeded, result) = engine.run_pure(text, function, key, values, budget)?;
-            Ok(if succeeded { resolution(&result) } else { Err(failed(&failure_text(&result).0)) })
+            Ok(if succeeded { resolution(&result) } else { Err(failed(&failure_text(&result))) })
         });
         called.map_err(|text| failed(&text))?
     };

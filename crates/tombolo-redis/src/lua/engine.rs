@@ -27,7 +27,7 @@ use super::builtins::{self, Random};
 use super::compiler::{
     FunctionCache, LibraryHeader, ScriptHeader, ScriptText, WRONG_NAME, compile,
 };
-use super::errors::{ErrorReply, current_location, failure_text, is_reply, text, text_of};
+use super::errors::{ErrorReply, current_location, failure_bytes, is_reply, text, text_of};
 use super::limit::{self, ScriptLimits};
 use super::value::{self, ReplyWriter, TypeFields, strings};
 use super::{json, patterns};
@@ -130,7 +130,7 @@ pub(super) enum ScriptOutcome {
     /// The text is not valid Lua, or this node lacks it.
     Invalid(Failure),
     /// The script raised an error. Contains the error's text and line.
-    Failed(String, i64),
+    Failed(Vec<u8>, i64),
 }
 
 thread_local! {
@@ -359,8 +359,8 @@ impl Engine {
                 }
             })?;
         if !succeeded {
-            let (text, line) = failure_text(&result);
-            limit::inspect_failure(&text);
+            let (text, line) = failure_bytes(&result);
+            limit::inspect_failure(&String::from_utf8_lossy(&text));
             return Ok(ScriptOutcome::Failed(text, line));
         }
         let protocol = self.state.protocol.get();
@@ -539,7 +539,7 @@ pub(crate) fn run(
         ScriptOutcome::Replied => Ok(()),
         ScriptOutcome::Invalid(failure) => Err(failure),
         ScriptOutcome::Failed(text, line) => {
-            let text = limits.ended_for().map_or(text, |reason| format!("ERR {reason}"));
+            let mut text = limits.ended_for().map_or(text, |reason| format!("ERR {reason}").into());
             let name = String::from_utf8_lossy(script.args.at(1));
             // A script has no name of its own: clients know it by its hash.
             let name = match script.text {
@@ -547,7 +547,8 @@ pub(crate) fn run(
                 ScriptText { text_of: Some(_), .. } => name.to_ascii_lowercase(),
                 ScriptText { source, .. } => sha1_of(source),
             };
-            Err(Failure::Other(format!("{text} script: {name}, on {}:{line}.", script.text.file())))
+            text.extend(format!(" script: {name}, on {}:{line}.", script.text.file()).bytes());
+            Err(Failure::Script(text))
         }
     }
 }

@@ -12,15 +12,20 @@ pub(super) const SCRIPT: &str = "@user_script";
 /// Name of a library of functions in error messages.
 pub(super) const LIBRARY: &str = "@user_function";
 
-/// Text and line of the error that ended a script.
-pub(super) fn failure_text(result: &Value) -> (String, i64) {
+/// Text of the error that ended a script, with U+FFFD for bytes that are not UTF-8.
+pub(super) fn failure_text(result: &Value) -> String {
+    String::from_utf8_lossy(&failure_bytes(result).0).into_owned()
+}
+
+/// Exact text and line of the error that ended a script.
+pub(super) fn failure_bytes(result: &Value) -> (Vec<u8>, i64) {
     let described = result.as_table().and_then(|table| {
         let text: LuaString = table.raw_get(1).ok()?;
-        Some((text.to_string_lossy(), table.raw_get(2).unwrap_or_default()))
+        Some((text.as_bytes().to_vec(), table.raw_get(2).unwrap_or_default()))
     });
     // The prelude's error handler returns a table with the text and the line. Any other value comes
     // from Lua itself, which had no memory or stack left to call the handler.
-    described.unwrap_or_else(|| (format!("ERR {}", text(result)), 0))
+    described.unwrap_or_else(|| (format!("ERR {}", text(result)).into_bytes(), 0))
 }
 
 /// Returns the name and current line of the running script or library.

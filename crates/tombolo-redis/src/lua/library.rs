@@ -90,7 +90,7 @@ fn functions_of(
     // The library runs once, to register its functions. It cannot call commands.
     let (succeeded, result): (bool, Value) = engine.load_library.call(body)?;
     let Some(table) = result.as_table().filter(|_| succeeded) else {
-        let (text, _) = failure_text(&result);
+        let text = failure_text(&result);
         limit::inspect_failure(&text);
         return Ok(Err(format!("ERR Error registering functions: {text}")));
     };

@@ -194,15 +194,15 @@ impl ReplyWriter<'_> {
         let ReplyWriter { ref mut reply, fields, .. } = *self;
         if let Value::String(text) = table.raw_get(&fields.err)? {
             limit::take(text.as_bytes().len())?;
-            reply.error(&text.to_string_lossy());
+            reply.error_bytes(&text.as_bytes());
         } else if let Value::String(text) = table.raw_get(&fields.ok)? {
             limit::take(text.as_bytes().len())?;
-            reply.simple(&text.to_string_lossy());
+            reply.simple_bytes(&text.as_bytes());
         } else if let Some(number) = as_number(&table.raw_get(&fields.double)?) {
             reply.double(number);
         } else if let Value::String(digits) = table.raw_get(&fields.big_number)? {
             limit::take(digits.as_bytes().len())?;
-            reply.big_number(&digits.to_string_lossy());
+            reply.big_number(&digits.as_bytes());
         } else if let Value::Table(verbatim) = table.raw_get(&fields.verbatim_string)?
             && let Value::String(format) = verbatim.raw_get("format")?
             && let Value::String(text) = verbatim.raw_get("string")?

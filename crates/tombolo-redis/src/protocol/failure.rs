@@ -89,6 +89,10 @@ pub enum Failure {
     OneDatabase,
     #[error("NOSCRIPT No matching script. Please use EVAL.")]
     NoScript,
+    /// The error that ended a script, beginning with its code. A script can raise any bytes, which
+    /// `Display` cannot show, so write the reply from [`Failure::to_bytes`].
+    #[error("{}", String::from_utf8_lossy(.0))]
+    Script(Vec<u8>),
     /// Any other error. The text begins with its code, such as `ERR`.
     #[error("{0}")]
     Other(String),
@@ -118,6 +122,14 @@ impl Failure {
     /// run.
     pub fn needs_long_run(&self) -> bool {
         matches!(self, Failure::OtherDatabase(_) | Failure::NeedsLongRun)
+    }
+
+    /// Returns the text of the error reply. Unlike `Display`, it keeps bytes that are not UTF-8.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        match self {
+            Failure::Script(text) => text.clone(),
+            other => other.to_string().into_bytes(),
+        }
     }
 
     /// An error with this text, which begins with its code.

@@ -158,6 +158,11 @@ impl Reply {
 
     /// A status reply. Line ends become spaces.
     pub fn simple(&mut self, text: &str) {
+        self.simple_bytes(text.as_bytes());
+    }
+
+    /// A status reply whose text need not be UTF-8. Line ends become spaces.
+    pub fn simple_bytes(&mut self, text: &[u8]) {
         if self.is_within_limit() {
             self.text_line(b'+', text);
         }
@@ -165,6 +170,11 @@ impl Reply {
 
     /// An error reply. Line ends, which may come from quoted arguments, become spaces, as in Redis.
     pub fn error(&mut self, text: &str) {
+        self.error_bytes(text.as_bytes());
+    }
+
+    /// An error reply whose text need not be UTF-8. Line ends become spaces.
+    pub fn error_bytes(&mut self, text: &[u8]) {
         self.text_line(b'-', text);
     }
 
@@ -315,16 +325,16 @@ impl Reply {
             Protocol::Resp2 => self.bulk(text.as_bytes()),
             Protocol::Resp3 => {
                 if self.is_within_limit() {
-                    self.text_line(b',', text);
+                    self.text_line(b',', text.as_bytes());
                 }
             }
         }
     }
 
     /// An integer of any size, as digits. RESP2 gets a string.
-    pub fn big_number(&mut self, digits: &str) {
+    pub fn big_number(&mut self, digits: &[u8]) {
         match self.protocol {
-            Protocol::Resp2 => self.text(&digits.replace(['\r', '\n'], " ")),
+            Protocol::Resp2 => self.bulk(&on_one_line(digits).collect::<Vec<u8>>()),
             Protocol::Resp3 => self.text_line(b'(', digits),
         }
     }
@@ -370,9 +380,9 @@ impl Reply {
 
     /// Writes a one-line reply. Line ends in `text` become spaces, so that a client cannot inject a
     /// further reply.
-    fn text_line(&mut self, kind: u8, text: &str) {
+    fn text_line(&mut self, kind: u8, text: &[u8]) {
         self.bytes.push(kind);
-        self.bytes.extend(text.bytes().map(|b| if matches!(b, b'\r' | b'\n') { b' ' } else { b }));
+        self.bytes.extend(on_one_line(text));
         self.bytes.extend_from_slice(b"\r\n");
     }
 
@@ -418,6 +428,11 @@ impl Reply {
         self.overflowed |= self.bytes.len() > self.max_len;
         !self.overflowed
     }
+}
+
+/// Returns the bytes of `text`, with a space for each CR and LF.
+fn on_one_line(text: &[u8]) -> impl Iterator<Item = u8> {
+    text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte })
 }
 
 impl Default for Reply {

@@ -86,6 +86,26 @@ fn whole_numbers_and_a_negative_zero_are_converted_as_in_redis() {
 }
 
 #[test]
+fn status_and_error_replies_keep_bytes_that_are_not_utf8() {
+    let mut database = Database::new();
+    // The replies are shown with one character for each byte.
+    let cases = [
+        (r"return {ok = 'a\255\r\nb'}", "+a\u{ff}  b "),
+        (r"return {err = 'a\255\r\nb'}", "-a\u{ff}  b "),
+        (r"return {big_number = '1\255\n'}", "$3 1\u{ff}  "),
+        (r"return redis.error_reply('a\255')", "-ERR a\u{ff} "),
+        (r"error('a\255\r\nb')", "-ERR user_script:1: a\u{ff}  b script: "),
+        (r"error({err = 'a\255'})", "-a\u{ff} script: "),
+    ];
+    for (script, start) in cases {
+        let line = eval(script);
+        for reply in [database.run(&line), database.exec(&[&line]).remove(0)] {
+            assert!(reply.starts_with(start), "{script}: {reply}");
+        }
+    }
+}
+
+#[test]
 fn a_large_library_is_fetched_and_loaded_once() {
     let function = |at| format!("redis.register_function('f{at}', function() return {at} end)\n");
     let counter = "local calls = 0 redis.register_function('count', function(_, args) \

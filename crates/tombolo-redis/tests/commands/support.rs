@@ -217,7 +217,7 @@ impl Database {
         match done {
             Ok(Executed::Replied) => {}
             Ok(Executed::WouldBlock) => reply.raw(NOTHING.as_bytes()),
-            Err(failure) => reply.error(&failure.to_string()),
+            Err(failure) => reply.error_bytes(&failure.to_bytes()),
         }
         show(reply.bytes())
     }

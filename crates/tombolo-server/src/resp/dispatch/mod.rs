@@ -802,10 +802,11 @@ fn replace_if_failed(session: &Session, done: CommandResult, start: usize, reply
         Ok(()) => Failure::ReplyTooLarge(reply.limit()),
         Err(failure) => failure,
     };
-    let error = failure.to_string();
-    session.meter().record_error(session.server().statistics(), session.command(), &error);
+    let error = failure.to_bytes();
+    let text = String::from_utf8_lossy(&error);
+    session.meter().record_error(session.server().statistics(), session.command(), &text);
     reply.truncate(start);
-    reply.error(&error);
+    reply.error_bytes(&error);
 }
 
 /// Replies with an error to a command that was never dispatched, for example because it was too
