@@ -2,8 +2,7 @@
 //!
 //! Lua has only tables, so the encoder must choose between an array and an object. A table whose
 //! keys are positive integers, such as `{7, 8}`, becomes an array. Any other table becomes an
-//! object, and so does an empty one. Decoding uses `serde_json`, and builds the Lua values while it
-//! parses.
+//! object, and so does an empty one. The parser is in [`json_decoder`].
 //!
 //! Both directions check the script's limits as they go, because a small table can refer to one
 //! large string many times.
@@ -11,12 +10,9 @@
 use std::{cell::Cell, rc::Rc};
 
 use mlua::{Lua, LuaString, Table, Value, Variadic};
-use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
+use super::json_decoder::{self, DecodeOptions};
 use super::{errors::misuse, limit::check_output, value::with_memory_for};
-
-/// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
-const FIRST_RAW: u32 = 0x10_FF00;
 
 /// The field of a metatable that marks an array.
 const IS_ARRAY: &str = "__is_cjson_array";
@@ -29,6 +25,8 @@ struct Settings {
     decode_depth: usize,
     /// Treatment of infinity and NaN, which JSON cannot represent.
     invalid: InvalidNumbers,
+    /// See [`DecodeOptions::accepts_invalid_numbers`].
+    decodes_invalid_numbers: bool,
     /// True if a sparse table becomes an object, and is not refused.
     sparse_as_object: bool,
     /// Maximum ratio of highest index to number of values at which a table is still encoded as an
@@ -55,6 +53,7 @@ const DEFAULTS: Settings = Settings {
     encode_depth: 1000,
     decode_depth: 1000,
     invalid: InvalidNumbers::Refused,
+    decodes_invalid_numbers: true,
     sparse_as_object: false,
     sparse_ratio: 2,
     sparse_safe: 10,
@@ -96,7 +95,7 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         let function = lua.create_function(move |_, values: Variadic<Value>| {
             let mut changed = settings.get();
             change(&mut changed, &values);
-            // Cap the depths, because each nesting level uses the thread's stack.
+            // Cap the depths, because each level uses the thread's stack or a slot of Lua's.
             changed.encode_depth = changed.encode_depth.min(DEFAULTS.encode_depth);
             changed.decode_depth = changed.decode_depth.min(DEFAULTS.decode_depth);
             settings.set(changed);
@@ -125,8 +124,14 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         let marks = values.first().and_then(Value::as_boolean);
         settings.marks_arrays = marks.unwrap_or(settings.marks_arrays);
     })?;
+    add("decode_invalid_numbers", |settings, values| {
+        settings.decodes_invalid_numbers = match values.first() {
+            Some(Value::Boolean(accepts)) => *accepts,
+            Some(Value::String(word)) => word == "on",
+            _ => settings.decodes_invalid_numbers,
+        };
+    })?;
     // The remaining settings of `cjson` are accepted and ignored.
-    add("decode_invalid_numbers", |_, _| {})?;
     add("encode_keep_buffer", |_, _| {})?;
     add("encode_number_precision", |_, _| {})
 }
@@ -282,117 +287,13 @@ fn quote(text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
 }
 
 fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
-    // The parser needs UTF-8, but Redis accepts any bytes. So map each invalid byte to a
-    // private-use character.
     super::limit::take(4 * text.len())?;
-    let mut readable = String::with_capacity(text.len());
-    for chunk in text.utf8_chunks() {
-        readable.push_str(chunk.valid());
-        let raw = chunk.invalid().iter().map(|byte| char::from_u32(FIRST_RAW + u32::from(*byte)));
-        readable.extend(raw.flatten());
-    }
-    let mut parser = serde_json::Deserializer::from_str(&readable);
-    let mark =
+    let array_mark =
         settings.marks_arrays.then(|| lua.create_table_from([(IS_ARRAY, true)])).transpose()?;
-    let builder = ValueBuilder { lua, depth: settings.decode_depth, mark: mark.as_ref() };
-    let value = with_memory_for(lua, text.len(), || Ok(builder.deserialize(&mut parser)))?;
-    let value = value.and_then(|value| parser.end().map(|()| value));
-    value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
-}
-
-/// Restores the original bytes of a string in which [`decode`] replaced invalid UTF-8.
-fn bytes_of(text: &str) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut buffer = [0; 4];
-    for character in text.chars() {
-        match u32::from(character).checked_sub(FIRST_RAW) {
-            Some(byte @ 128..256) => bytes.push(byte as u8),
-            _ => bytes.extend_from_slice(character.encode_utf8(&mut buffer).as_bytes()),
-        }
-    }
-    bytes
-}
-
-/// Makes Lua values while the JSON is parsed.
-#[derive(Clone, Copy)]
-struct ValueBuilder<'l> {
-    lua: &'l Lua,
-    /// Number of further nesting levels that are allowed.
-    depth: usize,
-    /// The metatable that marks a decoded table as an array, if `Settings::marks_arrays` is set.
-    mark: Option<&'l Table>,
-}
-
-impl ValueBuilder<'_> {
-    /// Creates an empty table, and returns it with the builder for its content.
-    fn table<E: de::Error>(self) -> Result<(Table, Self), E> {
-        super::limit::check().map_err(E::custom)?;
-        let depth = self.depth.checked_sub(1);
-        let depth = depth.ok_or_else(|| E::custom("Found too many nested data structures"))?;
-        let table = self.lua.create_table().map_err(E::custom)?;
-        Ok((table, ValueBuilder { depth, ..self }))
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for ValueBuilder<'_> {
-    type Value = Value;
-
-    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Value, D::Error> {
-        parser.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for ValueBuilder<'_> {
-    type Value = Value;
-
-    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("a value")
-    }
-
-    fn visit_unit<E: de::Error>(self) -> Result<Value, E> {
-        Ok(Value::NULL)
-    }
-
-    fn visit_bool<E: de::Error>(self, value: bool) -> Result<Value, E> {
-        Ok(Value::Boolean(value))
-    }
-
-    fn visit_i64<E: de::Error>(self, number: i64) -> Result<Value, E> {
-        // Lua 5.1 has no integers.
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_u64<E: de::Error>(self, number: u64) -> Result<Value, E> {
-        Ok(Value::Number(number as f64))
-    }
-
-    fn visit_f64<E: de::Error>(self, number: f64) -> Result<Value, E> {
-        Ok(Value::Number(number))
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<Value, E> {
-        self.lua.create_string(bytes_of(text)).map(Value::String).map_err(E::custom)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let (table, inner) = self.table()?;
-        if let Some(mark) = self.mark {
-            table.set_metatable(Some(mark.clone())).map_err(de::Error::custom)?;
-        }
-        while let Some(item) = items.next_element_seed(inner)? {
-            super::limit::check().map_err(de::Error::custom)?;
-            table.raw_push(item).map_err(de::Error::custom)?;
-        }
-        Ok(Value::Table(table))
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
-        let (table, inner) = self.table()?;
-        while let Some(name) = fields.next_key_seed(inner)? {
-            super::limit::check().map_err(de::Error::custom)?;
-            let value = fields.next_value_seed(inner)?;
-            table.raw_set(name, value).map_err(de::Error::custom)?;
-        }
-        Ok(Value::Table(table))
-    }
+    let options = DecodeOptions {
+        max_depth: settings.decode_depth,
+        accepts_invalid_numbers: settings.decodes_invalid_numbers,
+        array_mark,
+    };
+    with_memory_for(lua, text.len(), || json_decoder::decode(lua, text, options))
 }

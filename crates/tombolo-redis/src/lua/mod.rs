@@ -15,7 +15,7 @@
 //! | `library` | loading a library of functions |
 //! | `conflict`, `pure.lua` | conflict functions, in a deterministic environment |
 //! | `value`, `errors` | conversion of replies and errors between Redis and Lua |
-//! | `json`, `builtins`, `patterns` | Lua libraries that are written in Rust |
+//! | `json`, `json_decoder`, `builtins`, `patterns` | Lua libraries that are written in Rust |
 
 mod builtins;
 mod compiler;
@@ -23,6 +23,7 @@ mod conflict;
 mod engine;
 mod errors;
 mod json;
+mod json_decoder;
 mod library;
 mod limit;
 mod patterns;

@@ -9,7 +9,7 @@ use tombolo_redis::{
     Call, CallHeader, CallResponse, ExecutorHost, ScriptSource, protocol::Failure, serve,
 };
 
-use crate::support::{Database, TABLE, command, quote};
+use crate::support::{Database, TABLE, command, quote, show};
 
 fn eval(script: &str) -> String {
     format!("eval {} 0", quote(script.as_bytes()))
@@ -102,6 +102,85 @@ fn status_and_error_replies_keep_bytes_that_are_not_utf8() {
         for reply in [database.run(&line), database.exec(&[&line]).remove(0)] {
             assert!(reply.starts_with(start), "{script}: {reply}");
         }
+    }
+}
+
+/// Returns the reply of a script that gets `input` as `ARGV[1]`.
+fn run_with(script: &str, input: &[u8]) -> String {
+    Database::new().run(&format!("{} {}", eval(script), quote(input)))
+}
+
+#[test]
+fn cjson_decodes_what_redis_decodes() {
+    let cases: [(&[u8], &[u8]); _] = [
+        ("\"\u{10ff80}\u{10ffff}\"".as_bytes(), "\u{10ff80}\u{10ffff}".as_bytes()),
+        (br#""\udbff\udfff""#, "\u{10ffff}".as_bytes()),
+        (b"\" \xff\t\n \"", b" \xff\t\n "),
+        (br#""\"\\\/\b\f\n\t\r \u0000\u00E9 x""#, b"\"\\/\x08\x0c\n\t\r \0\xc3\xa9 x"),
+        (br#""""#, b""),
+        (b" \t\r\nfalse ", b"false"),
+        (b"01", b"1"),
+        (b"+1", b"1"),
+        (b"-0", b"-0"),
+        (b"-.5", b"-0.5"),
+        (b"1.e2", b"100"),
+        (b"25E-1", b"2.5"),
+        (b"-0x1F", b"-31"),
+        (b"0x1.8p4", b"24"),
+        (b"1e999", b"inf"),
+        (b"-Infinity", b"-inf"),
+        (b"NaN", b"nan"),
+        (b"12\0x", b"12"),
+    ];
+    for (text, value) in cases {
+        let reply = run_with("return tostring(cjson.decode(ARGV[1]))", text);
+        assert_eq!(reply, format!("${} {} ", value.len(), show(value)), "{}", show(text));
+    }
+    let nested = br#" [ 1 , { "a" : [ true , null , { } ] } , "b" ] "#;
+    let reply = run_with("return cjson.encode(cjson.decode(ARGV[1]))", nested);
+    assert_eq!(reply, r#"$28 [1,{"a":[true,null,{}]},"b"] "#);
+}
+
+#[test]
+fn cjson_refuses_what_redis_refuses() {
+    let cases = [
+        ("", "value but found T_END at character 1"),
+        (".5", "value but found invalid token at character 1"),
+        ("-", "value but found invalid number at character 1"),
+        ("1e+", "the end but found invalid token at character 2"),
+        ("0x", "the end but found invalid token at character 2"),
+        ("nul", "value but found invalid token at character 1"),
+        ("1 2", "the end but found T_NUMBER at character 3"),
+        ("[1,]", "value but found T_ARR_END at character 4"),
+        ("[1}", "comma or array end but found T_OBJ_END at character 3"),
+        (r#"{"a":1,}"#, "object key string but found T_OBJ_END at character 8"),
+        (r#"{"a" 1}"#, "colon but found T_NUMBER at character 6"),
+        (r#"{"a":1]"#, "comma or object end but found T_ARR_END at character 7"),
+        ("\"a\0b\"", "value but found unexpected end of string at character 3"),
+        (r#""a\"#, "value but found invalid escape code at character 3"),
+        (r#""\ud800""#, "value but found invalid unicode escape code at character 2"),
+        (r#""\u+123""#, "value but found invalid unicode escape code at character 2"),
+    ];
+    for (text, error) in cases {
+        let reply = run_with("return cjson.decode(ARGV[1])", text.as_bytes());
+        assert!(reply.starts_with(&format!("-ERR user_script:1: Expected {error} ")), "{reply}");
+    }
+    let strict = "cjson.decode_invalid_numbers(false) return cjson.decode(ARGV[1])";
+    for text in ["01", "-01", "+1", "0x1", "-inf", "nan"] {
+        assert!(run_with(strict, text.as_bytes()).starts_with("-ERR"), "{text}");
+    }
+    assert_eq!(run_with(strict, b"-10.5"), ":-10 ");
+}
+
+#[test]
+fn cjson_decodes_up_to_1000_nesting_levels() {
+    let decode = |open: &str, close: &str, depth| {
+        let text = format!("{}1{}", open.repeat(depth), close.repeat(depth));
+        run_with("return type(cjson.decode(ARGV[1]))", text.as_bytes())
+    };
+    for (open, close) in [("[", "]"), (r#"{"a":"#, "}")] {
+        assert_eq!(decode(open, close, 1_000), "$5 table ");
+        assert!(decode(open, close, 1_001).contains("too many nested data structures (1001)"));
     }
 }
 
