@@ -417,6 +417,10 @@ fn struct_size(lua: &Lua, format: LuaString) -> mlua::Result<usize> {
 /// Maximum nesting depth of tables. Deeper tables are packed as nil.
 const MAX_MSGPACK_DEPTH: usize = 16;
 
+/// Maximum nesting depth when unpacking, which is the same as for JSON. Each level uses the
+/// thread's stack, so the script's stack limit applies too. Redis allows about 4,000 levels.
+const MAX_UNPACK_DEPTH: usize = 1_000;
+
 pub(super) fn msgpack_library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cmsgpack")?;
@@ -542,8 +546,8 @@ fn read_msgpack(lua: &Lua, rest: &mut &[u8], depth: usize) -> mlua::Result<Value
     let missing = || misuse(lua, "Missing bytes in input.");
     let bad = || misuse(lua, "Bad data format in input.");
     let marker = Marker::from_u8(*rest.first().ok_or_else(missing)?);
-    if depth > 2 * MAX_MSGPACK_DEPTH {
-        return Err(bad());
+    if depth > MAX_UNPACK_DEPTH {
+        return Err(misuse(lua, format!("Input has more than {MAX_UNPACK_DEPTH} nesting levels.")));
     }
     let string = |rest: &mut &[u8], length: u32| {
         let (text, behind) = rest.split_at_checked(length as usize).ok_or_else(missing)?;

@@ -185,6 +185,19 @@ fn cjson_decodes_up_to_1000_nesting_levels() {
 }
 
 #[test]
+fn cmsgpack_unpacks_deeper_nesting_than_it_packs() {
+    let script = "local value, depth = cmsgpack.unpack(ARGV[1]), 0 \
+                  while value ~= 7 do value, depth = value[1], depth + 1 end return depth";
+    // An array with one item, and a map with the one key 1.
+    for level in [&b"\x91"[..], b"\x81\x01"] {
+        let unpack = |depth| run_with(script, &[level.repeat(depth), vec![7]].concat());
+        assert_eq!(unpack(100), ":100 ");
+        // An unoptimised build reaches the stack limit before the depth limit.
+        assert!(unpack(1_001).starts_with("-ERR"));
+    }
+}
+
+#[test]
 fn a_large_library_is_fetched_and_loaded_once() {
     let function = |at| format!("redis.register_function('f{at}', function() return {at} end)\n");
     let counter = "local calls = 0 redis.register_function('count', function(_, args) \
