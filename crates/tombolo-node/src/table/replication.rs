@@ -624,7 +624,8 @@ pub enum DumpError {
         /// The name of the node whose copy was requested.
         node: String,
     },
-    /// A record does not match the types that the table was opened with.
+    /// A record does not match the types that the table was opened with. Open the table with types
+    /// that fit all records, or remove the record.
     #[error(transparent)]
     Decode(#[from] crate::encoding::error::DecodeError),
 }

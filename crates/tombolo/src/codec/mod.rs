@@ -296,8 +296,8 @@ impl Codec {
     pub(crate) fn pairs<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
         &self,
         records: &[(Vec<u8>, impl Deref<Target = [u8]>)],
-    ) -> Vec<(K, V)> {
-        readable(records.iter().map(|(key, value)| self.pair(key, value))).collect()
+    ) -> Result<Vec<(K, V)>, DecodeError> {
+        records.iter().map(|(key, value)| self.pair(key, value)).collect()
     }
 
     #[cold]
@@ -312,19 +312,6 @@ impl Codec {
             false => KeyForm::MessagePack,
         }
     }
-}
-
-/// Leaves out the records that cannot be decoded, and logs the first of them.
-fn readable<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> impl Iterator<Item = T> {
-    let mut is_logged = false;
-    records.filter_map(move |record| {
-        if let Err(error) = &record
-            && !std::mem::replace(&mut is_logged, true)
-        {
-            tracing::warn!("skipping records that cannot be decoded: {error}");
-        }
-        record.ok()
-    })
 }
 
 #[cfg(test)]

@@ -168,11 +168,12 @@ where
     /// the local copy. `node` is the name of a connected node.
     ///
     /// The records are transferred in parts of 256 KiB, and the table's timeout applies to each
-    /// part. Records that cannot be decoded as `K` and `V` are skipped without an error.
+    /// part.
     ///
     /// # Errors
     ///
-    /// [`DumpError`]; see its variants for the next step.
+    /// [`DumpError`]; see its variants for the next step. [`DumpError::Decode`] names the first
+    /// record that cannot be decoded as `K` and `V`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -193,7 +194,7 @@ where
     /// Dropping the future has no effect.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         let records = self.raw.remote_dump(node, self.timeout).await?;
-        Ok(self.codec.pairs(&records))
+        Ok(self.codec.pairs(&records)?)
     }
 
     /// Returns the number of keys. An expired key still counts until it is removed, a few seconds

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fmt::Debug;
-use tombolo::{Node, Table, WatchEvent, WriteError};
+use tombolo::{DumpError, Node, Table, WatchEvent, WriteError};
 
 macro_rules! versions {
     ($($name:ident { $($fields:tt)* })+) => {
@@ -63,7 +63,7 @@ async fn an_unreadable_record_names_its_key_and_outlives_a_take() {
     assert_eq!(error.value(), Some(json!({ "id": 7 })));
     assert!(error.to_string().contains(r#"the record "newer""#), "{error}");
     assert_eq!(dump(old.iter()), [("older".to_owned(), First::default())]);
-    assert_eq!(old.remote_dump("n1").await.unwrap(), dump(old.iter()));
+    assert_eq!(old.remote_dump("n1").await, Err(DumpError::Decode(error.clone())));
     assert_eq!(old.take("newer").await, Err(WriteError::Decode(error)));
     assert_eq!(new.take("newer").await, Ok(Some(Removed { id: 7 })));
 }
