@@ -32,7 +32,7 @@ use super::limit::{self, ScriptLimits};
 use super::value::{self, ReplyWriter, TypeFields, strings};
 use super::{json, patterns};
 use crate::protocol::{
-    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, format_float,
+    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, ReplyBuffer, format_float,
     quoted,
 };
 
@@ -80,7 +80,7 @@ pub(crate) struct Script<'a> {
 }
 
 /// The executor's callback, which executes a command of a script and writes its reply.
-pub(crate) type Execute<'e> = dyn FnMut(CallKind, Args<'_>, &mut Reply) + 'e;
+pub(crate) type Execute<'e> = dyn FnMut(CallKind, Args<'_>, &mut ReplyBuffer) + 'e;
 
 scoped_thread_local!(static mut EXECUTE: for<'a> &'a mut Execute<'a>);
 
@@ -152,7 +152,7 @@ struct RunState {
     /// Number of instructions between two checks of the limits.
     step: Cell<usize>,
     /// The buffers of the previous `redis.call`, which the next one reuses.
-    buffers: Cell<(Command, Reply)>,
+    buffers: Cell<(Command, ReplyBuffer)>,
 }
 
 impl RunState {
@@ -333,7 +333,7 @@ impl Engine {
         &self,
         script: &Script<'_>,
         execute: &mut Execute<'_>,
-        reply: &mut Reply,
+        reply: &mut ReplyBuffer,
     ) -> mlua::Result<ScriptOutcome> {
         let lua = &self.lua;
         let body = match self.compile(script.text)? {
@@ -530,7 +530,7 @@ pub(crate) fn run(
     script: &Script<'_>,
     limits: &ScriptLimits<'_>,
     execute: &mut Execute<'_>,
-    reply: &mut Reply,
+    reply: &mut ReplyBuffer,
 ) -> Result<(), Failure> {
     let input = script.text.source.len() + script.args.size() + ARG_OVERHEAD * script.args.len();
     let ended =

@@ -11,7 +11,7 @@
 use mlua::{Error, Lua, LuaString, Table, Value};
 
 use super::limit;
-use crate::protocol::{Protocol, Reply, parse_i64};
+use crate::protocol::{Protocol, ReplyBuffer, parse_i64};
 
 /// Maximum nesting depth of a script's reply. A table can contain itself.
 const MAX_REPLY_DEPTH: usize = 256;
@@ -153,7 +153,7 @@ impl TypeFields {
 
 /// Writes the value that a script has returned as a reply.
 pub(super) struct ReplyWriter<'a> {
-    pub(super) reply: &'a mut Reply,
+    pub(super) reply: &'a mut ReplyBuffer,
     /// The protocol version that the script has chosen.
     pub(super) protocol: Protocol,
     pub(super) fields: &'a TypeFields,

@@ -22,9 +22,6 @@ pub(crate) use pipeline::UpcomingKeys;
 pub use pipeline::{Commands, MAX_BATCH_COMMANDS, RequestBatch, Requests, each_command};
 pub use reply::{Protocol, ReplyBuffer};
 
-/// The name by which the module `lua` uses [`ReplyBuffer`].
-pub(crate) type Reply = ReplyBuffer;
-
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.4.1";
 /// The same version as a number, as scripts see it.
