@@ -23,6 +23,7 @@ mod file_system;
 pub mod net;
 mod os;
 pub mod task;
+mod timeouts;
 pub mod timer;
 #[cfg(feature = "tls")]
 pub mod tls;

@@ -9,6 +9,7 @@
 //! starts the term later, when it executes the request. So the holder stops relying on a lease no
 //! later than the lease expires, provided that the clocks run at the same rate.
 
+use crate::timeouts::{MAX_LEASE_LENGTH, MIN_LEASE_LENGTH, RENEW_RETRY_DELAY};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -17,9 +18,6 @@ use tombolo_core::LeaseId;
 use tombolo_data::{Order, Transaction, TransactionError};
 use tombolo_io::timer::{sleep, timeout_at};
 use tombolo_node::{Ack, RawTable, WriteError, WriteRequest, debug_as};
-
-/// Delay before a failed renewal is retried.
-const RENEW_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The user id that owns the leases of Rust applications.
 pub(crate) const USER: u64 = 0;
@@ -175,7 +173,7 @@ pub(crate) struct LeaseTerm {
 impl LeaseTerm {
     /// Clamps the length of a term to the allowed range, from 100 ms to one year.
     pub(crate) fn clamp(length: Duration) -> Duration {
-        length.clamp(Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600))
+        length.clamp(MIN_LEASE_LENGTH, MAX_LEASE_LENGTH)
     }
 
     /// Starts to renew a term of `length` that was requested at `requested_at`. `renew` returns

@@ -11,6 +11,7 @@ mod definition;
 mod lease;
 mod node;
 mod test_cluster;
+mod timeouts;
 mod typed;
 mod watch;
 

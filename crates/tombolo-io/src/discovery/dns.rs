@@ -7,7 +7,6 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
-use std::time::Duration;
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
@@ -17,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Problem};
+use crate::timeouts::QUERY_TIMEOUT;
 
 /// Finds the nodes by a DNS name, such as that of a headless service in Kubernetes.
 ///
@@ -87,9 +87,6 @@ impl Discovery for Dns {
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The most servers that are tried, as in the C library.
 const MAX_SERVERS: usize = 3;
-/// The timeout for one server. A lost query is not repeated, because the node soon looks the name
-/// up again.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of a UDP reply to a query without EDNS, in bytes.
 const MAX_UDP_REPLY_BYTES: usize = 512;
 

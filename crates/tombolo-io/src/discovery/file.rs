@@ -7,17 +7,14 @@
 use std::fs::{self, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use crate::discovery::{AddressError, DiscoveredNodes, Discovery, DiscoveryError, Problem};
+use crate::timeouts::MTIME_SETTLE_TIME;
 
 /// The size of the largest file that is read, in bytes. That is enough for tens of thousands of
 /// addresses, and limits the cost of a wrong path.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-
-/// Age at which a modification time is reliable. A younger file may change again without a new
-/// time, because file systems count time in steps of up to two seconds (FAT).
-const MTIME_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// A file with one address per line.
 ///

@@ -7,7 +7,6 @@
 mod tls;
 
 use std::error::Error;
-use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -15,10 +14,7 @@ use tokio_postgres::{Client, Config};
 
 use self::tls::{CertificateCheck, TlsFactory};
 use crate::discovery::{DiscoveredNodes, Discovery, DiscoveryError, Problem, Registration};
-
-/// The timeout of one lookup, including connecting. An unreachable database should show up as an
-/// error soon.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::timeouts::LOOKUP_TIMEOUT;
 
 /// Creates the table. The lock is needed because two nodes may do this at the same time, which
 /// `IF NOT EXISTS` alone does not allow.

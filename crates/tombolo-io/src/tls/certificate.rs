@@ -10,6 +10,7 @@
 //!
 //! The module also finds out when the certificates expire, and warns 14 days before.
 
+use crate::timeouts::{RELOAD_INTERVAL, WARNING_INTERVAL};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,12 +30,6 @@ use tombolo_status::CertificateStatus;
 const WARNING_DAYS: u64 = 14;
 
 const SECONDS_PER_DAY: u64 = 24 * 3_600;
-
-/// Interval at which the files are read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Interval of the warnings in the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(SECONDS_PER_DAY);
 
 /// Returns a phrase such as "expires in 3 days", if the certificate has expired or will within 14
 /// days. Both times are in seconds since the Unix epoch.

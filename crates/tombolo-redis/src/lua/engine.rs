@@ -32,8 +32,8 @@ use super::limit::{self, ScriptLimits};
 use super::value::{self, ReplyWriter, TypeFields, strings};
 use super::{json, patterns};
 use crate::protocol::{
-    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, ReplyBuffer, format_float,
-    quoted,
+    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, ReplyBuffer,
+    format_float, quoted,
 };
 
 /// A Lua state is reused for the next script only if it uses less memory than this.

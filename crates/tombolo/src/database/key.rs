@@ -6,6 +6,7 @@
 //! the new count from the result.
 
 use crate::codec::{DecodeError, EncodeError, plain};
+use crate::timeouts::NO_MAJORITY_RETRY_DELAY;
 use crate::typed::{Source, Write, WriteCall, WriteOptions};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
@@ -20,9 +21,6 @@ use tombolo_node::WriteError::{self, Lost};
 use tombolo_node::encoding::error::KeyForm;
 use tombolo_node::encoding::error::decode_error;
 use tombolo_node::{Ack, RawTable, ReadError};
-
-/// Delay before a blocking call tries again after its strict database had no majority.
-const NO_MAJORITY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A key of a database, with the options of its writes.
 #[derive(Clone, Debug)]
