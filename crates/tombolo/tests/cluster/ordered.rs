@@ -80,6 +80,8 @@ async fn every_write_of_a_typed_table_is_made_by_the_leader() {
     assert_only_the_leader_wrote(&nodes, "o");
 }
 
+/// The leader executes these writes, so they cannot conflict. `update` is left out: it compares and
+/// swaps, and may fail with `Refused::Contended` beside a writer that never pauses.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
     let (_nodes, leader, follower) = typed().await;
@@ -91,7 +93,7 @@ async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
     };
     let writes = async {
         for _ in 0..5 {
-            follower.replace(&1, &0).await.unwrap();
+            follower.insert(&1, &0).await.unwrap();
             follower.touch(&1, HOUR).await.unwrap();
             follower.remove(&1).await.unwrap();
             follower.batch().remove(&1).unwrap().write().await.unwrap();

@@ -1,7 +1,7 @@
 use super::*;
-use std::time::Duration;
 
 use std::fs::FileTimes;
+use std::time::Duration;
 
 /// Returns a time long ago. A file with this modification time counts as settled.
 fn long_ago() -> SystemTime {
