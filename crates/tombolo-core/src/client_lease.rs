@@ -1,7 +1,7 @@
 //! Client leases: owners of records that last as long as a client renews them.
 //!
 //! For example, a chat server takes a lease and writes `ada` with it. If the server dies, the
-//! renewals stop, and every node hides `ada` by itself when the term is over. No node writes
+//! renewals stop, and every node hides `ada` from readers when the lease runs out. No node writes
 //! anything for that.
 //!
 //! A lease is stored as two records of its table. The *grant* is written once, and deleting it
@@ -20,8 +20,9 @@ use crate::time::Millis;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// The number of random bits in a lease id. In an [`Incarnation`], the remaining bits are a tag
-/// that distinguishes a lease or a keeper from a process.
+/// The number of random bits in a lease id. The owner of a record is always stored as an
+/// [`Incarnation`]. If the owner is a lease, the id fills the low bits, and the remaining bits are
+/// the tag `OWNER` or `KEEPER`, which tells it from a real process.
 const BITS: u32 = 40;
 
 const OWNER: u64 = 0x1e_a5_e0;
@@ -33,7 +34,8 @@ const KEEPER: u64 = 0x1e_a5_e1;
 pub struct LeaseId(u64);
 
 impl LeaseId {
-    /// The prefix of the keys of all grants and terms.
+    /// The prefix of the keys of the two internal records that each lease has: its *grant*, which
+    /// creates the lease, and its *term*, which says when the lease ends.
     pub const RECORDS: [u8; 4] = [0xff, 0x54, 0xff, 0xfe];
 
     /// The lowest id.
@@ -54,26 +56,30 @@ impl LeaseId {
         u64::from_str_radix(text, 16).ok().map(LeaseId)
     }
 
-    /// Returns the lease that `owner` stands for. `None` for a process or a keeper.
+    /// Returns the lease that the owner id `owner` stands for. This is the inverse of
+    /// [`LeaseId::owner`], and returns `None` for any other id, such as that of a process.
     #[inline]
     pub fn of_owner(owner: Incarnation) -> Option<LeaseId> {
         (owner.0 >> BITS == OWNER).then(|| LeaseId::new(owner.0))
     }
 
-    /// Returns the lease whose keeper is `owner`. The keeper owns the lease's grant and term.
+    /// Returns the lease whose *keeper* is `owner`. The keeper is the owner id of a lease's two
+    /// internal records. This is the inverse of [`LeaseId::keeper`].
     #[inline]
     pub fn of_keeper(owner: Incarnation) -> Option<LeaseId> {
         (owner.0 >> BITS == KEEPER).then(|| LeaseId::new(owner.0))
     }
 
-    /// Returns the lease that `entry` belongs to, as a record, a grant or a term.
+    /// Returns the lease that `entry` belongs to: `entry` was written with the lease, or is one of
+    /// the lease's two internal records.
     #[inline]
     pub fn of_entry(entry: &EntryRef<'_>) -> Option<LeaseId> {
         let owner = entry.meta.owner?;
         LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner))
     }
 
-    /// Returns the lease whose grant has this key.
+    /// If `key` is the key of a *grant*, the internal record that creates a lease, returns that
+    /// lease.
     pub fn of_grant(key: &[u8]) -> Option<LeaseId> {
         let id = key.strip_prefix(&LeaseId::RECORDS)?.strip_suffix(b"g")?;
         Some(LeaseId::new(u64::from_be_bytes(id.try_into().ok()?)))
@@ -84,12 +90,14 @@ impl LeaseId {
         Incarnation(OWNER << BITS | self.0)
     }
 
-    /// The owner of the lease's two internal records, the grant and the term.
+    /// Returns the lease's *keeper*: the owner id of its two internal records, the grant and the
+    /// term. The keeper never counts as up, so readers never see these records.
     pub fn keeper(self) -> Incarnation {
         Incarnation(KEEPER << BITS | self.0)
     }
 
-    /// The keys of the grant and of the term.
+    /// Returns the keys of the lease's two internal records: first the *grant*, which creates the
+    /// lease, then the *term*, which says when it ends.
     pub fn records(self) -> [[u8; 13]; 2] {
         [b'g', b't'].map(|kind| {
             let mut key = [kind; 13];
@@ -106,22 +114,26 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// A lookup function: calls its second argument for every version of a key, hidden ones included.
+/// A function that reads the table. It takes a key and a callback, and calls the callback with
+/// every version of the key, including the versions that readers do not see.
 pub type EntryLookup<'e> = &'e dyn Fn(&[u8], &mut dyn FnMut(EntryRef<'_>));
 
-/// The content of a lease whose grant is stored on this node.
+/// A client lease, as read from its two internal records: the *grant* has the duration and the
+/// user, and the *term* has the time at which the lease ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClientLease {
     /// The milliseconds for which the lease lasts after each renewal.
     pub duration: u64,
     /// The id of the user that took the lease.
     pub user: u64,
-    /// The end of the current term. After concurrent renewals, the latest end counts.
+    /// The time at which the lease ends unless it is renewed. After concurrent renewals, the latest
+    /// time counts.
     pub until: Millis,
 }
 
 impl ClientLease {
-    /// Reads a lease from its records. `None` without a grant.
+    /// Reads the lease `id` from its two internal records. Returns `None` if the grant, the record
+    /// that creates the lease, is not stored.
     pub fn read(id: LeaseId, entries: EntryLookup<'_>) -> Option<ClientLease> {
         let mut found = None;
         entries(&id.records()[0], &mut |entry| {
@@ -133,7 +145,9 @@ impl ClientLease {
         Some(ClientLease { duration, user, until: ClientLease::read_term(id, entries) })
     }
 
-    /// Reads the end of the latest term of a lease, or 0 if no term is stored.
+    /// Reads the time at which the lease `id` ends from its term record, which each renewal
+    /// rewrites. Concurrent renewals leave several versions, and the latest time counts. Returns 0
+    /// if no term is stored.
     pub fn read_term(id: LeaseId, entries: EntryLookup<'_>) -> Millis {
         let mut latest = Millis(0);
         entries(&id.records()[1], &mut |entry| {
@@ -144,31 +158,36 @@ impl ClientLease {
         latest
     }
 
-    /// Encodes the value of the grant record.
+    /// Encodes the duration and the user as the value of the *grant*, the record that creates the
+    /// lease.
     pub fn grant(&self) -> [[u8; 8]; 2] {
         [self.duration, self.user].map(u64::to_be_bytes)
     }
 
-    /// Encodes the value of the term record.
+    /// Encodes `until` as the value of the *term*, the record that each renewal rewrites.
     pub fn term(&self) -> [u8; 8] {
         self.until.0.to_be_bytes()
     }
 
-    /// Returns true if the lease shows its records at `now`, and can be renewed.
+    /// Returns true if the lease has not ended at `now`. Only then do readers see its records, and
+    /// only then can it be renewed.
     pub fn is_live(&self, now: Millis) -> bool {
         now < self.until
     }
 }
 
-/// The state of freeing leases that cannot be derived from a table's records. Snapshots and sync
-/// responses therefore carry it. `replica/leases/reclaiming.rs` explains its use.
+/// The facts that a node needs for freeing the records of ended leases, and that it cannot derive
+/// from the table's records. Snapshots and sync responses therefore carry them.
+/// `replica/leases/reclaiming.rs` explains their use.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseNotes {
-    /// The *loss notes*: records of leases that were freed although no other node may have them. A
-    /// dot whose origin is the lease itself stands for any record of that lease.
+    /// The *loss notes*: the lease and dot of each record that was freed although it may exist on
+    /// no other node. If such a lease becomes live again without the record, the lease is revoked.
+    /// A placeholder dot, whose origin is the lease itself, stands for any record of that lease.
     pub losses: Vec<(LeaseId, Dot)>,
-    /// The forgotten nodes. A restarted process has never had contact with them, so it could not
-    /// tell by itself which leases they know, or how long records have been kept for them.
+    /// The nodes that were removed from the membership, but may still be running. A restarted
+    /// process has never had contact with these nodes. Without this list it could not tell which
+    /// leases they know, or how long records have already been kept for them.
     pub forgotten: Vec<ForgottenNode>,
 }
 
@@ -178,10 +197,12 @@ pub struct LeaseNotes {
 pub struct ForgottenNode {
     /// The process that was forgotten.
     pub process: Incarnation,
-    /// The time of the last contact. The process knows no lease that was granted later.
+    /// The time of the last contact with the process. The process cannot know a lease that was
+    /// granted after this time.
     pub since: Millis,
     /// The writes that the process is known to have.
     pub confirmed: VersionVector,
-    /// True while records that the process lacks are still kept for it.
+    /// True while this node still waits for the process to return. Until then, records of ended
+    /// leases that the process lacks are kept, because a client may be renewing those leases there.
     pub is_awaited: bool,
 }

@@ -20,18 +20,20 @@ pub const MAX_RECORD: usize = 64 << 20;
 /// The metadata of a write, which is stored and replicated with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WriteMeta {
-    /// The table's config version at the time of the write. Every node applies the conflict policy
-    /// of that config to the write, whenever the write arrives. A TTL update keeps the config
-    /// version of its value.
+    /// The *config version*: the number of alterations of the table's config that the writer knew.
+    /// It tells every node which conflict policy applies to this write, even if the table is
+    /// altered before the write arrives. A TTL update keeps the config version of its value.
     pub config_version: u8,
-    /// True if the write resolves a conflict. If all siblings of a key are resolutions, the
-    /// conflict policy is not applied to them again (rule "Siblings").
+    /// True if the write is a *resolution*: it replaces siblings by the choice of the conflict
+    /// policy. If all siblings of a key are resolutions, the policy is not applied to them again
+    /// (rule "Siblings").
     pub is_resolution: bool,
     /// The owner of the record (rule "Hidden owners"), or `None` if that is the origin of the dot.
     /// For example, a leader that executes a request of node B writes a record that B owns.
     pub owner: Option<Incarnation>,
-    /// In a TTL update, the write that created the value (rule "Expiry and clocks"). In a table
-    /// without tombstones, a delete also names the write that created the deleted value.
+    /// In a TTL update, the write that created the value (rule "Expiry and clocks"). A delete that
+    /// leaves no tombstone also names the write that created the deleted value, so that nodes can
+    /// recognise a concurrent TTL update of that value, and delete the update too.
     pub original: Option<OriginalWrite>,
 }
 
@@ -56,9 +58,9 @@ pub struct EntryRef<'a> {
     pub meta: WriteMeta,
     /// The expiry time of the value, in cluster time (rule "Expiry and clocks").
     ///
-    /// An op with an expiry but no value is a *reclaim*: it frees the expired versions that it
-    /// replaces, without deleting them on nodes that have extended their TTL
-    /// (rule "Expired collections").
+    /// In an op, an expiry time without a value has a special meaning: the op *reclaims* the
+    /// versions that it replaces. A receiver frees those versions, unless it knows that their TTL
+    /// was extended (rule "Expired collections").
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
     pub value: Option<&'a [u8]>,
@@ -77,9 +79,10 @@ impl EntryRef<'_> {
         self.value.is_some() && self.expires.is_none_or(|at| now < at)
     }
 
-    /// Returns true if this version ranks above `other` (rule "Last writer wins"). The higher
-    /// timestamp wins, and the origin breaks ties. But a write that was made under a later config
-    /// always ranks higher, so that all nodes agree on the order across an alteration.
+    /// Returns true if this version would win against `other` under the policy `last_writer_wins`
+    /// (rule "Last writer wins"). The higher timestamp wins, and the origin breaks ties. But if the
+    /// table's config was altered between the two writes, the write under the later config always
+    /// wins, so that all nodes agree on the order.
     pub fn wins_over(&self, other: &EntryRef<'_>) -> bool {
         self.rank() > other.rank()
     }
@@ -116,8 +119,9 @@ impl EntryRef<'_> {
     }
 }
 
-/// Returns the hash that a version adds to its table's fingerprint. It covers the dot, key, value
-/// and expiry, and is the same on every node. `None` for a tombstone.
+/// Returns the hash that a version adds to its table's *fingerprint*, the checksum by which nodes
+/// compare their live values. The hash is computed from the dot, key, value and expiry, and is the
+/// same on every node. `None` for a tombstone.
 #[inline]
 pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     let value = entry.value?;
@@ -132,15 +136,16 @@ pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Rank(pub u8, pub Recency);
 
-/// The order of versions in time: first by the write that created the value. The timestamp and the
-/// dot only decide between TTL updates of one value.
+/// The sort key that orders versions from the oldest to the newest. It compares the writes that
+/// created the values first, so a TTL update does not make an old value count as new. The version's
+/// own timestamp and dot only decide between TTL updates of one value.
 ///
-/// The same order decides which elements expire with their collection, so the newest sibling of an
-/// element is the last to expire.
+/// When a collection expires, the elements that were written before a certain time expire with it.
+/// That test uses the same order, so the newest sibling of an element is the last to expire.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Recency(pub OriginalWrite, pub Timestamp, pub Dot);
 
-/// One version of a key, owned. See [`EntryRef`].
+/// One version of a record, with its own copy of the value. [`EntryRef`] is the borrowed form.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// Id of the write.
@@ -180,12 +185,15 @@ pub enum Change<'a> {
         /// The owner of the record; `None` means this process.
         owner: Option<Incarnation>,
     },
-    /// Gives the key's value another expiry. The update ranks below every write that replaced the
-    /// value, and does not bring the value back after a concurrent delete
-    /// (rule "Expiry and clocks").
+    /// Makes a TTL update: changes the expiry time of the key's value. The update loses against
+    /// every write that replaced the value, and does not bring the value back after a concurrent
+    /// delete (rule "Expiry and clocks").
     UpdateTtl {
-        /// The current value of the key. Only two callers pass another value: the clean-up after a
-        /// node has gone down, and a commit that finishes after its collection has expired.
+        /// The value to store, which is normally the current value of the key.
+        ///
+        /// Two callers pass a new value, so that their write counts as no newer than the old value:
+        /// the clean-up of the records of a node that has gone down, and a transaction that commits
+        /// after its collection has expired.
         value: &'a [u8],
         /// The new expiry time of the value.
         expires: Option<Millis>,
@@ -197,25 +205,29 @@ pub enum Change<'a> {
     },
     /// Deletes the key.
     Delete,
-    /// Deletes only the key's values that belong to `owner`. For example, if two leases have added
-    /// `ada` to a bag, the copy of the other lease stays. Peers get an ordinary delete that names
-    /// fewer dots.
+    /// Deletes only the key's values that belong to `owner`. For example, two client leases have
+    /// each added `ada` to a *bag*, a table with several values for each key. If one lease deletes
+    /// its `ada`, that of the other lease stays. Peers get an ordinary delete, which names only the
+    /// dots of `owner`'s values.
     DeleteOwned {
         /// The owner whose values are deleted.
         owner: Incarnation,
     },
-    /// Deletes the key, but loses against every write that replaced the value, even an earlier one
-    /// that has not arrived yet. It ranks like a TTL update (rule "Last writer wins").
+    /// Deletes the key's current value, but loses against every write that has overwritten that
+    /// value, even an earlier write that has not arrived yet. Like a TTL update, the delete counts
+    /// as only as new as the value that it deletes (rule "Last writer wins").
     WeakDelete,
     /// Frees a record of an expired collection, without deleting it for good. A node that has
     /// concurrently extended the collection's TTL keeps the record, and a sync restores it
     /// (rule "Expired collections").
     ///
-    /// If the record is a TTL record with siblings, this deletes the losing siblings, and leaves
-    /// the winner for a later reclaim.
+    /// If the record is a TTL record with several concurrent versions, this change deletes the
+    /// versions that have lost, and keeps the one that is in effect. A later reclaim frees that
+    /// version.
     ///
-    /// A string is simply deleted, because a concurrent TTL update carries the value with it.
-    /// Unlike [`Change::Delete`], the reclaim does not cancel such an update.
+    /// For a string key, this change is a plain delete. A string needs no restoring, because a
+    /// concurrent TTL update contains the value. Unlike [`Change::Delete`], the change lets such a
+    /// TTL update survive.
     Reclaim {
         /// The time at which the collection expired.
         deadline: Millis,

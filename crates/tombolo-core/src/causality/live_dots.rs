@@ -20,10 +20,10 @@ pub type DotSet = RoaringTreemap;
 
 /// The sequence numbers of an origin's live dots, tombstones included.
 ///
-/// Writes to a busy key or a short queue are overwritten while they are still in `recent`, so they
-/// never touch `set`. Any other overwrite removes a number at a random position of `set`, which in
-/// a large table is a cache miss. Those removals are applied in batches, so that the processor can
-/// overlap their misses.
+/// A dot of a busy key or a short queue is overwritten while its number is still in the plain bits
+/// of `recent`, so the number never reaches the compressed `set`. Any other overwrite removes a
+/// number at a random position of `set`, which in a large table is a cache miss. Those removals are
+/// applied in batches, so that the processor can overlap their misses.
 #[derive(Default, Debug)]
 pub(crate) struct LiveDots {
     /// The numbers below `first`.
@@ -48,8 +48,8 @@ impl LiveDots {
     fn insert_outside_window(&mut self, seq: u64) {
         if seq < self.first {
             self.set.insert(seq);
-            // A repair removes a dot and adds it again. Cancel the batched removal, which would
-            // otherwise delete the dot later.
+            // `Replica::repair` replaces a damaged value by removing its dot and adding the same
+            // dot again. Cancel the batched removal, which would otherwise delete the dot later.
             return self.removed.retain(|removed| *removed != seq);
         }
         if seq - self.first >= RECENT_WINDOW {
@@ -63,8 +63,9 @@ impl LiveDots {
     /// Adds the recent numbers to `set` in bulk. Appending them one by one takes ten times as long.
     fn move_recent_to_set(&mut self) {
         let bytes: Vec<u8> = self.recent.drain(..).flat_map(u64::to_le_bytes).collect();
-        // For exactly 4,096 numbers, `from_lsb0_bytes` builds a container that does not compare
-        // equal to the usual one. Converting half of the window at a time avoids that.
+        // Given exactly 4,096 numbers, `from_lsb0_bytes` builds a bitmap that does not compare
+        // equal to a bitmap with the same numbers inserted one by one. Converting half of the
+        // window at a time avoids that.
         let step = RECENT_WINDOW as usize / 2;
         for (half, offset) in bytes.chunks(step / 8).zip((0..RECENT_WINDOW as u32).step_by(step)) {
             let bitmap = RoaringBitmap::from_lsb0_bytes(self.first as u32 + offset, half);
@@ -141,7 +142,8 @@ impl LiveDots {
         self.recent
             .truncate(self.recent.iter().rposition(|word| *word != 0).map_or(0, |at| at + 1));
         self.recent.shrink_to_fit();
-        // A container that was once full keeps 8 KiB even for a single number. A clone has no spare
+        // A Roaring bitmap stores each range of 65,536 numbers in a container. A container that was
+        // once full keeps its 8 KiB even for a single number. Cloning the set drops that spare
         // capacity.
         if self.set.is_empty() || self.is_wasteful() {
             self.set = self.set.clone();

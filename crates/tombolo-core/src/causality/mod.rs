@@ -83,8 +83,9 @@ impl VersionVector {
         self.iter().filter(|(origin, seq)| *seq > base.seq_of(*origin)).collect()
     }
 
-    /// The changes that turn `base` into this vector: each component that differs, with its value
-    /// here, which may be lower.
+    /// Returns the difference from `base` to this vector, for sending to a node that has `base`.
+    /// The result lists each origin whose sequence number differs, with the number in this vector,
+    /// which may be lower than in `base`.
     pub fn changes_from(&self, base: &VersionVector) -> BTreeMap<Incarnation, u64> {
         let mut changes: BTreeMap<Incarnation, u64> =
             self.iter().filter(|(origin, seq)| *seq != base.seq_of(*origin)).collect();

@@ -11,6 +11,10 @@
 //! covers A.7, the pending removal is dropped, because a covered dot that is not live is dead
 //! anyway.
 //!
+//! Every restart of a node adds an origin. So an origin that has left the cluster, and has neither
+//! live dots nor pending removals, becomes *inactive*: only its `seen` is kept. All other origins
+//! are *active*.
+//!
 //! Invariants:
 //!
 //! - A dot that `seen` covers and that is not live is dead for ever, unless it is reclaimed
@@ -25,8 +29,9 @@ use crate::id::{Incarnation, mix};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The number of parts of the origin digest. A sync request sends one checksum for each part,
-/// instead of listing thousands of inactive origins.
+/// The number of groups into which [`Origins::digest`] divides the origins. An old table knows
+/// thousands of processes that have ended. Instead of listing them all, a sync request sends one
+/// checksum for each group.
 pub const DIGEST_PARTS: usize = 256;
 
 /// Sets of dots of several origins.
@@ -53,7 +58,8 @@ impl Dot {
     }
 }
 
-/// The causal state of an active origin.
+/// What a table knows about the writes of one *active* origin: any origin that
+/// [`Origins::deactivate`] has not reduced to its `seen` alone.
 #[derive(Default, Debug)]
 struct OriginState {
     /// The origin's component of `seen`: all its writes up to this sequence number were applied.
@@ -69,25 +75,28 @@ struct OriginState {
     is_unreported: bool,
 }
 
-/// The causal context of one table: `seen`, the live dots, their checksums and the pending
-/// removals, by origin.
+/// Says which writes a table has applied, and which of them are still stored. This is known as the
+/// table's *causal context*. For each origin it has `seen`, the live dots, a checksum of their
+/// values, and the *pending removals*: dots that were overwritten or deleted before `seen` covered
+/// them.
 ///
 /// Invariant: each origin is in either `active` or `inactive`.
 #[derive(Default, Debug)]
 pub struct Origins {
-    /// The active origins, sorted. Each op needs several lookups here, and most clusters have few
-    /// origins, so a binary search in a vector takes half as long as a tree lookup.
+    /// The origins with their full state, sorted by origin. Each op needs several lookups here, and
+    /// most clusters have few origins, so a binary search in a vector takes half as long as a tree
+    /// lookup.
     active: Vec<(Incarnation, OriginState)>,
     /// The position in `active` of the origin that changed last. Lookups try it first.
     latest: usize,
-    /// The `seen` of the origins that are gone, and have neither live dots nor pending removals. A
-    /// table keeps thousands of them for ever (rule "Origins are never forgotten"), so each takes
-    /// as little memory as possible.
+    /// The origins that have left the cluster and of which only the sequence number in `seen`
+    /// remains. A table keeps thousands of them for ever (rule "Origins are never forgotten"), so
+    /// each takes as little memory as possible.
     inactive: BTreeMap<Incarnation, u64>,
     pending_removals: usize,
 }
 
-/// The part of the digest that an origin belongs to.
+/// Returns the index of the checksum in [`Origins::digest`] that `origin` contributes to.
 pub fn digest_part(origin: Incarnation) -> usize {
     (mix(origin.0) % DIGEST_PARTS as u64) as usize
 }
@@ -133,7 +142,8 @@ impl Origins {
         active.chain(self.inactive.iter().map(|(origin, seq)| (*origin, *seq))).collect()
     }
 
-    /// Returns the components of `seen` that moved since the last call.
+    /// Returns the components of `seen` that have advanced since the last call, for the next report
+    /// to the peers.
     pub fn take_news(&mut self) -> VersionVector {
         let moved = self.active.iter_mut().filter(|(_, active)| active.is_unreported);
         let is_unreported = moved.map(|(origin, active)| {
@@ -143,8 +153,8 @@ impl Origins {
         is_unreported.collect()
     }
 
-    /// Returns true if `predicate` is true for every component of `seen`. Active origins are tested
-    /// first.
+    /// Returns true if `predicate` is true for every origin in `seen` and its sequence number. The
+    /// inactive origins, which have left the cluster and may be thousands, are tested last.
     pub fn all_seen(&self, mut predicate: impl FnMut(Incarnation, u64) -> bool) -> bool {
         self.active
             .iter()
@@ -171,7 +181,8 @@ impl Origins {
         }
     }
 
-    /// Returns the mutable state of `origin`, and makes the origin active if necessary.
+    /// Returns the mutable state of `origin`. If the origin is not in `active` yet, adds it there
+    /// first.
     #[inline]
     fn activate(&mut self, origin: Incarnation) -> &mut OriginState {
         let at = self.position(origin).unwrap_or_else(|at| self.add_at(at, origin));
@@ -188,8 +199,9 @@ impl Origins {
         at
     }
 
-    /// Moves an origin from `active` to the more compact map `inactive`, if the origin is not in
-    /// `present` and has neither live dots nor pending removals.
+    /// Saves memory for the origins that have left the cluster. `present` lists the processes that
+    /// have not left. Any other origin moves from `active` to the more compact map `inactive`, once
+    /// it has neither live dots nor pending removals.
     pub fn deactivate(&mut self, present: &BTreeSet<Incarnation>) {
         let inactive = &mut self.inactive;
         self.active.retain_mut(|(origin, active)| {
@@ -207,7 +219,8 @@ impl Origins {
         debug_assert!(self.is_consistent());
     }
 
-    /// Frees the memory of removed dots. A set is copied if that halves its size.
+    /// Frees the memory that removed dots have left unused in the sets of live dots. A set is
+    /// copied if the copy takes less than half the memory.
     pub fn shrink(&mut self) {
         self.active.iter_mut().for_each(|(_, active)| active.live.shrink());
     }
@@ -224,7 +237,8 @@ impl Origins {
             })
     }
 
-    /// The number of active origins.
+    /// The number of origins whose full state is kept, because [`Origins::deactivate`] has not
+    /// reduced them to their `seen`.
     pub fn active_count(&self) -> usize {
         self.active.len()
     }
@@ -252,8 +266,8 @@ impl Origins {
         let active = self.activate(dot.origin);
         active.live.remove(dot.seq);
         active.checksum = active.checksum.wrapping_sub(fingerprint.unwrap_or(0));
-        // Above `seen`, only a pending removal marks a dot as dead. Without one, a sync could bring
-        // the version back.
+        // `seen` does not cover this dot, so without a note the dot would look as if it had never
+        // arrived, and a sync could bring the version back. Note it as a pending removal.
         if dot.seq > active.seen {
             self.remember_removed(dot);
         }
@@ -269,23 +283,24 @@ impl Origins {
         }
     }
 
-    /// Cancels the pending removal of `dot`, because its reclaimed version is being restored
+    /// Forgets that `dot` was removed, so that its version can be stored again. This is for a
+    /// version that this node had reclaimed, and that a sync now restores
     /// (rule "Expired collections").
     pub fn forget_removed(&mut self, dot: Dot) {
         self.pending_removals -=
             usize::from(self.activate(dot.origin).pending_removals.remove(dot.seq));
     }
 
-    /// Resets `seen` and the pending removals of `origin`. Only a strict table may do that, when it
-    /// installs a snapshot (rule "Strict tables").
+    /// Sets the `seen` of `origin` back to 0, and forgets which of its dots were removed. Only a
+    /// strict table may do that, when it installs a snapshot (rule "Strict tables").
     pub fn rewind(&mut self, origin: Incarnation) {
         let active = self.activate(origin);
         active.seen = 0;
         self.pending_removals -= core::mem::take(&mut active.pending_removals).len() as usize;
     }
 
-    /// Advances `seen` for `origin`. Pending removals that are now covered are forgotten, because a
-    /// covered dot that is not live is dead anyway.
+    /// Raises the `seen` of `origin` to `seq`. The pending removals up to `seq` are no longer
+    /// needed, and are dropped: a dot that `seen` covers and that is not live is dead anyway.
     #[inline]
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
@@ -345,9 +360,10 @@ impl Origins {
         checksums.filter(|(_, checksum)| *checksum != 0).collect()
     }
 
-    /// Computes the digest of the origins for which `named` is false. The origins are divided into
-    /// [`DIGEST_PARTS`] parts by their ids, and the digest has one checksum for each part. If two
-    /// nodes have equal checksums, those origins have equal `seen` and equal live values on both.
+    /// Summarises the origins that a sync request does not list one by one, which are those for
+    /// which `named` is false. The origins are divided into [`DIGEST_PARTS`] groups by their ids,
+    /// and the result has one checksum for each group. If two nodes compute the same checksum for a
+    /// group, both have the same `seen` and the same live values for each origin of that group.
     pub fn digest(&self, named: impl Fn(Incarnation) -> bool) -> Vec<u64> {
         let mut parts = alloc::vec![0u64; DIGEST_PARTS];
         let mut add = |origin: Incarnation, seen: u64, checksum: u64| {
@@ -379,13 +395,15 @@ impl Origins {
         beyond.filter(|(_, live)| !live.is_empty()).collect()
     }
 
-    /// Returns a copy of all pending removals.
+    /// Returns a copy of the *pending removals*: the dots that are known to be overwritten or
+    /// deleted, although `seen` does not cover them yet.
     pub fn pending_removals(&self) -> Dots {
         let some = self.active.iter().filter(|(_, active)| !active.pending_removals.is_empty());
         some.map(|(origin, active)| (*origin, active.pending_removals.clone())).collect()
     }
 
-    /// The number of pending removals.
+    /// The number of dots that are known to be overwritten or deleted, although `seen` does not
+    /// cover them yet.
     pub fn pending_removals_len(&self) -> usize {
         self.pending_removals
     }
@@ -395,7 +413,8 @@ impl Origins {
         self.active.iter().map(|(origin, _)| *origin).chain(self.inactive.keys().copied())
     }
 
-    /// The checksum of all live values: equal `seen` and equal fingerprint mean equal tables.
+    /// Returns the table's *fingerprint*, a checksum of all its live values. If two nodes have the
+    /// same `seen` and the same fingerprint, their tables are equal.
     pub fn fingerprint(&self) -> u64 {
         self.active
             .iter()

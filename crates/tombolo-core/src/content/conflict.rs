@@ -37,7 +37,7 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 pub struct Conflicts {
     siblings: Siblings,
     conflict_log: ConflictLog,
-    /// The table's policy as text, for conflict log entries.
+    /// The table's conflict policy as text. Each new entry of the conflict log gets a copy.
     policy: Arc<str>,
 }
 
@@ -52,8 +52,9 @@ impl Conflicts {
         }
     }
 
-    /// Applies an altered config at `time`. A new policy clears all alarms, because it may decide
-    /// conflicts that the old policy left unresolved.
+    /// Switches to `config`, after the table was altered at `time`. A new policy clears the
+    /// *alarms*, the marks on keys whose conflict the old policy left to a person, because the new
+    /// policy may decide those conflicts.
     pub fn adopt(&mut self, config: &TableConfig, time: Millis) {
         let policy = config.policy.to_string();
         if *policy == *self.policy {
@@ -63,7 +64,8 @@ impl Conflicts {
         self.end_alarms(time);
     }
 
-    /// Clears all alarms, so that the policy is applied to their keys again.
+    /// Clears all *alarms*, the marks on keys whose conflict the policy has left to a person. The
+    /// policy is then applied to those keys again.
     pub fn end_alarms(&mut self, time: Millis) {
         for key in self.siblings.end_alarms() {
             self.conflict_log.settle(&key, time);
@@ -105,9 +107,12 @@ impl Conflicts {
 
     /// Updates the conflict log for a peer's op, before the op is merged.
     ///
-    /// If the op replaces a version that the log lists as discarded, the op's writer had seen that
-    /// version. So there was no conflict, and the version is retracted from the log. If the op
-    /// undoes a local delete, the lost delete is logged.
+    /// A version may have been logged as discarded only because ops arrived out of order. If this
+    /// op replaces such a version, the op's writer had seen that version. So it was an ordinary
+    /// overwrite, and the version is removed from the log.
+    ///
+    /// The op may also bring back a value that was deleted here, because the other side of a
+    /// partition was chosen as the winner. The lost delete is then logged.
     pub fn on_op<S: Store>(&mut self, op: &OpRef<'_>, replica: &Replica<S>) {
         if overrides_delete(op, replica) {
             let kept = Some(op.entry.to_entry());
@@ -169,12 +174,12 @@ impl Conflicts {
     }
 }
 
-/// Returns true if `op` is a resolution by which the winning side of a partition restores a value
-/// that was deleted here.
+/// Returns true if `op` brings back a value that was deleted here. That happens when one side of a
+/// partition is chosen as the winner, for example by an operator, and writes its values again.
 fn overrides_delete<S: Store>(op: &OpRef<'_>, replica: &Replica<S>) -> bool {
     let origins = replica.origins();
     let is_dead = |dot: &Dot| dot.seq <= origins.seen(dot.origin) && !origins.is_live(*dot);
-    // The key was deleted here if it is empty, and every dot that the resolution replaces is dead.
+    // The key was deleted here if it has no value, and every dot that `op` replaces is dead.
     op.entry.meta.is_resolution
         && op.entry.value.is_some()
         && !origins.refuses(op.entry.dot)
@@ -192,8 +197,8 @@ pub struct Siblings {
     alarms: usize,
 }
 
-/// The start time and the cause of a key's unresolved conflict. `None` unless the policy has left
-/// the conflict unresolved.
+/// The mark on a key whose conflict the policy has left to a person: since when, and why. `None` if
+/// the key has no such mark.
 type Alarm = Option<(Millis, Box<str>)>;
 
 /// A key whose siblings are all stable, so that its conflict may be resolved.
@@ -234,13 +239,14 @@ pub enum Resolution<'a> {
         /// Expiry time of the value.
         expires: Option<Millis>,
     },
-    /// Replaces the siblings with a value that ranks like a TTL update of one of them
-    /// (rule "Expiry and clocks"). So the value loses against any write that replaces that sibling.
+    /// Replaces the siblings with a value that counts as only as new as `sibling`, like a TTL
+    /// update of that sibling (rule "Expiry and clocks"). So the value loses against any concurrent
+    /// write that replaces `sibling`.
     Amend {
         /// The value that replaces the siblings.
         value: &'a [u8],
-        /// The sibling that is amended. The new value keeps this sibling's expiry time, and counts
-        /// as created by the write that created this sibling's value.
+        /// The sibling whose place the new value takes. The new value gets this sibling's expiry
+        /// time and its original write.
         sibling: &'a Entry,
     },
     /// Deletes all siblings.
@@ -274,7 +280,8 @@ impl Siblings {
         self.alarms
     }
 
-    /// Records that `key` now has `values` values. Returns true if this change ends an alarm.
+    /// Records that `key` now has `values` values. Returns true if the key had an [`Alarm`], which
+    /// this change ends.
     fn count(&mut self, key: &[u8], values: usize) -> bool {
         let before = if values > 1 {
             // A changed set of siblings is a new conflict, so the old alarm ends here too.
@@ -288,14 +295,15 @@ impl Siblings {
         is_over
     }
 
-    /// Ends all alarms. Returns their keys.
+    /// Clears the [`Alarm`] of every key, and returns the keys that had an alarm.
     fn end_alarms(&mut self) -> Vec<Box<[u8]>> {
         self.alarms = 0;
         let keys = self.keys.iter_mut();
         keys.filter_map(|(key, alarm)| alarm.take().map(|_| key.clone())).collect()
     }
 
-    /// Raises the alarm of `key`. Returns true if it is new, and `None` if the key has no siblings.
+    /// Marks the conflict of `key` as left to a person. Returns `Some(true)` if the mark is new,
+    /// `Some(false)` if the key had it already, and `None` if the key has no siblings.
     fn raise(&mut self, key: &[u8], now: Millis, cause: &str) -> Option<bool> {
         let alarm = self.keys.get_mut(key)?;
         let is_new = alarm.is_none();
@@ -322,8 +330,11 @@ impl Siblings {
         Some(Unresolved { key: key.into(), since, cause })
     }
 
-    /// Returns the next keys that are ready for the conflict policy: all their siblings are stable,
-    /// not all are resolutions, and the key has no alarm. Examines at most `limit` keys, and fewer
+    /// Returns the next keys that are ready for the conflict policy. A key is ready if all its
+    /// siblings are stable, unless the policy has already left its conflict to a person, or every
+    /// sibling is itself the result of resolving a conflict.
+    ///
+    /// Each call continues where the last one stopped. It examines at most `limit` keys, and fewer
     /// if their values are large.
     fn resolvable<S: Store>(
         &mut self,
@@ -339,13 +350,15 @@ impl Siblings {
         let mut found = Vec::new();
         let mut bytes = 0;
         for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
-            // A hidden or expired value is not part of a conflict.
+            // Leave out the values that readers do not see, because they have expired or their
+            // owner is down. They are not part of a conflict.
             let siblings = replica.visible(key, now);
             // A version that is not stable may still turn out to be overwritten, by a write that is
             // in flight.
             let all_stable = siblings.iter().all(|entry| is_stable(replica, entry.dot));
-            // Two leaders may both have written a resolution. If resolutions were resolved again,
-            // the leaders would overwrite each other for ever (rule "Siblings").
+            // Two leaders may each have resolved the same conflict, and their results are siblings
+            // again. If those results were resolved once more, the leaders could overwrite each
+            // other for ever (rule "Siblings").
             let settled = siblings.iter().all(|entry| entry.meta.is_resolution);
             if siblings.len() > 1 && all_stable && !settled {
                 let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
@@ -457,7 +470,7 @@ impl ConflictLog {
         self.entries.is_empty()
     }
 
-    /// Number of conflicts ever noted, retracted ones included.
+    /// Number of conflicts that were ever logged, including those that have left the log since.
     pub fn noted(&self) -> u64 {
         self.noted
     }
@@ -467,8 +480,8 @@ impl ConflictLog {
         self.dropped
     }
 
-    /// Number of conflicts that were retracted: a writer turned out to have seen the discarded
-    /// versions.
+    /// Number of conflicts that were removed from the log because they were none after all: a later
+    /// op showed that its writer had seen and overwritten the discarded versions.
     pub fn retracted(&self) -> u64 {
         self.retracted
     }
@@ -481,7 +494,8 @@ impl ConflictLog {
     pub(crate) fn note(&mut self, mut conflict: Conflict) {
         conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
-        // Only discards can be retracted later. A resolution replaced its siblings on purpose.
+        // Only the outcome `Discarded` can later turn out to be an ordinary overwrite, so only its
+        // versions are indexed. The other outcomes are deliberate decisions.
         if conflict.outcome == Outcome::Discarded {
             self.discarded.extend(conflict.lost.iter().map(|lost| (lost.dot, self.noted)));
         }
@@ -503,8 +517,8 @@ impl ConflictLog {
         let Some(conflict) = self.entries.get_mut(&at) else { return };
         self.bytes -= conflict.bytes();
         conflict.lost.retain(|lost| lost.dot != dot);
-        // The id is a sum over the versions. Recompute it to match nodes that never recorded the
-        // retracted version.
+        // The id is computed from the dots of the versions. Recompute it, so that it matches the id
+        // on nodes that never logged the removed version.
         conflict.id = conflict.compute_id();
         self.bytes += conflict.bytes();
         if conflict.lost.is_empty() {
@@ -528,8 +542,8 @@ impl ConflictLog {
         if let Some(conflict) = self.entries.remove(&at) {
             self.bytes -= conflict.bytes();
             for lost in &conflict.lost {
-                // A newer conflict log entry may contain the same version. The index then points to
-                // that entry, and must stay.
+                // A newer entry of the log may contain the same version. `self.discarded` then
+                // points to that newer entry, and must keep doing so.
                 if self.discarded.get(&lost.dot) == Some(&at) {
                     self.discarded.remove(&lost.dot);
                 }

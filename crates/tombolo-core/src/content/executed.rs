@@ -5,9 +5,9 @@
 //! so C repeats the reply without incrementing again. Sync responses carry the remembered requests
 //! too.
 //!
-//! Each request carries a *floor*: the number below which the requester has all its replies. A
-//! request is forgotten once it is below the floor, or after a timeout if the requester sends no
-//! more requests.
+//! Each request carries a *floor*: the number below which its sender, the *requester*, has all its
+//! replies. A request is forgotten once it is below the floor, or after a timeout if the requester
+//! sends no more requests. That timeout is counted in *periods* of [`REQUEST_MEMORY_SPAN`].
 
 use crate::causality::Dot;
 use crate::id::Incarnation;
@@ -19,19 +19,22 @@ use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// The number of period changes after which a request is forgotten.
+/// A request is forgotten when this many new periods of [`REQUEST_MEMORY_SPAN`] have begun since it
+/// was recorded.
 ///
-/// A request must be remembered for one full period, even in the worst case. Two changes can come
-/// at once, because a table learns the time only at its next tick. And a request that a peer sends
-/// with the flag `old` counts as one period old already.
+/// A request must be remembered for at least one full period. The number is 4 because up to three
+/// period changes can count against a request right away. Two can come in quick succession, because
+/// a table learns the time only at its next tick. And a request that a peer sends with the flag
+/// `old` counts as one period old already.
 const REMEMBERED_PERIODS: u64 = 4;
 
-/// The executed requests of one table.
+/// The recent requests that a leader has executed on one table, with their replies. If a request is
+/// sent again, the leader repeats the reply instead of executing it twice.
 #[derive(Default, Debug)]
 pub struct ExecutedRequests {
     requesters: BTreeMap<Incarnation, RequesterState>,
-    /// The position of the next request, in the order in which this node learns of requests. A sync
-    /// response uses it as a cursor.
+    /// The number that the next recorded request gets. Requests are numbered in the order in which
+    /// this node learns of them, so that a sync response can use the number as a cursor.
     next: u64,
     /// The time of the last tick, divided by [`REQUEST_MEMORY_SPAN`].
     period: u64,
@@ -39,7 +42,7 @@ pub struct ExecutedRequests {
     span: u64,
 }
 
-/// The remembered requests of one requester.
+/// The remembered requests that one node has sent to leaders.
 ///
 /// Invariant: no key of `executions` is below `floor`.
 #[derive(Default, Debug)]
@@ -49,7 +52,7 @@ struct RequesterState {
     executions: BTreeMap<u64, Execution>,
 }
 
-/// The execution of one request.
+/// What is remembered about a request that a leader has executed.
 #[derive(Debug)]
 pub struct Execution {
     /// The write that executed the request.
@@ -63,7 +66,8 @@ pub struct Execution {
 }
 
 impl ExecutedRequests {
-    /// The number below which `requester` has the replies to all its requests.
+    /// Returns the *floor* of the node `requester`: the request number below which that node has
+    /// received all its replies, and so will not repeat a request.
     pub fn floor(&self, requester: Incarnation) -> u64 {
         self.requesters.get(&requester).map_or(0, |requester| requester.floor)
     }
@@ -103,8 +107,8 @@ impl ExecutedRequests {
         let ExecutedRequest { id, floor, dot, payload, is_payload_lost, old } = remembered;
         let requester = self.requesters.entry(id.origin).or_default();
         requester.floor = requester.floor.max(floor);
-        // Forget the requests below the floor. Usually each new request confirms one earlier reply,
-        // so this loop is short.
+        // Forget the requests below `floor`: their sender has the replies, and will not repeat
+        // them. Usually each new request confirms one earlier reply, so this loop is short.
         while let Some(over) = requester
             .executions
             .first_entry()
@@ -115,8 +119,9 @@ impl ExecutedRequests {
         if id.number >= requester.floor
             && let Entry::Vacant(slot) = requester.executions.entry(id.number)
         {
-            // A request that is old on the peer counts as old here too. Otherwise two nodes could
-            // refresh each other's copy with every sync, and never forget the request.
+            // `old` means that the peer recorded the request in an earlier period, so count it as
+            // one period old here too. Otherwise two nodes could refresh each other's copy with
+            // every sync, and never forget the request.
             let span = self.span.saturating_sub(old.into());
             slot.insert(Execution { dot, payload, is_payload_lost, learned: self.next, span });
             self.next += 1;
@@ -130,8 +135,9 @@ impl ExecutedRequests {
             return;
         }
         self.period = period;
-        // Count period changes instead of using the clock's value. Otherwise the first tick of a
-        // new table would forget all earlier requests.
+        // Measure ages by counting how often `period` has changed, and not by its value. A new
+        // table has `period` 0 until its first tick, so by value that tick would forget all
+        // requests recorded so far.
         self.span += 1;
         self.requesters.retain(|_, requester| {
             debug_assert!(requester.executions.keys().all(|number| *number >= requester.floor));
@@ -154,8 +160,9 @@ impl ExecutedRequests {
                 later.push((RequestId { origin, number }, requester.floor, execution));
             }
         }
-        // Requests are sent in their order of arrival, so that those recorded during a sync are
-        // still sent. Sorting here is cheaper than a second map that every request would change.
+        // Send the requests in the order in which this node learned of them, so that those recorded
+        // during a sync come after the cursor, and are still sent. Sorting here is cheaper than a
+        // second map that every request would have to update.
         later.sort_by_key(|(_, _, execution)| execution.learned);
         let mut found = Vec::new();
         let mut bytes = 0;

@@ -16,6 +16,15 @@
 //! deleting it for other nodes. `replica/reclaiming.rs` explains that for collections, and
 //! `replica/leases` for client leases.
 //!
+//! Other terms in this file:
+//!
+//! - To *publish* a change is to append it to the feed.
+//! - A client lease has two internal records: its *grant* creates the lease, and its *term* says
+//!   when the lease ends. These two and the client's records are the lease's *entries*.
+//! - When a lease ends or becomes live again, watchers need an event for each of its keys. These
+//!   events are published in short steps, and a key is *settled* once its event is published.
+//! - To *offer* a sync is to ask the peers to sync from this node.
+//!
 //! Invariant: no record changes without step 3, unless the method has checked that neither siblings
 //! nor watchers are involved.
 
@@ -48,22 +57,25 @@ use executed::ExecutedRequests;
 use recent_deletes::{RecentDeletes, StaleTtlUpdates};
 use remote_writes::RemoteWrites;
 
-/// The write that ends a lease publishes the events of this many of the lease's keys itself. So for
-/// a small lease, the invalidations are in the feed before `REVOKE` replies.
+/// When a write ends a client lease, watchers need an event for each key of the lease. The write
+/// publishes the events for this many keys at once, and later steps publish the rest. So for a
+/// small lease, all events are in the feed before `REVOKE` replies.
 const INLINE_KEYS: usize = 16;
 
-/// The write that ends a lease publishes about this many bytes of events at most. Later steps
-/// publish the rest.
+/// When a write ends a client lease, it publishes at most about this many bytes of events for the
+/// lease's keys. Later steps publish the rest.
 const INLINE_BYTES: usize = 32 << 10;
 
-/// The replica of a table, with the state that follows each change of a record.
+/// The replica of a table, together with the state that must be updated whenever a record changes,
+/// such as the conflict log and the feed.
 pub struct TableContent<S> {
     replica: Replica<S>,
     conflicts: Conflicts,
     feed: Feed,
     recent_deletes: RecentDeletes,
     executed: ExecutedRequests,
-    /// The keys that other nodes have written. `None` unless this node leads an ordered table.
+    /// The keys that other nodes have recently written, for checking `WATCH`. `None` unless this
+    /// node leads an ordered table.
     remote_writes: Option<RemoteWrites>,
     restore_syncs: RestoreSyncs,
 }
@@ -75,12 +87,12 @@ pub enum RestoreSyncs {
     /// No sync is due.
     #[default]
     Nothing,
-    /// This node has a record that its peers may have freed, so it offers them a sync.
+    /// This node has a record that its peers may have freed, so it *offers* a sync: it asks the
+    /// peers to sync from this node.
     Offer,
-    /// This node offers a sync and also requests a sync from its peers, because it cannot tell
-    /// alone whether the record is alive. There are two cases: this node has kept the record
-    /// although an op reclaimed the record, or this node has marked a dot as reclaimed without ever
-    /// having its version.
+    /// This node asks its peers to sync from it, and also syncs from them, because it cannot tell
+    /// alone whether the record has expired. For example, a peer's op has reclaimed a record that
+    /// this node keeps, or this node has marked a dot as reclaimed without ever having its version.
     OfferAndRequest,
 }
 
@@ -104,8 +116,8 @@ impl<S: Store> TableContent<S> {
         &self.replica
     }
 
-    /// Mutable access to the replica, only for steps that change no record: clocks, batches and the
-    /// causal context.
+    /// Mutable access to the replica, only for calls that change no record, such as setting the
+    /// time, beginning a batch or advancing `seen`.
     pub fn replica_mut(&mut self) -> &mut Replica<S> {
         &mut self.replica
     }
@@ -122,7 +134,8 @@ impl<S: Store> TableContent<S> {
         &mut self.feed
     }
 
-    /// Forgets the recent deletes that every node has. `stable` returns the sequence number up to
+    /// Forgets the recent deletes that every node has. They were remembered only to recognise
+    /// concurrent TTL updates of the deleted values. `stable` returns the sequence number up to
     /// which the dots of an origin are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation, &Replica<S>) -> u64) {
         self.recent_deletes.forget_stable(|origin| stable(origin, &self.replica));
@@ -144,12 +157,14 @@ impl<S: Store> TableContent<S> {
         &mut self.executed
     }
 
-    /// The keys that other nodes have written, while this node tracks them.
+    /// The keys that other nodes have recently written, which a leader needs for checking `WATCH`.
+    /// `None` unless [`TableContent::track_remote_writes`] has turned the tracking on.
     pub fn remote_writes(&self) -> Option<&RemoteWrites> {
         self.remote_writes.as_ref()
     }
 
-    /// Starts or stops tracking the keys that other nodes write.
+    /// Starts tracking the keys that other nodes write if `notes` is true, and stops otherwise. A
+    /// leader needs these keys for checking `WATCH`.
     pub fn track_remote_writes(&mut self, notes: bool) {
         let begin = || {
             let mut before = self.replica.origins().seen_vector();
@@ -178,7 +193,8 @@ impl<S: Store> TableContent<S> {
         self.feed.publish_expiries(bracket, &self.replica)
     }
 
-    /// If a write of `key` at `time` replaces an expired collection, publishes that expiry first.
+    /// Call this before a write of `key` at `time`. If the write replaces a collection that has
+    /// expired, this publishes that expiry, so that watchers get the expiry before the write.
     #[inline]
     pub fn publish_expiry_of(&mut self, key: &[u8], time: Millis) {
         if self.feed.publishes_expiries()
@@ -197,8 +213,9 @@ impl<S: Store> TableContent<S> {
     /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
     pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) {
         let turned = self.replica.set_owners(up);
-        // An owner has come back. This node may have reclaimed its records, and no new link would
-        // trigger the sync that restores them.
+        // If an owner has come back, this node may have reclaimed its records while it was down.
+        // Request the sync that restores them, because no new link may come up to trigger that
+        // sync.
         if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
         {
             self.request_reclaimed();
@@ -221,19 +238,21 @@ impl<S: Store> TableContent<S> {
         self.conflicts.alarm(&self.replica, resolvable, now, cause)
     }
 
-    /// Clears all alarms. See [`Conflicts::end_alarms`].
+    /// Makes the policy try again on all conflicts that it has left to a person. See
+    /// [`Conflicts::end_alarms`].
     pub fn end_alarms(&mut self) {
         self.conflicts.end_alarms(self.replica.time());
     }
 
-    /// Adds versions that lost against the winning side of a partition to the conflict log.
+    /// Adds `discarded` to the conflict log: versions of `key` that were overridden because the
+    /// other side of a partition was chosen as the winner.
     pub fn note_discarded(&mut self, now: Millis, key: &[u8], discarded: Discarded) {
         self.replica.set_time(now);
         self.conflicts.note_discarded(key, discarded, now);
     }
 
-    /// Applies an altered config. Siblings that lose under the new policy stay until
-    /// [`TableContent::reapply_policy`].
+    /// Switches to `config` after the table was altered. Siblings that lose under the new policy
+    /// stay until [`TableContent::reapply_policy`].
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.replica.adopt(config, history);
         self.conflicts.adopt(config, self.replica.time());
@@ -248,8 +267,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Publishes each key that has siblings, because an altered policy may show another one of
-    /// them.
+    /// Publishes a change for each key that has siblings. Call this after the policy was altered,
+    /// because the new policy may choose another sibling for readers.
     pub fn publish_siblings(&mut self) {
         self.feed.on_new_policy(&self.conflicts.siblings().keys(), &self.replica);
     }
@@ -299,8 +318,8 @@ impl<S: Store> TableContent<S> {
         let key = record.encoded;
         match change {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
-            // A TTL update names the key's newest value as its original, so values that a range
-            // tombstone has deleted must be freed first.
+            // A TTL update applies to the key's newest stored value. That must not be a value which
+            // a range tombstone has already deleted, so free such values first.
             Change::UpdateTtl { .. } if self.replica.cleared(key).is_empty() => {}
             Change::UpdateTtl { .. } => self.free(key),
             Change::Put { .. }
@@ -332,13 +351,15 @@ impl<S: Store> TableContent<S> {
         self.replica.write_pages(now, built, records, wrote)
     }
 
-    /// Ends a batch. If it was direct, completes its writes and passes their ops to `wrote`.
+    /// Commits the current batch, so that readers see its changes. If the batch was a direct
+    /// transaction, this also updates the live dots for its writes, and passes their ops to
+    /// `wrote`.
     #[inline]
     pub fn commit(&mut self, mut wrote: impl FnMut(&OpRef<'_>)) {
         let TableContent { replica, recent_deletes, .. } = self;
         replica.commit();
-        // Direct writes involve no siblings, watchers or leases, so only the recent deletes need an
-        // update.
+        // A direct transaction never touches siblings, and its table has no watchers or leases. So
+        // neither the conflict log nor the feed needs an update, only `recent_deletes`.
         replica.count_pending(|replica, op| {
             recent_deletes.on_version(op.key, &op.entry, replica);
             wrote(op);
@@ -356,7 +377,9 @@ impl<S: Store> TableContent<S> {
         self.replica.commit();
     }
 
-    /// Remembers that the write `dot` executed the request `id`, with the reply `payload`.
+    /// Remembers that the write `dot` executed the request `id`, with the reply `payload`, so that
+    /// the request is not executed again. The sender of the request has all its replies below the
+    /// number `floor`.
     pub fn executed_by(
         &mut self,
         dot: Dot,
@@ -380,7 +403,8 @@ impl<S: Store> TableContent<S> {
     /// versions that its writer had seen.
     #[inline]
     pub fn merge_op(&mut self, op: &OpRef<'_>) {
-        // The request counts as executed even if the write is overwritten already.
+        // Remember the request that the op executed, even if a later write has already overwritten
+        // the op's value.
         self.executed.on_op(op);
         if let (None, Some(deadline)) = (op.entry.value, op.entry.expires)
             && self.replica.reclaims()
@@ -432,8 +456,8 @@ impl<S: Store> TableContent<S> {
         self.merge_version(key, dots, entry, false);
     }
 
-    /// Merges all `records` of `page` at once. Returns false, and changes nothing, if they must be
-    /// merged one by one.
+    /// Merges `page`, a ready-made block of the elements `records`, by inserting it into the store
+    /// as it is. Returns false, and changes nothing, if the records must be merged one by one.
     pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         // Watchers need the values before and after each change, so their tables merge record by
         // record.
@@ -449,7 +473,9 @@ impl<S: Store> TableContent<S> {
     }
 
     /// Called when this node learns that another node, `by`, has reclaimed the version `dot` of
-    /// `key`. This node reclaims the version too, unless it is still alive here at `time`.
+    /// `key`. This node reclaims the version too, unless it has a reason to keep the version at
+    /// `time`, such as an extended TTL. In that case it schedules a sync that gives the version
+    /// back.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
         if let Some(id) = self.replica.lease_of_version(key, dot) {
             return self.follow_lease_reclaim(id, key, dot);
@@ -473,16 +499,19 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Reclaims the value `dot` of `key`, whose owner is a hidden process.
+    /// Reclaims the value `dot` of `key`, which readers do not see because the process that owns it
+    /// is down.
     pub fn reclaim_hidden(&mut self, key: &[u8], dot: Dot) {
         self.settle_before_change(key);
         self.replica.reclaim(key, dot);
-        // The owner still has the value, but no link. So the dot must stay restorable for long.
+        // The owner may only be cut off, and then still has the value. So keep the dot restorable
+        // for longer than the usual minute.
         self.replica.reclaimed_mut().note_possibly_shared();
         self.follow(key);
     }
 
-    /// Applies the sets of dots at the end of a sync response. See [`Replica::adopt_removals`].
+    /// Applies what the last message of a sync response says about removed and reclaimed dots. See
+    /// [`Replica::adopt_removals`].
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
         if self.replica.adopt_removals(seen, end) {
             self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest);
@@ -507,11 +536,13 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Puts back the reclaimed `entry` of `key`, if it is alive here. Returns true if it was
-    /// restored.
+    /// Stores `entry` of `key` again, which this node had reclaimed and a sync has brought back.
+    /// Does so only if the entry has not expired by what this node now knows (see
+    /// [`Replica::keeps`]). Returns true if the entry was restored.
     pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
-        // A sync sends a TTL record before its elements. So the TTL record hides no element yet,
-        // and `keeps` would wrongly refuse the record.
+        // Always restore a TTL record. `keeps` accepts a TTL record only while expired elements are
+        // stored under it, but a sync sends the TTL record before its elements. So `keeps` would
+        // wrongly refuse the record.
         let is_ttl_record = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
         let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
@@ -529,7 +560,8 @@ impl<S: Store> TableContent<S> {
         self.replica.mark_dirty();
     }
 
-    /// Returns the syncs that have become due since the last call.
+    /// Returns which syncs have become necessary since the last call, in order to restore reclaimed
+    /// records.
     pub fn take_restore_syncs(&mut self) -> RestoreSyncs {
         core::mem::take(&mut self.restore_syncs)
     }
@@ -544,8 +576,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Frees the next record that a range tombstone may have deleted. Returns false if there is
-    /// none.
+    /// A range tombstone deletes its elements at once, but they stay in memory until they are freed
+    /// one by one. This frees the next such record. Returns false if there is none.
     pub fn free_next(&mut self) -> bool {
         self.replica.store_mut().take_cleared().inspect(|key| self.free(key)).is_some()
     }
@@ -558,9 +590,10 @@ impl<S: Store> TableContent<S> {
         self.follow(key);
     }
 
-    /// Removes expired values and records of superseded owners, in one step of a sweep that begins
-    /// at `from`. Returns the start of the next step (`None` at the end of the store), and the
-    /// number of records examined.
+    /// Does one step of a *sweep*, a scan of the table, beginning at `from`. It removes expired
+    /// values, and the records of owners that a newer process with the same name has replaced.
+    /// Returns the start of the next step (`None` at the end of the store), and the number of
+    /// records examined.
     pub fn sweep(
         &mut self,
         from: &WalkCursor,
@@ -601,8 +634,9 @@ impl<S: Store> TableContent<S> {
             Resolution::Amend { sibling, .. } => {
                 (sibling.meta.config_version, Some(sibling.as_ref().original()))
             }
-            // This write deletes the other siblings. In a later config version it might leave a
-            // tombstone, which would remove the kept sibling too.
+            // This write is a delete of the other siblings. Give it the config version of the kept
+            // sibling. Under a later config the delete might leave a tombstone, which would remove
+            // the kept sibling too.
             Resolution::Keep(sibling) => (sibling.meta.config_version, None),
             Resolution::Value { .. } | Resolution::Delete => (self.replica.config_version(), None),
         };
@@ -618,7 +652,8 @@ impl<S: Store> TableContent<S> {
     pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
         let StaleTtlUpdates { key, original, config_version, dots } =
             self.recent_deletes.take_stale_ttl_updates(&self.replica)?;
-        // Another node may have updated the TTL once more, so this delete is remembered too.
+        // Another node may have made a further TTL update of the same value. So this delete names
+        // `original` too, and `recent_deletes` remembers it like any other delete.
         let meta = WriteMeta { config_version, original: Some(original), ..WriteMeta::default() };
         self.settle_before_change(&key);
         let version = self.replica.write_resolution(now, &key, dots, None, None, meta);
@@ -646,8 +681,9 @@ impl<S: Store> TableContent<S> {
 }
 
 impl<S: Store> TableContent<S> {
-    /// Publishes the pending events of `key` whose leases have ended or returned. Readers have seen
-    /// those changes already, so this must precede every change of the key.
+    /// If a client lease of `key` has ended or become live again, and watchers do not know that
+    /// yet, publishes the event for `key` now. Call this before every change of the key, so that
+    /// watchers get the two events in the order in which readers saw them.
     #[inline]
     fn settle_before_change(&mut self, key: &[u8]) {
         if self.replica.has_unsettled_keys() {
@@ -655,15 +691,18 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Publishes the pending lease events of `key`, and returns their size in bytes.
+    /// *Settles* `key`: publishes the events for its client leases that have ended or become live
+    /// again. Returns the size of the events in bytes.
     #[inline(never)]
     fn settle_key(&mut self, key: &[u8]) -> usize {
         let turned = self.replica.settle_key(key);
         self.feed.on_turned_leases(key, &turned, &self.replica)
     }
 
-    /// Publishes the pending events of the next `max_keys` keys of `lease`, or of any lease. Stops
-    /// early after `max_bytes` of events. Returns false if there was nothing to do.
+    /// When a client lease ends or becomes live again, watchers need an event for each of its keys.
+    /// This publishes the events for the next `max_keys` such keys of `lease`, or of any lease if
+    /// `lease` is `None`. Stops early after `max_bytes` of events. Returns false if there was
+    /// nothing to do.
     pub fn settle_keys(
         &mut self,
         lease: Option<LeaseId>,
@@ -685,8 +724,8 @@ impl<S: Store> TableContent<S> {
         true
     }
 
-    /// Updates the phases of the leases that the last change affected, and publishes their first
-    /// events.
+    /// Recomputes the state of the client leases that the last change affected. For each lease that
+    /// has ended or become live, publishes the events for its first [`INLINE_KEYS`] keys.
     #[inline(never)]
     fn follow_leases(&mut self) {
         for id in self.replica.refresh_leases() {
@@ -703,19 +742,21 @@ impl<S: Store> TableContent<S> {
         self.follow(key);
     }
 
-    /// Reclaims the grant `dot` that has just been stored, before the lease `id` can become live.
+    /// Reclaims the version `dot`, a *grant* that has arrived too late, so that the lease `id` does
+    /// not become live. The grant is the internal record that creates a lease.
     ///
     /// Suppose that node A grants a lease, and its op to node C is late. C gets the lease's record
     /// `ada` from node B, finds no grant, and reclaims `ada`. If C then accepted the grant, C would
     /// show the lease without `ada`. So C reclaims the grant too, and a sync restores the entire
     /// lease, the grant last.
     ///
-    /// The same goes for a grant that a sync brings. C may have reclaimed `ada` after it requested
-    /// that sync, and the response then leaves `ada` out.
+    /// The same goes for a grant that a sync brings. If C still had `ada` when it requested the
+    /// sync, the response leaves `ada` out, although C may have reclaimed `ada` since then.
     #[cold]
     fn reclaim_late_grant(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         self.reclaim_lease_entry(id, key, dot, false);
-        // The lease may be live on other nodes, so the dot must stay restorable for long.
+        // The lease may be live on other nodes, so keep the dot restorable for longer than the
+        // usual minute.
         self.replica.reclaimed_mut().note_possibly_shared();
         self.request_reclaimed();
     }
@@ -724,8 +765,9 @@ impl<S: Store> TableContent<S> {
     fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         match self.replica.lease(id).map(|lease| lease.phase) {
             Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
-            // Keep the entry, but offer no sync: two such nodes would offer each other syncs for
-            // ever. Unless a renewal arrives, this node soon frees the lease itself.
+            // Keep the entry, but do not ask the peers to sync from this node: two nodes in this
+            // state would ask each other for ever. Unless a renewal arrives, this node soon frees
+            // the lease itself.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
             _ => self.reclaim_lease_entry(id, key, dot, false),
         }
@@ -739,7 +781,8 @@ impl<S: Store> TableContent<S> {
         self.settle_before_change(key);
         self.replica.restore(key, entry);
         self.follow_version(key, &entry);
-        // Other peers may have reclaimed the lease too, and may have no other source.
+        // Other peers may have reclaimed the lease too, and this node may be the only one that can
+        // give it back to them. So ask them to sync from this node.
         if self.replica.lease(id).is_some_and(|lease| lease.phase == LeasePhase::Live) {
             self.schedule_restore_syncs(RestoreSyncs::Offer);
         }

@@ -5,14 +5,15 @@
 //! version with the old value, and A's delete has not seen it. In a table without tombstones, `k`
 //! would be back after the merge.
 //!
-//! So both writes name the original write that created the value, and each replica remembers the
-//! deleted originals until every node has the deletes. A TTL update with such an original is
-//! *stale*, and the replica deletes it by a write of its own. If a delete is forgotten early, no
-//! data is lost: the TTL update stays.
+//! So both writes name their *original*, the write that created the value, and each replica
+//! remembers the originals of deleted values until every node has the deletes. A TTL update with
+//! such an original is *stale*, and the replica deletes it by a write of its own. If a delete is
+//! forgotten early, no data is lost: the TTL update stays.
 //!
-//! A delete names only one original, but in a bag it may remove several values. For example, the
-//! leases L and M each have a copy of `ada`, and `SREM` removes both. A replica therefore also
-//! remembers each copy that it removes when it writes or applies the delete.
+//! A delete names only one original, but it may remove several values in a *bag*, a table with
+//! several values for each key. For example, the client leases L and M have each added their own
+//! *copy* of `ada`, and `SREM` removes both. A replica therefore also remembers each copy that it
+//! removes when it writes or applies the delete.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::{EntryRef, OriginalWrite};
@@ -32,26 +33,31 @@ const MIN_REMEMBERED_DELETES: usize = 100_000;
 /// Number of deletes that are remembered even under memory pressure.
 const REMEMBERED_UNDER_PRESSURE: usize = 10_000;
 
-/// The recently deleted values of a table, in two generations, and the stale TTL updates that were
-/// found.
+/// Remembers the recently deleted values of a table, in order to find *stale* TTL updates: those
+/// that were concurrent with the delete of their value, and would bring the value back. The deletes
+/// are kept in two generations, `newer` and `older`, which are each forgotten as a whole.
 #[derive(Default, Debug)]
 pub struct RecentDeletes {
     newer: DeleteGeneration,
     older: DeleteGeneration,
-    /// The keys that may have a stale TTL update, each with the original of the deleted value.
+    /// The keys that may have a TTL update of a deleted value, each with the write that created
+    /// that value.
     overtaken: BTreeSet<(Box<[u8]>, OriginalWrite)>,
-    /// True while the table's merge with another side is blocked.
+    /// True while the table does not merge with another side of a partition, for example because an
+    /// operator must choose a side first. No deletes are remembered meanwhile.
     is_merge_blocked: bool,
-    /// The number of deletes that were forgotten early since [`RecentDeletes::take_dropped_count`].
+    /// The number of deletes that were forgotten to save memory, without waiting until they were
+    /// stable, since the last call of [`RecentDeletes::take_dropped_count`].
     dropped_count: u64,
 }
 
 /// One generation of remembered deletes. All its deletes are forgotten together.
 #[derive(Default, Debug)]
 struct DeleteGeneration {
-    /// A hash of the key and the original of each deleted value.
+    /// For each deleted value, a hash of its key and of the write that created the value.
     values: HashTable<u64>,
-    /// The last delete of each origin.
+    /// For each origin, the sequence number of its last delete in this generation. The generation
+    /// can be forgotten once all these dots are stable.
     last: VersionVector,
 }
 
@@ -68,7 +74,8 @@ pub struct StaleTtlUpdates {
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: OriginalWrite,
-    /// The config version of the TTL updates. Their delete gets the same one.
+    /// The config version under which the TTL updates were written (see
+    /// `WriteMeta::config_version`). The write that deletes them uses the same config version.
     pub config_version: u8,
     /// The dots of the TTL updates.
     pub dots: Vec<Dot>,
@@ -81,7 +88,9 @@ fn hash_of_value(key: &[u8], original: OriginalWrite) -> u64 {
 }
 
 impl RecentDeletes {
-    /// Checks a version of `key` that the replica has just written or merged.
+    /// Call this for each version of `key` that the replica has just written or merged. A delete is
+    /// remembered. A TTL update of a value whose delete is remembered is queued for
+    /// [`RecentDeletes::take_stale_ttl_updates`].
     #[inline]
     pub fn on_version<S: Store>(
         &mut self,
@@ -104,8 +113,8 @@ impl RecentDeletes {
         original: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // A TTL record uses `original` for the creation time of its collection. Its delete must not
-        // remove concurrent TTL records.
+        // Ignore TTL records. In a TTL record, `original` is the creation time of the collection,
+        // which concurrent TTL records share. Deleting one TTL record must not remove the others.
         if replica.store().may_hide_others(key) {
             return;
         }
@@ -118,9 +127,9 @@ impl RecentDeletes {
         }
     }
 
-    /// Remembers the values that `delete` has removed, and finds their TTL updates that `key` still
-    /// has. `delete` must be the replica's last change, and `named` is the original in its
-    /// metadata.
+    /// Remembers the values that `delete` has removed. If `key` still has TTL updates of those
+    /// values, queues the updates for deletion. `delete` must be the replica's last change, and
+    /// `named` is its `meta.original`: the write that created the deleted value.
     fn on_delete<S: Store>(
         &mut self,
         key: &[u8],
@@ -128,8 +137,9 @@ impl RecentDeletes {
         named: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // A delete that leaves a tombstone also removes values that its writer had not seen. Those
-        // must not be remembered as deleted copies.
+        // In a bag, one delete may remove equal values of several owners, so remember them all. But
+        // not if the delete leaves a tombstone: it then also removes values that its writer had not
+        // seen, and those must not be remembered as deleted.
         let removes_copies =
             replica.is_bag() && !replica.remembers_deletes_of(delete.meta.config_version);
         let copies =
@@ -148,8 +158,10 @@ impl RecentDeletes {
         });
     }
 
-    /// Forgets all deletes, and remembers none while a merge is blocked. An operator may choose the
-    /// other side, whose values then win, whatever was deleted here.
+    /// Records whether the merge with another side of a partition is blocked, for example until an
+    /// operator chooses a side. While it is blocked, no delete is remembered, and the earlier ones
+    /// are forgotten. The operator may choose the other side, whose values then win, whatever was
+    /// deleted here.
     pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
         if is_merge_blocked || self.is_merge_blocked {
             *self = RecentDeletes {
@@ -169,7 +181,8 @@ impl RecentDeletes {
         self.newer.last.raise(delete.origin, delete.seq);
     }
 
-    /// Takes the next stale TTL updates that the replica still has.
+    /// Returns the next TTL updates that the caller must delete, because their value was deleted
+    /// concurrently. Skips the queued updates that the replica no longer stores.
     pub fn take_stale_ttl_updates<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -191,9 +204,10 @@ impl RecentDeletes {
         }
     }
 
-    /// Frees memory: forgets the older deletes, and then the newer ones, while they outnumber the
-    /// table's `keys`. Otherwise 16 empty tables could keep 50 MiB of deletes for a node that is
-    /// down.
+    /// Frees memory by forgetting deletes, the older generation first, until at most `keys` remain.
+    /// `keys` is the number of keys in the table, but a minimum of `REMEMBERED_UNDER_PRESSURE`
+    /// deletes is always allowed. Without this, 16 empty tables could keep 50 MiB of deletes for a
+    /// node that is down.
     pub fn shrink_to(&mut self, keys: usize) {
         while self.len() > keys.max(REMEMBERED_UNDER_PRESSURE) {
             self.dropped_count += self.older.values.len() as u64;
@@ -201,7 +215,8 @@ impl RecentDeletes {
         }
     }
 
-    /// Returns the number of deletes that were forgotten early since the last call.
+    /// Returns the number of deletes since the last call that were forgotten to save memory,
+    /// without waiting until they were stable.
     pub fn take_dropped_count(&mut self) -> u64 {
         mem::take(&mut self.dropped_count)
     }
@@ -213,9 +228,9 @@ impl RecentDeletes {
 }
 
 impl StaleTtlUpdates {
-    /// Finds the TTL updates under `key` of the value that `original` created. Skips updates whose
-    /// config version has tombstones, because deleting such an update would leave a tombstone,
-    /// which could remove other values of the key.
+    /// Finds the TTL updates under `key` of the value that `original` created. Skips an update that
+    /// was written under a config in which deletes leave tombstones. Deleting that update would
+    /// leave a tombstone, which could remove other values of the key.
     fn find<S: Store>(
         replica: &Replica<S>,
         key: &[u8],

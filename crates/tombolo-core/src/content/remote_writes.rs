@@ -14,11 +14,13 @@ use crate::id::Incarnation;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The number of writes that are remembered, in about 1 MiB. It should exceed the number of writes
-/// that a leader has and a requester lacks.
+/// The number of recent writes of other nodes that a leader remembers, in about 1 MiB. It should
+/// exceed the number of writes by which a follower lags behind the leader. Otherwise that
+/// follower's transactions with `WATCH` fail needlessly.
 const MAX_REMOTE_WRITES: usize = 16_384;
 
-/// The keys to which the latest ops and syncs have added a value.
+/// The keys to which the latest ops and syncs from other nodes have added a value. A leader uses
+/// them to check whether a key under `WATCH` has changed.
 #[derive(Debug)]
 pub struct RemoteWrites {
     /// For each write, the hash of the key to which the write added a value.
@@ -30,7 +32,8 @@ pub struct RemoteWrites {
 }
 
 impl RemoteWrites {
-    /// Starts tracking in a table whose records may already reflect the writes `before`.
+    /// Starts tracking. `before` are the writes that the table may have applied already, whose keys
+    /// are therefore unknown.
     pub fn after(before: VersionVector) -> RemoteWrites {
         RemoteWrites { keys: BTreeMap::new(), order: VecDeque::new(), forgotten: before }
     }

@@ -18,31 +18,37 @@ use super::{KeyChange, size};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 
-/// Removes the parts of a change that the readers of a backlog do not need.
+/// A function that removes from a change what the [`BacklogReader`]s do not need, such as its
+/// value, so that many more changes can be kept for them.
 pub type ShrinkChange = fn(&mut KeyChange);
 
 /// The id of a watcher for which unread changes are kept without their values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct BacklogReader(u64);
 
-/// The changes that have left the feed, but that a reader has not read yet.
+/// The changes that the feed has dropped for lack of space, but that a [`BacklogReader`] has not
+/// read yet. They are kept without their values.
 #[derive(Default, Debug)]
 pub(super) struct Backlog {
     /// The number of the last change that each reader has read.
     readers: BTreeMap<BacklogReader, u64>,
     last_reader: u64,
     shrink: Option<ShrinkChange>,
-    /// Invariant: the numbers have no gaps, and the feed's oldest change follows the last one.
+    /// The kept changes, the oldest first. Invariant: their numbers have no gaps, and the oldest
+    /// change that is still in the feed directly follows the last change here.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
-    /// Bytes that the current step has added.
+    /// The bytes that were added in the current *step*, that is, since the table's lock was last
+    /// released.
     step_bytes: usize,
     /// The highest value of `step_bytes` since the backlog was last empty.
     largest_step: usize,
 }
 
 impl Backlog {
-    /// Adds a reader that has the changes up to the number `read`. All readers share one `shrink`.
+    /// Adds a reader that has read the changes up to the number `read`. `shrink` is applied to each
+    /// change that is kept. It replaces the function of earlier readers, so all must pass the same
+    /// one.
     pub(super) fn add_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
         self.last_reader += 1;
         self.shrink = Some(shrink);
@@ -67,8 +73,9 @@ impl Backlog {
         &self.changes
     }
 
-    /// Takes the oldest change of the feed, and keeps it if a reader needs it. `limit` is the
-    /// number of bytes that may be kept beside the largest step.
+    /// Takes `change`, which the feed has just dropped, and keeps it if a reader has not read it
+    /// yet. Then drops the oldest changes while the backlog has more than `limit` plus
+    /// `largest_step` bytes.
     pub(super) fn offer(&mut self, mut change: Arc<KeyChange>, limit: usize) {
         let Some(shrink) = self.shrink.filter(|_| self.is_needed(&change)) else { return };
         debug_assert!(self.changes.back().is_none_or(|last| last.number + 1 == change.number));

@@ -1,8 +1,9 @@
 //! An index of the values that expire soon, so that the feed can publish each expiry on time.
 //!
-//! Suppose that `k` expires at second 10. Readers stop seeing `k` at once, but the sweep removes it
-//! only seconds later (rule "Expiry and clocks"). A client that waits for the `expired`
-//! notification should not wait for the sweep.
+//! Suppose that `k` expires at second 10. Readers stop seeing `k` at once, but the *sweep*, the
+//! background scan for expired values, removes it only seconds later (rule "Expiry and clocks"). A
+//! client that waits for the `expired` notification should not wait for the sweep. To *publish* an
+//! expiry is to append it to the feed.
 //!
 //! So this index lists the expiries of the next minute in order. A walk over the table refills the
 //! index. If the index is full, the latest expiries are left out, and the sweep publishes any
@@ -29,26 +30,32 @@ type ExpiryItem = (Millis, Box<[u8]>);
 /// The records of a table that expire soon, ordered by expiry time.
 #[derive(Debug)]
 pub struct ExpiryIndex {
-    /// The expiries that were not published yet. The value is true for a hash field whose expiry
-    /// was already announced.
+    /// The expiries that are not in the feed yet. The value is true for a hash field that is
+    /// already *announced*: the keyspace notification for its expiry is in the feed.
     waiting: BTreeMap<ExpiryItem, bool>,
-    /// The hash fields in `waiting` that still need an announcement, by the key of their hash.
+    /// The hash fields in `waiting` for whose expiry no keyspace notification was published yet,
+    /// each under the key of its hash.
     fields: BTreeSet<(Box<[u8]>, ExpiryItem)>,
-    /// The time up to which fields may have been announced.
+    /// The latest time for which [`ExpiryIndex::announce_fields`] has looked for expired fields. If
+    /// the clock goes back before this time, some fields need their notification again.
     announced_until: Millis,
     /// Returns the key of the hash, if a record is a hash field.
     hash_of: fn(&[u8]) -> Option<&[u8]>,
-    /// The expiries that were published, but whose values no sweep has removed yet.
+    /// The expiries that are in the feed already, but whose values are still stored. This set keeps
+    /// them from being published again when the values are removed.
     published: BTreeSet<ExpiryItem>,
     bytes: usize,
-    /// The earliest expiry that is missing from the index.
+    /// The earliest expiry that was left out of the index, because it was too far away or the index
+    /// was full. The index is refilled when this time comes near.
     left_out: Option<Millis>,
-    /// The position at which the refilling walk continues. `None` unless a walk is under way.
+    /// The position at which the scan of the table continues that refills the index. `None` unless
+    /// such a scan is under way.
     walk: Option<WalkCursor>,
 }
 
 impl ExpiryIndex {
-    /// Creates an index that the first walk over a store of the type `S` will fill.
+    /// Creates an empty index for a store of the type `S`. Calls of [`ExpiryIndex::refill`] then
+    /// fill it from the store.
     pub fn new<S: Store>() -> ExpiryIndex {
         ExpiryIndex {
             waiting: BTreeMap::new(),
@@ -90,7 +97,8 @@ impl ExpiryIndex {
         self.waiting.insert(item, false);
     }
 
-    /// Excludes a hash field from announcements. Its expiry is still published as a change.
+    /// Makes sure that no keyspace notification is built for the hash field `item`. The field's
+    /// expiry is still published to the feed as an ordinary change.
     pub fn unlist_field(&mut self, item: &ExpiryItem) {
         if let Some(hash) = (self.hash_of)(&item.1)
             && self.fields.remove(&(hash.into(), item.clone()))
@@ -99,8 +107,9 @@ impl ExpiryIndex {
         }
     }
 
-    /// Marks an expiry as published, so that neither the index nor the sweep publishes it again.
-    /// Returns whether it was announced, or `None` if it was not waiting.
+    /// Records that the expiry of `key` at the time `at` is in the feed, so that it is not
+    /// published again. Returns `Some(true)` for a hash field whose keyspace notification was
+    /// published earlier, and `None` if the index had no such unpublished expiry.
     pub fn mark_published(&mut self, at: Millis, key: &[u8]) -> Option<bool> {
         let (item, is_announced) = self.waiting.remove_entry(&(at, key.into()))?;
         self.unlist_field(&item);
@@ -113,7 +122,7 @@ impl ExpiryIndex {
         !self.published.is_empty() && self.published.contains(&(at, key.into()))
     }
 
-    /// Returns true if a field waits for its announcement.
+    /// Returns true if the index has a hash field whose expiry will need a keyspace notification.
     pub fn has_fields(&self) -> bool {
         !self.fields.is_empty()
     }
@@ -125,8 +134,9 @@ impl ExpiryIndex {
         (self.hash_of)(record).filter(|_| *at <= now).map(Box::from)
     }
 
-    /// Passes the fields of `hash` that have expired by `now` to `announce`, as record keys. Each
-    /// field is passed only once. The fields count as announced if `announce` returns `Some`.
+    /// Lets `announce` build one keyspace notification for all fields of `hash` that have expired
+    /// by `now`, and returns that notification. `announce` gets the record keys of the fields, and
+    /// gets each field only once. If it returns `Some`, the fields are marked as announced.
     pub fn announce_fields<A>(
         &mut self,
         hash: &[u8],
@@ -149,8 +159,9 @@ impl ExpiryIndex {
         announcement
     }
 
-    /// Handles a clock that was set back to `now`. Announced fields that are visible again will
-    /// need another announcement.
+    /// Handles a clock that was set back to `now`. Some hash fields whose expiry notification was
+    /// already published are then visible again. This lists them in `fields` again, so that they
+    /// get another notification when they expire.
     fn relist_fields(&mut self, now: Millis) {
         let after = |at: Millis| (at.plus(1), Box::default());
         let back = after(now)..after(core::mem::replace(&mut self.announced_until, now));
@@ -179,9 +190,9 @@ impl ExpiryIndex {
         self.waiting.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Takes the next value whose visibility has changed by `now`: it has expired, or is back
-    /// because the clock was set back. Returns its deadline and key, and true if its expiry was
-    /// announced.
+    /// Takes the next value whose visibility has changed by `now`: it has expired, or is visible
+    /// again because the clock was set back. Returns its expiry time and key. The flag is true for
+    /// a hash field whose keyspace notification was published earlier.
     pub fn take_turned(&mut self, now: Millis) -> Option<(ExpiryItem, bool)> {
         if self.next().is_some_and(|at| at <= now) {
             let (item, is_announced) = self.waiting.pop_first()?;
@@ -195,7 +206,9 @@ impl ExpiryIndex {
         Some((item, false))
     }
 
-    /// Does at most one step of the walk that refills the index. Returns true if more steps follow.
+    /// Does at most one step of the scan that adds the table's upcoming expiries to the index. A
+    /// new scan begins when an expiry that was left out comes near. Returns true if more steps
+    /// follow.
     pub fn refill(&mut self, store: &impl Store, now: Millis) -> bool {
         if now < self.announced_until {
             self.relist_fields(now);
@@ -220,7 +233,8 @@ mod tests {
     use super::*;
     use crate::BTreeStore;
 
-    /// A client may have cached the field while it was visible again.
+    /// A client may have cached the field while the clock was set back, so the client needs a
+    /// second notification when the field expires again.
     #[test]
     fn a_field_is_announced_again_if_the_time_goes_back_before_it_is_published() {
         let mut all = ExpiryIndex { hash_of: |it| it.get(..1), ..ExpiryIndex::new::<BTreeStore>() };

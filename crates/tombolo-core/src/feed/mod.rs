@@ -8,13 +8,18 @@
 //! Most changes follow directly from a write ([`Feed::on_change`]). Two kinds have no write:
 //!
 //! - **Expiry.** Readers stop seeing a value at its deadline. Its `Delete` is published when the
-//!   sweep removes the value, or [on time](Feed::publish_expiries) if a watcher wants that.
+//!   *sweep*, the background scan for expired values, removes the value. If a watcher cannot wait
+//!   for that, the `Delete` is published [on time](Feed::publish_expiries).
 //! - **Owners.** With `owner_down=hide`, records are hidden and shown as their owner goes down and
 //!   returns. Such an owner has *turned*. The feed finds its records by a scan in short steps.
 //!
 //! A transaction that carries keyspace notifications first puts a special record, the *bracket*,
 //! and deletes it after its last write. Watchers attribute the changes in between to the
 //! transaction, so the feed keeps unrelated expiries out of that range.
+//!
+//! Redis sends one keyspace notification for all fields of a hash that expire together. To
+//! *announce* fields is to publish that notification. The expiry of each field is also published as
+//! a change of its own.
 //!
 //! Invariant: a watcher that starts from a key's value and applies the key's changes in order ends
 //! with the current value. No change is left out. But a change may be published twice, and a delete
@@ -51,7 +56,8 @@ const MAX_EXPIRED_BYTES_PER_STEP: usize = 256 << 10;
 /// Bytes of the newest changes that [`Feed::trim`] keeps, so that a watch can still be resumed.
 const TRIMMED_BYTES: usize = 64 << 10;
 
-/// The limit of the [`Backlog`], as a multiple of the limit of the feed.
+/// The memory limit of the [`Backlog`], which keeps dropped changes without their values for slow
+/// watchers, as a multiple of the limit of the feed.
 const BACKLOG_FACTOR: usize = 16;
 
 /// The kind of a change, as a reader of the key sees it.
@@ -67,9 +73,11 @@ pub enum ChangeKind {
     /// (rule "Hidden owners"). Also published when an element is freed that a range tombstone had
     /// deleted earlier (rule "Range tombstones").
     Hidden,
-    /// A value became visible, because its owner is up again or the owner of a sibling is down. For
-    /// the TTL record of a collection, this kind means that the collection has expired
-    /// (rule "Expired collections").
+    /// A value became visible without a write: its owner is up again, or the owner of a sibling
+    /// that readers saw until now is down.
+    ///
+    /// This kind has a second use. If the key is the TTL record of a collection, the change says
+    /// that the collection has expired (rule "Expired collections").
     Shown,
     /// The key has more concurrent values than before, and they differ (rule "Siblings").
     Conflict,
@@ -116,31 +124,36 @@ struct ActiveFeed {
     /// The newest changes.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
-    /// The changes before `changes` that some watchers still need.
+    /// Changes that are older than `changes`, kept without their values for the watchers that have
+    /// registered as a [`BacklogReader`].
     backlog: Backlog,
     /// The number of the last change.
     head: u64,
     /// The value of `head` at the last call of [`Feed::take_changed`].
     taken: u64,
-    /// The owners that went up or down, and whose records the current scan looks for.
+    /// The owners that went up or down, so that their records became visible or hidden. The current
+    /// scan of the table looks for those records, to publish a change for each.
     turned: BTreeSet<Incarnation>,
-    /// The owners that went up or down during the current scan. They wait for the next scan,
-    /// because a restarted scan would repeat its changes.
+    /// The owners that went up or down while the scan for `turned` was under way. They wait for the
+    /// next scan, because restarting the current scan would publish its changes twice.
     turned_next: BTreeSet<Incarnation>,
-    /// Start of the next step of the scan for those owners' records; `None` when the scan is
-    /// complete.
+    /// The position at which the scan for the records of the owners in `turned` continues. `None`
+    /// when the scan is complete.
     next: Option<WalkCursor>,
-    /// The keys that the scan has found and that are still to be published. Each has the kind of
-    /// change to publish if the key has a visible value.
+    /// The keys that the scan for the owners in `turned` has found, and whose changes are still to
+    /// be published. Each key comes with the kind of change to publish if the key has a visible
+    /// value.
     due: Vec<(Box<[u8]>, ChangeKind)>,
     /// `None` until a watcher calls [`Feed::publish_expiries`] to get expiries on time.
     expiries: Option<ExpiryIndex>,
-    /// The key of the record whose put and delete enclose a transaction. See
-    /// [`Feed::publish_expiries`].
+    /// The key of the *bracket*: a special record that a transaction puts before its first write
+    /// and deletes after its last, so that watchers can tell which changes belong to the
+    /// transaction. See [`Feed::publish_expiries`].
     bracket: &'static [u8],
     is_in_bracket: bool,
-    /// The notifications of the current transaction, collected from the values of `bracket` until
-    /// the transaction's first write.
+    /// The encoded keyspace notifications of the current transaction, which arrive as the values of
+    /// the record `bracket`. They are collected until the transaction's first write, to find the
+    /// hashes whose expired fields must be notified before that write.
     announced: Vec<u8>,
 }
 
@@ -173,13 +186,14 @@ impl Feed {
         active.backlog.add_reader(read, shrink)
     }
 
-    /// Frees the changes that were kept for `reader`.
+    /// Unregisters `reader`, and frees the changes that were kept only for it.
     pub fn remove_backlog_reader(&mut self, reader: BacklogReader) {
         self.active.iter_mut().for_each(|active| active.backlog.remove_reader(reader));
     }
 
-    /// Does the same as [`Feed::since`] for a reader of the backlog, and frees the changes up to
-    /// `number` that were kept for this reader.
+    /// Does the same as [`Feed::since`] for a `reader` from [`Feed::add_backlog_reader`], and so
+    /// also returns the older changes that were kept for that reader. The call confirms that the
+    /// reader has read up to `number`, and frees those changes.
     pub fn since_with_backlog(
         &mut self,
         reader: BacklogReader,
@@ -213,20 +227,23 @@ impl Feed {
         active.changes.shrink_to_fit();
     }
 
-    /// Returns true if there were changes since the last call. Call this at the end of each step.
+    /// Returns true if there were changes since the last call. Call this each time before the
+    /// table's lock is released.
     pub fn take_changed(&mut self) -> bool {
         let Some(active) = &mut self.active else { return false };
         active.backlog.end_step();
         core::mem::replace(&mut active.taken, active.head) != active.head
     }
 
-    /// Announces the expired fields of the hash that the record `key` belongs to, before the record
-    /// changes at `time`. To *announce* fields is to publish one keyspace notification for all of
-    /// them.
+    /// Call this before the record `key` changes at `time`. If the record belongs to a hash with
+    /// expired fields, this first *announces* those fields: it publishes one keyspace notification
+    /// for all of them. So subscribers learn of the expiry before the write.
     ///
-    /// Inside a transaction's bracket, this announces the expired fields of all keys in the
-    /// transaction's notifications instead. The transaction need not write each of those keys, and
-    /// a field that arrives with the transaction must not expire before the transaction.
+    /// Inside a transaction that carries keyspace notifications, this instead announces the expired
+    /// fields of all keys that those notifications name, before the transaction's first write.
+    /// There are two reasons. A notification may name a key that the transaction does not write.
+    /// And a field that the transaction itself writes must not be announced as expired ahead of the
+    /// transaction.
     #[inline]
     pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
         match self.active.as_ref().filter(|active| active.bracket != key) {
@@ -255,8 +272,9 @@ impl Feed {
                 || before
                     .iter()
                     .all(|it| after.contains(it) || self.was_published_as_hidden(key, it, replica));
-            // Each node sweeps by itself, so an expired value may still be stored beside the value
-            // that followed it.
+            // Still publish the change if readers now see something else. For example, each node
+            // removes expired values at its own pace, so an expired value may still be stored
+            // beside the new value that followed it.
             if !was_published || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
@@ -266,20 +284,22 @@ impl Feed {
         }
     }
 
-    /// Publishes the expiries that are due, for watchers that cannot wait for the sweep. Returns
-    /// true if more are due.
+    /// Publishes the expiries that are due, for watchers that cannot wait until the background scan
+    /// removes the expired values. Returns true if more are due.
     ///
-    /// From the first call on, every change is preceded by the expiry of its own key, and by one
-    /// step of the other due expiries.
+    /// The first call also changes how writes are published. From then on, if a written key had
+    /// expired, that expiry is published before the write. So is one batch of the other expiries
+    /// that are due.
     ///
-    /// `bracket` is the key of the record whose put and delete enclose a transaction. Between the
-    /// two, watchers would take any expiry for a write of the transaction. So only the expiries of
-    /// the written keys are published there, each marked by a preceding
-    /// [`Shown`](ChangeKind::Shown) change of `bracket`.
+    /// `bracket` is the key of a special record, which a transaction puts before its first write
+    /// and deletes after its last. Watchers would take any expiry between the two for a write of
+    /// the transaction. So only the expiries of the written keys are published there, and a
+    /// [`Shown`](ChangeKind::Shown) change of `bracket` precedes each of them as a marker.
     ///
-    /// Expired hash fields are first [announced](Store::announce_expiry), in the value of a
-    /// [`Hidden`](ChangeKind::Hidden) change of `bracket`. That happens before any later write of
-    /// their hash. Fields that are expired when they arrive outside of a bracket are not announced.
+    /// The expired fields of a hash get one [keyspace notification](Store::announce_expiry), which
+    /// is published as the value of a [`Hidden`](ChangeKind::Hidden) change of `bracket`. It
+    /// precedes the changes of the fields, and any later write of the hash. A field that arrives
+    /// already expired, and not between a put and a delete of `bracket`, gets no such notification.
     pub fn publish_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
@@ -331,15 +351,17 @@ impl Feed {
         true
     }
 
-    /// Returns true if watchers already know that all values of `key` with the deadline `at` are
-    /// hidden.
+    /// Returns true if watchers need no event for the values of `key` that expire at the time `at`.
+    /// That is the case if the owners of all those values are down, and watchers were already told
+    /// that the values are gone.
     fn is_deadline_hidden<S: Store>(&self, key: &[u8], at: Millis, replica: &Replica<S>) -> bool {
         let mut due = replica.values(key);
         due.retain(|entry| entry.expires == Some(at));
         !due.is_empty() && due.iter().all(|entry| self.was_published_as_hidden(key, entry, replica))
     }
 
-    /// Returns true if the value `entry` of `key` is hidden, and that change was already published.
+    /// Returns true if readers do not see the value `entry` of `key` because its owner is down or
+    /// its lease has ended, and the feed has already published that.
     fn was_published_as_hidden<S: Store>(
         &self,
         key: &[u8],
@@ -354,9 +376,12 @@ impl Feed {
             && !self.active.as_deref().is_some_and(is_scanned)
     }
 
-    /// Handles a change of the bracket record, which now has `values`. A put adds to the
-    /// transaction's notifications. The delete announces the expired fields of the keys in any
-    /// notifications that are left.
+    /// Handles a change of the *bracket*, the special record whose put and delete enclose a
+    /// transaction. The record now has `values`.
+    ///
+    /// A put carries encoded keyspace notifications of the transaction, which are collected in
+    /// `announced`. The delete ends the transaction. If no write has consumed `announced` by then,
+    /// the expired hash fields of the keys in those notifications are published now.
     fn follow_bracket<S: Store>(&mut self, values: &[Entry], replica: &Replica<S>) {
         let Some(piece) = values.last().and_then(|it| it.value.as_deref()) else {
             return self.announce_fields_ahead(replica.change_time(), replica);
@@ -368,7 +393,8 @@ impl Feed {
         }
     }
 
-    /// Announces the expired fields of all keys that the current transaction's notifications name.
+    /// For each hash that the keyspace notifications of the current transaction name, publishes one
+    /// notification for its fields that have expired by `time`.
     fn announce_fields_ahead<S: Store>(&mut self, time: Millis, replica: &Replica<S>) {
         let Some(active) = &mut self.active else { return };
         for key in S::announced_keys(&core::mem::take(&mut active.announced)) {
@@ -376,7 +402,8 @@ impl Feed {
         }
     }
 
-    /// Announces the fields of `hash` that have expired by `time`, however many they are.
+    /// Publishes one keyspace notification for all fields of `hash` that have expired by `time`,
+    /// however many they are.
     fn announce_fields<S: Store>(&mut self, hash: &[u8], time: Millis, replica: &Replica<S>) {
         let announce = |fields: &[&[u8]]| replica.store().announce_expiry(hash, fields, time);
         if let Some(ActiveFeed { expiries: Some(expiries), bracket, .. }) =
@@ -388,8 +415,9 @@ impl Feed {
         }
     }
 
-    /// Publishes the expiry of a string before a write of `record` creates a collection under the
-    /// same key.
+    /// Handles a write that creates a collection under a key whose string value has expired.
+    /// `record` is the written element, and `values` are its new values. The string is a different
+    /// record, so this publishes its expiry separately, before the write.
     fn publish_string_beside<S: Store>(
         &mut self,
         record: &[u8],
@@ -400,15 +428,17 @@ impl Feed {
             && let Some(key) =
                 replica.store().key_gaining_from(record, value).filter(|key| *key != record)
         {
-            // An increment that arrives late may have been made before the string expired, so use
-            // the time of the write.
+            // Compare the string's expiry time with the time of the write, and not with the
+            // present. For example, an increment that arrives late may have been made before the
+            // string expired.
             let written = timestamp.millis().min(replica.change_time());
             self.publish_overtaken(key, &replica.values(key), written, replica);
         }
     }
 
-    /// Publishes the expiry of the values `before` of `key`, if they expired before a change at
-    /// `time` and their expiry was not published yet.
+    /// Publishes the expiry of `key` ahead of a change at `time` that replaces its values `before`.
+    /// Does so only if all those values had expired by then, and their expiry was not published
+    /// yet.
     fn publish_overtaken<S: Store>(
         &mut self,
         key: &[u8],
@@ -456,18 +486,19 @@ impl Feed {
             let new = entry.expires.filter(|at| !is_in(before, at));
             let Some((at, expiries)) = new.zip(self.expiries()) else { continue };
             expiries.insert(at, key, replica.time());
-            // A transaction that writes an already expired value carries its own notification for
-            // that.
+            // The transaction has written a value that was already expired. The transaction carries
+            // its own keyspace notification for that, so do not publish the expiry again.
             if is_in_bracket && at <= entry.timestamp.millis().min(replica.time()) {
                 expiries.mark_published(at, key);
             }
-            // Do not announce a field that arrives already expired. Each such field of a batch
-            // would get its own notification, before the next field arrives.
+            // Build no keyspace notification for a hash field that arrives already expired. If many
+            // such fields arrived one after the other, each would get a notification of its own.
             if !is_in_bracket && at <= replica.change_time() {
                 expiries.unlist_field(&(at, key.into()));
             }
         }
-        // Siblings with one deadline share an item of the index.
+        // The index has one item for each key and expiry time, so one item in `published` may stand
+        // for several siblings.
         before
             .iter()
             .all(|it| after.contains(it) || it.expires.is_some_and(|at| published.contains(&at)))
@@ -498,7 +529,8 @@ impl Feed {
         }
     }
 
-    /// Publishes the value that each of `keys` shows now. An altered policy may choose another one.
+    /// Publishes the value that readers now see for each of `keys`. Call this after the conflict
+    /// policy was altered, because the new policy may choose another sibling.
     pub fn on_new_policy<S: Store>(&mut self, keys: &[Box<[u8]>], replica: &Replica<S>) {
         if self.active.is_none() {
             return;
@@ -508,11 +540,11 @@ impl Feed {
         }
     }
 
-    /// Publishes what has happened to `key` because leases have ended or returned. Returns the
-    /// bytes of the changes.
+    /// Publishes how `key` has changed for readers because the client leases in `turned` have ended
+    /// or become live again. Returns the size of the published changes in bytes.
     ///
-    /// A lease may have ended and returned since the last call. A client may have cached the key as
-    /// missing in between, so watchers get both changes.
+    /// A lease may have ended and become live again since the last call for this key. A client may
+    /// have cached the key as missing in between, so watchers get both changes.
     pub fn on_turned_leases<S: Store>(
         &mut self,
         key: &[u8],
@@ -527,8 +559,9 @@ impl Feed {
         let mut between = Vec::new();
         for entry in &values {
             let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
-                // The lease was live before, so watchers last saw this value. That holds even if
-                // the value has expired since, unless the feed has published the expiry.
+                // The lease was live when watchers last heard of this key, so they know this value.
+                // That is true even if the value has expired since, unless the feed has published
+                // the expiry.
                 Some(true) => (!active.was_expiry_published(key, entry.expires), false),
                 Some(false) => (false, entry.as_ref().is_visible(time)),
                 None if replica.shows(&entry.as_ref(), time) => (true, true),
@@ -545,7 +578,8 @@ impl Feed {
         bytes
     }
 
-    /// Schedules a scan for the records of owners that became hidden or visible.
+    /// Schedules a scan for the records of the owners `turned`, which have gone down or come back.
+    /// [`Feed::publish_owner_changes`] then publishes a change for each of those records.
     pub fn on_owners(&mut self, turned: BTreeSet<Incarnation>) {
         if let Some(active) = self.active.as_mut().filter(|_| !turned.is_empty()) {
             active.turned_next.extend(turned);
@@ -558,11 +592,12 @@ impl Feed {
         self.active.as_ref().is_some_and(|active| active.next.is_some() || !active.due.is_empty())
     }
 
-    /// Publishes changes caused by owners that went up or down: scans one step if no keys are
-    /// pending, then publishes about `limit` bytes. Returns false if there was nothing to do.
+    /// Publishes the changes of records that became hidden or visible because their owner went down
+    /// or came back. If no such keys are waiting, this first scans the next part of the table for
+    /// them. It publishes about `limit` bytes, and returns false if there was nothing to do.
     pub fn publish_owner_changes<S: Store>(&mut self, replica: &Replica<S>, limit: usize) -> bool {
         let Some(active) = &mut self.active else { return false };
-        // Publish the pending keys before scanning further, so that `due` stays small.
+        // Publish the keys in `due` before scanning further, so that this list stays small.
         if active.due.is_empty() {
             let Some(from) = active.next.take() else { return false };
             active.find_due(&from, replica);
@@ -603,16 +638,18 @@ impl ActiveFeed {
         limit: usize,
     ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
         let kept = older.iter().chain(&self.changes);
-        // Change numbers have no gaps, so the first kept number follows from the last one.
+        // `missed` is the number of the last change that is no longer kept. Change numbers have no
+        // gaps, so it follows from `head` and the count of the kept changes.
         let missed = self.head - (older.len() + self.changes.len()) as u64;
         debug_assert!(kept.clone().next().is_none_or(|first| first.number == missed + 1));
-        // A number above the head was issued by an earlier process, and means nothing here.
+        // A number above `head` was issued before this node restarted, and means nothing here.
         let known = number.checked_sub(missed).filter(|_| number <= self.head);
         let skip = known.ok_or(TooOld)? as usize;
         Ok(kept.skip(skip).take(limit).cloned().collect())
     }
 
-    /// Passes the oldest change to the backlog. `limit` is the limit of the feed.
+    /// Removes the oldest change from the feed, and passes it to the backlog, which keeps it if a
+    /// [`BacklogReader`] has not read it yet. `limit` is the memory limit of the feed.
     fn drop_oldest(&mut self, limit: usize) {
         let Some(oldest) = self.changes.pop_front() else { return };
         self.bytes -= size(&oldest);
@@ -653,6 +690,7 @@ impl ActiveFeed {
             let stays =
                 shown(&values, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
             // An owner went down, but another owner has the same value, so readers see nothing new.
+            // Publish `Update` instead of `Shown`.
             if stays && !differ(&values.iter().collect::<Vec<_>>()) {
                 *shows = ChangeKind::Update;
             }
@@ -673,7 +711,7 @@ fn change_between<S: Store>(
 ) -> Option<KeyChange> {
     let was = shown(before, replica);
     let is = shown(after, replica);
-    // Equal values need no policy, and readers see no conflict.
+    // Siblings with equal values are no conflict for readers, and need no call of the policy.
     let contested = differ(&is);
     let kind = match (was.last(), is.last()) {
         (Some(_), Some(_)) if is.len() > was.len() && contested => ChangeKind::Conflict,
@@ -695,7 +733,8 @@ fn visibility_change(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<
     let Some(newest) = after.last() else {
         return change_of_entry(key, ChangeKind::Hidden, before.last()?, false);
     };
-    // If another owner has the same value, readers see nothing new.
+    // If one owner went down or came back, but another owner has the same value, readers see no new
+    // value. The kind is then `Update` instead of `Shown`.
     let is_same = !before.is_empty() && !differ(&[before, after].concat());
     let kind = if is_same { ChangeKind::Update } else { ChangeKind::Shown };
     change_of_entry(key, kind, newest, differ(after))

@@ -22,10 +22,12 @@ use crate::id::Incarnation;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
-/// The highest writes that the records may reflect, although `seen` did not cover them.
+/// The highest writes of each origin whose effects may be in the stored records, although `seen`
+/// did not cover them when they arrived. Until `seen` reaches this mark, the table is *catching
+/// up*: readers may see part of a transaction.
 #[derive(Default, Debug)]
 pub struct HighWaterMark {
-    /// Empty unless the table is catching up.
+    /// The highest such sequence number of each origin. Empty unless the table is catching up.
     ahead: VersionVector,
     /// The start of the current idle period, in which `ahead` has not grown, and none of the
     /// missing writes could arrive. If that lasts long enough, the writes count as lost, and the
@@ -34,7 +36,7 @@ pub struct HighWaterMark {
 }
 
 impl HighWaterMark {
-    /// Adds the writes of an origin up to `dot`, which `seen` does not cover.
+    /// Raises the mark for the origin of `dot` up to `dot`, which `seen` does not cover yet.
     pub(super) fn raise(&mut self, dot: Dot) {
         self.ahead.raise(dot.origin, dot.seq);
         self.idle_since = None;
@@ -48,7 +50,8 @@ impl HighWaterMark {
         self.ahead.iter().filter(|(origin, seq)| *seq > origins.seen(*origin)).collect()
     }
 
-    /// Returns true from the first raise of the mark until the mark is dropped.
+    /// Returns true if the table is *catching up*, so that readers may see part of a transaction.
+    /// This state begins when the mark is first raised, and lasts until the replica drops the mark.
     pub fn is_catching_up(&self) -> bool {
         !self.ahead.is_empty()
     }
@@ -69,12 +72,14 @@ impl HighWaterMark {
     }
 }
 
-/// Tracks which writes of other origins a leader's next op must name as its dependencies. Each op
-/// names only what has changed since the last one.
+/// Tracks which writes of other origins a leader's next op must name as its dependencies, so that
+/// followers apply those writes first. For example, if B takes over from leader A, B's first op
+/// names A's last write. An op names only the writes that no earlier op of this process has named.
 #[derive(Default, Debug)]
 pub(super) struct LeaderDependencies {
     leads: bool,
-    /// True if the next op must name the components of `seen` that have advanced beyond `named`.
+    /// True if the next op must name dependencies: the components of `seen` that are higher than in
+    /// `named`, which is `seen` as of the last op with dependencies.
     is_due: bool,
     named: VersionVector,
     /// The dependencies of the last op.
@@ -90,7 +95,8 @@ impl LeaderDependencies {
     }
 
     /// Records that `seen` has advanced by writes that the followers may not get as ops, for
-    /// example by a sync.
+    /// example by a sync. If this process leads, its next op must name those writes as
+    /// dependencies.
     pub(super) fn on_claim(&mut self) {
         self.is_due = self.leads;
     }

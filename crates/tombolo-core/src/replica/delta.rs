@@ -1,13 +1,16 @@
 //! Changes one record in the store, and describes that change.
 //!
-//! The live dots, the fingerprint and the feed must follow every version that the store loses. So a
-//! [`KeyWriter`] lists each such version in the replica's [`Delta`]. For example, a write of `x`
-//! removes the version B.3 from the store, and adds A.7. The delta then has B.3 with its share of
-//! the fingerprint, and the replica updates its derived state from the delta.
+//! Whenever the store loses a version, the live dots, the feed and the *fingerprint* (the checksum
+//! of all live values) must change too. So a [`KeyWriter`] lists each such version in the replica's
+//! [`Delta`]. For example, a write of `x` removes the version B.3 from the store, and adds A.7. The
+//! delta then has B.3 with its hash, and the replica subtracts that hash from the fingerprint.
 //!
 //! Most changes can decide about each version by itself, and need one pass: [`KeyWriter::take`].
 //! Others must see all versions first. They [choose](KeyWriter::choose) the versions to remove, and
 //! then [replace](KeyWriter::replace) those.
+//!
+//! A *resolution* is a write that ends a conflict, by replacing siblings with the choice of the
+//! conflict policy.
 //!
 //! Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
 //! Local writes, ops of peers, syncs, eviction and garbage collection all end here.
@@ -25,8 +28,8 @@ use alloc::vec::Vec;
 /// The replica reuses one delta, because a new delta would cost each write an allocation.
 #[derive(Default, Debug)]
 pub struct Delta {
-    /// The dots that were removed. After a resolution, all dots that it replaces, even those that
-    /// were not stored here.
+    /// The dots that were removed. After a write that resolves a conflict, these are all dots that
+    /// the write replaces, even those that were not stored here.
     removed: Vec<Dot>,
     /// The versions that were removed.
     versions: Vec<RemovedVersion>,
@@ -41,7 +44,8 @@ pub struct Delta {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RemovedVersion {
     pub(super) dot: Dot,
-    /// The version's hash in the fingerprint. `None` for a tombstone.
+    /// The hash that the version has added to the table's checksum of live values. `None` for a
+    /// tombstone.
     pub(super) fingerprint: Option<u64>,
     /// The version's owner, if that is not its origin.
     pub(super) owner: Option<Incarnation>,
@@ -68,15 +72,16 @@ impl RemovedVersion {
     }
 }
 
-/// Versions that lost a conflict: the write that removed them had not seen them, or is a
-/// resolution.
+/// Versions that lost a conflict, for the conflict log. Either a newer concurrent write has removed
+/// them, or they were siblings that the choice of the conflict policy has replaced.
 #[derive(Debug)]
 pub struct Discarded {
     /// The version that replaced the discarded versions. `None` for a delete.
     pub kept: Option<Entry>,
     /// The versions that were discarded.
     pub lost: Vec<Entry>,
-    /// True if the discarded versions were siblings that a resolution replaced.
+    /// True if the discarded versions were siblings that the choice of the conflict policy has
+    /// replaced. False if a newer concurrent write has removed them.
     pub by_resolution: bool,
 }
 
@@ -141,12 +146,12 @@ impl Delta {
         (before != after).then_some((before, after))
     }
 
-    /// Starts recording the values of each key that changes.
+    /// Starts recording the old and new values of each key that changes, which watchers need.
     pub fn start_recording(&mut self) {
         self.recorded.get_or_insert_default();
     }
 
-    /// Takes the versions that the change discarded.
+    /// Takes the versions that lost a conflict in this change, for the conflict log.
     pub fn take_discarded(&mut self) -> impl Iterator<Item = Discarded> + '_ {
         self.discarded.drain(..)
     }
@@ -187,7 +192,9 @@ impl Delta {
         core::mem::swap(&mut self.versions, other);
     }
 
-    /// Sets all dots that a resolution replaces, including those that this replica does not store.
+    /// Overwrites the list of removed dots, for the op of a write that resolves a conflict. That op
+    /// must name all `dots` that the write replaces, including those that this replica does not
+    /// store.
     pub(super) fn supersede(&mut self, dots: Vec<Dot>) {
         self.removed = dots;
     }
@@ -213,7 +220,8 @@ impl Delta {
         self.recorded = Some((before, after));
     }
 
-    /// Notes discarded versions. See [`Discarded::new`].
+    /// Notes for the conflict log that the versions `lost` have lost against `kept`. See
+    /// [`Discarded::new`].
     pub(super) fn discard(
         &mut self,
         kept: Option<EntryRef<'_>>,
@@ -224,7 +232,8 @@ impl Delta {
     }
 }
 
-/// Changes one record through a cursor on its client key, and describes the change in a delta.
+/// Changes one record in the store, and lists the removed versions in a [`Delta`]. `cursor` points
+/// at the key that clients see, for example at the hash if the record is one of its fields.
 pub(super) struct KeyWriter<'w, C> {
     cursor: C,
     record: &'w RecordKey<'w>,
@@ -242,8 +251,9 @@ pub(super) fn open<'w, S: Store>(
     KeyWriter { cursor: store.open_key(record.key), record, delta }
 }
 
-/// Adds the `records` of `page` to their collection. Returns false if the store cannot take the
-/// page as it is. Adding a page removes no version, so there is no delta.
+/// Inserts `page`, a ready-made block of the elements `records`, into its collection. Returns false
+/// if the store cannot take the page as it is. Adding a page removes no version, so there is
+/// nothing to list in a [`Delta`].
 pub(super) fn adopt<S: Store>(store: &mut S, page: &ChunkPage, records: &PageRecords) -> bool {
     store.open_key(&page.key).adopt(page, records)
 }

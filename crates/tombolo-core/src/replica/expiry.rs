@@ -3,9 +3,11 @@
 //!
 //! # Sweeps
 //!
-//! Readers stop seeing a value at its deadline. A *sweep* walks the table in short steps, and
-//! removes the values that expired more than `max_drift` ago. Each node sweeps by itself, and sends
-//! no op. The sweep also removes the records of owners that a newer process has superseded
+//! Readers stop seeing a value at its *deadline*, the time at which it expires. A *sweep* walks the
+//! table in short steps, and removes the values that expired more than `max_drift` ago. That
+//! setting is the largest tolerated difference between the clocks of two nodes. Each node sweeps by
+//! itself, and sends no op. In a table with `owner_down=hide`, the sweep also removes the records
+//! of *superseded* owners, which a newer process with the same name has replaced
 //! (rule "Hidden owners").
 //!
 //! # Deferral
@@ -49,7 +51,7 @@ pub enum SweepScope {
     All,
 }
 
-/// The result of one step of a sweep.
+/// The result of one step of a *sweep*, the scan that finds the expired values of a table.
 #[derive(Debug)]
 pub struct SweepStep {
     /// The versions to remove, each with its key and the reason.
@@ -60,26 +62,30 @@ pub struct SweepStep {
     pub examined: usize,
 }
 
-/// The reason why a sweep removes a version.
+/// The reason why a *sweep*, the background scan of a table, removes a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SweepCause {
     /// The value expired.
     Expired,
-    /// The record's owner was superseded by a newer process.
+    /// A newer process with the same name has replaced the record's owner, in a table with
+    /// `owner_down=hide`.
     Purged,
 }
 
-/// A lower bound for the expiry times in the table. No sweep is needed before that time.
+/// A lower bound for the expiry times in the table. Before that time, there is no need for a
+/// *sweep*, the scan that removes expired values.
 #[derive(Default, Debug)]
 pub(super) struct EarliestExpiry {
     earliest: Option<Millis>,
-    /// The earliest expiry that was added, or that the sweep has skipped, since the sweep began. It
-    /// replaces `earliest` when the sweep ends.
+    /// The earliest expiry time among the values that the current sweep has left in the table, and
+    /// the values that were written since that sweep began. It replaces `earliest` when the sweep
+    /// ends.
     earliest_in_sweep: Option<Millis>,
 }
 
 impl EarliestExpiry {
-    /// Accounts for a version that is added, or that a sweep leaves in the table.
+    /// Lowers the bound to the expiry time of `entry`, if that is earlier. Call this for each
+    /// version that is added, and for each version that a sweep leaves in the table.
     #[inline]
     pub(super) fn note(&mut self, entry: &EntryRef<'_>) {
         let Some(at) = entry.expires.filter(|_| entry.value.is_some()) else { return };
@@ -90,7 +96,8 @@ impl EarliestExpiry {
 }
 
 impl<S: Store> Replica<S> {
-    /// Returns true if a sweep may find records to remove, now or later.
+    /// Returns true if [`Replica::sweep`] may find records to remove, now or later: values with a
+    /// TTL, or records of a process that a restart has replaced.
     pub fn needs_sweep(&self) -> bool {
         self.expiring.earliest.is_some() || self.owners.purges_any()
     }
@@ -101,9 +108,12 @@ impl<S: Store> Replica<S> {
         has_expired && which != SweepScope::Nothing || self.owners.purges_any()
     }
 
-    /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
-    /// owners, in the step of a walk that begins at `from`. `which` limits only the expired values:
-    /// no clock is needed to tell that an owner is superseded.
+    /// Does one step of a *sweep*, a scan of the table, beginning at `from`. It finds the values
+    /// that expired more than `max_drift` milliseconds ago, and the records whose owner was
+    /// replaced by a newer process with the same name. The caller removes them.
+    ///
+    /// `which` limits only the expired values, because no clock is needed to tell that an owner was
+    /// replaced.
     pub fn sweep(
         &mut self,
         from: &WalkCursor,
@@ -159,8 +169,8 @@ impl<S: Store> Replica<S> {
             return;
         }
         self.is_dirty = true;
-        // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
-        // value.
+        // Do not use `substitute`, which would mark the dot as dead. The dot must stay live as a
+        // tombstone, and only loses its value.
         self.delta.remove(RemovedVersion {
             fingerprint: Some(fingerprint),
             ..RemovedVersion::of(key, &tombstone.as_ref())
@@ -180,36 +190,44 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Deferring the effects of expiry. See the overview of this module.
+/// Deferring expiry. After a pause of the process, TTL updates may still wait in its sockets, so
+/// values that look expired may not be. See the overview of this module.
 impl<S: Store> Replica<S> {
-    /// Begins or ends a deferral. Call this before [`Replica::set_time`], because a deferral begins
-    /// at the previous time.
+    /// Begins or ends a *deferral*, during which no further value is published or removed as
+    /// expired, because this node may have missed TTL updates. Call this before
+    /// [`Replica::set_time`], so that a new deferral holds expiry at the time before the pause.
     #[inline]
     pub fn defer_expiries(&mut self, defers: bool) {
         self.deferral = defers.then(|| self.deferral.unwrap_or(Deferral::new(self.time)));
     }
 
-    /// Returns true during a deferral.
+    /// Returns true while expiries are held back, because this node may have missed TTL updates.
+    /// See [`Replica::defer_expiries`].
     #[inline]
     pub fn defers_expiries(&self) -> bool {
         self.deferral.is_some()
     }
 
-    /// Returns the time up to which expiries are certain: no TTL update for an earlier deadline can
-    /// still be waiting. Outside of a deferral, this is the cluster time.
+    /// Returns the time up to which values have certainly expired. This is normally the current
+    /// cluster time. But while this node may have missed TTL updates ([`Replica::defer_expiries`]),
+    /// it is the time at which that state began.
     #[inline]
     pub fn expiry_time(&self) -> Millis {
         self.deferral.map_or(self.time, Deferral::expiry_time)
     }
 
-    /// Returns the same as [`Replica::expiry_time`] for the key that is being changed.
+    /// Returns the time up to which the values of the key that is being changed have certainly
+    /// expired. This is [`Replica::expiry_time`], or the later time that [`Replica::begin_change`]
+    /// has set for this one key.
     #[inline]
     pub fn change_time(&self) -> Millis {
         self.deferral.map_or(self.time, Deferral::change_time)
     }
 
-    /// Sets the time at which the write that is applied next was made. Call [`Replica::end_change`]
-    /// after applying it.
+    /// Call this before applying a write that was made at the time `written`, and call
+    /// [`Replica::end_change`] afterwards. While expiries are deferred, the values of the write's
+    /// key then count as expired up to `written`, so that watchers get the expiry of the old value
+    /// before the write.
     #[inline]
     pub fn begin_change(&mut self, written: Millis) {
         if let Some(deferral) = &mut self.deferral {
@@ -225,9 +243,10 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns the time up to which `op` proves that its key's TTL was not extended. For example,
-    /// if `op` was written at second 6 and all earlier writes have arrived, then a deadline at
-    /// second 5 has really passed. Outside of a deferral, the result is the time of the op.
+    /// Returns the time up to which no TTL update of the key of `op` can still be missing. For
+    /// example, if `op` was written at second 6 and all earlier writes have arrived, then a value
+    /// that was due to expire at second 5 has really expired. Unless expiries are deferred, the
+    /// result is simply the time of the op.
     #[inline]
     pub fn time_proved_by(&self, op: &OpRef<'_>) -> Millis {
         match self.deferral {
@@ -236,11 +255,12 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Counts a [skip](Replica::skips) if watchers may miss an expiry because of a sync.
+    /// Counts a [skip](Replica::skips), a change that watchers may have missed, if a sync may have
+    /// passed over an expiry of `key`.
     ///
-    /// This happens during a deferral, when the sync brings the value `new`, which was written
-    /// after the deadline of the current value of `key`. The sync does not show whether the key
-    /// expired before that write, or had its TTL extended.
+    /// This happens while expiries are deferred, when the sync brings the value `new`, which was
+    /// written after the expiry time of the current value of `key`. The sync does not show whether
+    /// the key expired before that write, or had its TTL extended.
     pub fn note_unproved_expiry(&mut self, key: &[u8], new: &EntryRef<'_>) {
         let Some(deferral) = self.deferral else { return };
         let mut is_unproved = false;
@@ -249,10 +269,12 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// The times that replace the cluster time while expiries are deferred.
+/// The state of a node that holds back expiries, because it was paused and may have missed TTL
+/// updates. Its two times decide in place of the current time whether a value has certainly
+/// expired.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deferral {
-    /// The cluster time of the last step before the deferral.
+    /// The last cluster time that the replica knew before it began to hold back expiries.
     since: Millis,
     /// The time of the write that is being applied.
     ///
@@ -270,7 +292,8 @@ impl Deferral {
         self.since
     }
 
-    /// The same as [`Deferral::expiry_time`], but for the key that is being changed.
+    /// The time up to which a deadline of the key that is being changed has certainly passed. While
+    /// a write is applied, this may be later than [`Deferral::expiry_time`].
     pub(super) fn change_time(self) -> Millis {
         self.change
     }
@@ -296,8 +319,8 @@ impl Deferral {
         if follows_known_writes { written } else { written.min(self.since) }
     }
 
-    /// Returns true if the deadline of `old` lies after the start of the deferral, and not after
-    /// the write `new`.
+    /// Returns true if the value `old` may have expired unnoticed: its expiry time lies between the
+    /// start of the deferral and the time at which `new` was written.
     fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
         let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)

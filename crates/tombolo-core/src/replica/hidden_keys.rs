@@ -9,10 +9,11 @@
 //! returns, the table adds up the hidden groups, and visits no key. Every table counts its groups,
 //! because it can be altered to `owner_down=hide` at any time.
 //!
-//! Leases are too many to form groups. A key with a value of a live lease is in no group, and the
-//! values of other leases are ignored. So a key that only ended leases have written is in the empty
-//! group, which is always hidden. When a lease ends or returns, `leases/mod.rs` moves its keys one
-//! by one.
+//! There are too many client leases to form groups of them. So a key is in no group while a running
+//! lease owns one of its values, because readers see that key anyway. The values of ended leases do
+//! not count for the group. A key that has only such values is therefore in the group without any
+//! process, which is always hidden. When a lease ends or becomes live again, `leases/mod.rs` moves
+//! its keys one by one.
 
 use super::{RemovedVersion, Replica};
 use crate::client_lease::LeaseId;
@@ -23,8 +24,8 @@ use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Returns true if `owner` is a node's process. A client lease has two owner ids that are not
-/// processes: one for its records, and one for its grant and its term.
+/// Returns true if `owner` is a node's process, and not one of the two owner ids of a client lease.
+/// A lease has one id for the records that its client writes, and one for its internal records.
 pub(super) fn is_process(owner: Incarnation) -> bool {
     LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_none()
 }
@@ -38,9 +39,12 @@ pub(super) fn is_counted(key: &[u8]) -> bool {
 }
 
 impl<S: Store> Replica<S> {
-    /// Moves `key` to its new group, after the store has replaced the versions `removed` by `new`.
-    /// `kept` is the number of the key's values that have stayed. The key must be settled: its
-    /// group reflects the current state of its leases.
+    /// Updates the count of hidden keys after the store has replaced the versions `removed` of
+    /// `key` by `new`. Keys are counted in groups, by the owners of their values, so the key may
+    /// move to another group. `kept` is the number of the key's values that have stayed.
+    ///
+    /// If a lease of the key has ended or become live again, the caller must have called
+    /// [`Replica::settle_key`] before the change, so that the key's old group is up to date.
     #[inline(always)]
     pub(super) fn regroup_key(
         &mut self,
@@ -85,8 +89,8 @@ impl<S: Store> Replica<S> {
         self.move_key(&before, &after);
     }
 
-    /// Moves a key between groups, because its values belonged to the owners `before` and now
-    /// belong to `after`.
+    /// Counts one key in another group of `key_groups`, because its values belonged to the owners
+    /// `before`, and now belong to the owners `after`.
     fn move_key(&mut self, before: &[Incarnation], after: &[Incarnation]) {
         if before == after {
             return;
@@ -99,8 +103,11 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Adds a key whose values belong to `owners` to its group (`by` is 1), or removes the key
-    /// (`by` is -1). `was_live` overrides the current state of the leases that it lists.
+    /// Adjusts the count of keys in the group for `owners`, the owners of one key's values. `by` is
+    /// 1 to add the key, and -1 to remove it.
+    ///
+    /// The group depends on which leases among `owners` are live. To remove a key from its old
+    /// group, pass the earlier state of the leases that have changed in `was_live`.
     pub(super) fn count_in_group(
         &mut self,
         owners: &[Incarnation],
@@ -126,8 +133,8 @@ impl<S: Store> Replica<S> {
         self.key_groups.add(&processes, is_hidden, by);
     }
 
-    /// Recomputes the number of hidden keys from the groups. Call this whenever the set of visible
-    /// processes changes.
+    /// Recomputes the number of keys that readers do not see, by adding up the groups of keys whose
+    /// owners are all down. Call this whenever an owner goes down or returns.
     pub(super) fn sum_hidden_groups(&mut self) {
         let groups = self.key_groups.counts.iter();
         let hidden = groups.filter(|(group, _)| group.iter().all(|it| self.owners.hides(*it)));

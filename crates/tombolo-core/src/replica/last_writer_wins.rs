@@ -7,7 +7,8 @@
 //! older write can arrive. An expired value becomes a tombstone too.
 //!
 //! Other policies keep concurrent versions as siblings, and need no tombstones. A table can be
-//! altered from one policy to another, so [`Precedence`] decides by the config versions of the two
+//! altered from one policy to another. So each write carries its *config version*, the number of
+//! alterations that its writer knew, and [`Precedence`] decides by the config versions of the two
 //! writes. [`Tombstones`] is the index by which garbage collection finds the stable tombstones.
 
 use crate::causality::{Dot, DotSet, Dots};
@@ -18,11 +19,13 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Decides whether one version removes another, from the policies of all config versions.
+/// Decides whether a version removes a concurrent version of the same record, as under
+/// `last_writer_wins`, or whether both stay as siblings. The policy can be altered, so the decision
+/// uses the history of the table's configs.
 #[derive(Debug)]
 pub(super) struct Precedence {
     history: ConfigHistory,
-    /// True if the last writer wins in the current config version.
+    /// True if the table's current policy is `last_writer_wins`.
     last_writer_wins: bool,
 }
 
@@ -31,32 +34,39 @@ impl Precedence {
         Precedence { history, last_writer_wins: config.policy.is_last_writer_wins() }
     }
 
-    /// The config version that local writes get now.
+    /// Returns the current *config version*: the number of alterations of the table that this node
+    /// knows. Each local write carries this number.
     #[inline]
     pub(super) fn config_version(&self) -> u8 {
         self.history.current()
     }
 
-    /// Returns true if the last writer wins in the current config version.
+    /// Returns true if the table's current policy is `last_writer_wins`.
     #[inline]
     pub(super) fn last_writer_wins(&self) -> bool {
         self.last_writer_wins
     }
 
-    /// Returns true if `one` removes `other`.
+    /// Returns true if the version `one` removes the version `other`, even if its writer had not
+    /// seen `other`.
     pub(super) fn beats(&self, one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
-        // A higher rank alone removes nothing: siblings stay side by side (rule "Siblings").
+        // Being newer is not enough. The policy must also have been `last_writer_wins` in some
+        // config from the older write to the newer one. Otherwise both stay as siblings
+        // (rule "Siblings").
         one.wins_over(other)
             && self.last_writer_won(other.meta.config_version, one.meta.config_version)
     }
 
-    /// Returns true if a write that is made now removes the versions of `config_version`, even
-    /// those that its writer has not seen.
+    /// Returns true if a write that is made now removes even the versions that its writer has not
+    /// seen, if they were written under `config_version`. That is the case if the policy was
+    /// `last_writer_wins` in that config or in any later one.
     pub(super) fn removes_unseen(&self, config_version: u8) -> bool {
         self.last_writer_won(config_version, self.history.current())
     }
 
-    /// Returns true if the writes of `config_version` remove older versions.
+    /// Returns true if a write under `config_version` can remove older versions that its writer has
+    /// not seen. That is the case if the policy was `last_writer_wins` in that config or in any
+    /// earlier one.
     pub(super) fn removes_older(&self, config_version: u8) -> bool {
         self.last_writer_won(0, config_version)
     }
@@ -117,7 +127,8 @@ impl Tombstones {
         self.all.get(&origin)
     }
 
-    /// The tombstones that `origin` wrote as values, and that then expired.
+    /// Returns the dots of `origin` that are tombstones because their value has expired, and not
+    /// because of a delete.
     pub fn expired_of(&self, origin: Incarnation) -> Option<&DotSet> {
         self.expired.get(&origin)
     }

@@ -13,6 +13,17 @@
 //!
 //! The caller then reads the delta, to update the conflict log and the change feed.
 //!
+//! Terms in this module:
+//!
+//! - The *derived state* is everything that the replica computes from the store, as listed above.
+//! - The *fingerprint* is a checksum of all live values, by which nodes compare their tables.
+//! - A *pending removal* is a dot that was overwritten or deleted before `seen` covered it.
+//! - The *cluster time* is the wall-clock time on which most nodes agree.
+//! - The *config version* of a write is the number of table alterations that its writer knew.
+//! - A *resolution* is a write that replaces siblings by the choice of the conflict policy.
+//! - A version is *hidden* while its owner is down, in a table with `owner_down=hide`.
+//! - A *bag* is a table with several values for each key.
+//!
 //! This file merges the versions of other nodes ([`Replica::merge`]). `write.rs` has local writes,
 //! `expiry.rs` and `reclaiming.rs` the removal of expired records, `owners.rs` and `leases/` hidden
 //! records, and `catch_up.rs` the state for rule "Catching up".
@@ -71,30 +82,34 @@ pub struct Replica<S> {
     owners: Owners,
     key_groups: KeyGroups,
     precedence: Precedence,
-    /// True if the config allows collections. Otherwise no record key has a special meaning, even
-    /// if it looks like that of a range tombstone.
+    /// True if the config allows collections. Otherwise every record key is a plain key, even if
+    /// its bytes look like the key of a range tombstone.
     has_collections: bool,
-    /// The number of versions up to which a sync changes a client key in one step.
+    /// The size limit of a *small key*, in versions. A sync changes all records of a small key,
+    /// such as the fields of a small hash, in one step, so that readers never see half of the
+    /// change.
     small_key_entries: usize,
     is_bag: bool,
     /// True if the config has `owner_down=hide`.
     allows_leases: bool,
     high_water_mark: HighWaterMark,
     dependencies: LeaderDependencies,
-    /// The cluster time that was passed to the last step.
+    /// The current cluster time (the time on which most nodes agree), as a caller last passed it
+    /// in. The replica has no clock of its own for expiry.
     time: Millis,
-    /// `Some` while the effects of expiry are deferred, after a pause of the process. See
-    /// `expiry.rs`.
+    /// `Some` while this node may have missed TTL updates, after a pause of the process. Until it
+    /// has applied them, it neither publishes expiries nor removes expired values. See `expiry.rs`.
     deferral: Option<Deferral>,
     /// Number of keys that have a value.
     keys: usize,
     /// Bytes of the key and the value of the largest record that this replica has ever stored.
     largest_record: usize,
-    /// The earliest expiry of any value. A sweep has nothing to find before that time.
+    /// A lower bound for the expiry times of all values. Before that time, there is no need to scan
+    /// the table for expired values.
     expiring: EarliestExpiry,
     /// Number of expired values that this process has removed.
     expired: u64,
-    /// Number of times that a sync has advanced `seen`.
+    /// Number of times that the end of a sync has advanced `seen`. See [`Replica::claim`].
     claims: u64,
     /// The number of syncs that may have skipped a write, because the write was overwritten before
     /// it reached this node.
@@ -102,7 +117,8 @@ pub struct Replica<S> {
     /// True if records, their owners or `seen` have changed since [`Replica::take_dirty`].
     is_dirty: bool,
     delta: Delta,
-    /// The kind of the open batch. The writes of a direct batch stay in `pending` until its commit.
+    /// The kind of the current batch, from [`Replica::begin`] to [`Replica::commit`]. The writes of
+    /// a direct transaction are listed in `pending` until its commit.
     batch: Option<BatchKind>,
     pending: PendingWrites,
 }
@@ -146,14 +162,16 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Applies an altered config. Later writes get the new config version.
+    /// Switches to `config` after the table was altered. `history` has the policies of the earlier
+    /// configs, which still apply to the writes that were made under them.
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.precedence = Precedence::new(config, history);
         self.has_collections = config.takes_collections();
         self.allows_leases = config.owner_down == OwnerDown::Hide;
     }
 
-    /// The config version that local writes get now.
+    /// Returns the current *config version*: the number of alterations of the table that this node
+    /// knows. Each local write carries this number.
     pub fn config_version(&self) -> u8 {
         self.precedence.config_version()
     }
@@ -172,7 +190,8 @@ impl<S: Store> Replica<S> {
         &mut self.store
     }
 
-    /// The causal context: `seen`, live dots and pending removals, by origin.
+    /// Returns the state that says which writes this replica has applied (`seen`), and which of
+    /// them are live.
     pub fn origins(&self) -> &Origins {
         &self.origins
     }
@@ -182,18 +201,21 @@ impl<S: Store> Replica<S> {
         self.largest_record
     }
 
-    /// The deletes and expired values that are not stable yet.
+    /// Returns the index of the tombstones: the deletes and expired values that a
+    /// `last_writer_wins` table stores until they are stable.
     pub fn tombstones(&self) -> &Tombstones {
         &self.tombstones
     }
 
-    /// Sets the number of entries up to which a sync changes a client key in one step.
+    /// Sets the size limit of a *small key*, in versions. A sync changes all records of a small
+    /// key, such as the fields of a small hash, in one step.
     pub(crate) fn set_small_key_entries(&mut self, entries: usize) {
         self.small_key_entries = entries;
     }
 
-    /// Returns the number of versions up to which a sync changes a client key in one step. It is 0
-    /// in a table without collections, whose keys are single records.
+    /// Returns the size limit of a *small key*, in versions. A sync changes all records of a small
+    /// key, such as the fields of a small hash, in one step. The limit is 0 in a table without
+    /// collections, where each key is a single record anyway.
     pub(crate) fn small_key_entries(&self) -> usize {
         if self.has_collections { self.small_key_entries } else { 0 }
     }
@@ -203,13 +225,15 @@ impl<S: Store> Replica<S> {
         if self.has_collections { self.store.range_tombstones() } else { NO_KEYS }
     }
 
-    /// Returns true if `key` is a range tombstone that covers writes which have not arrived yet.
+    /// Returns true if `key` is a range tombstone, and some of the elements that it deletes may not
+    /// have arrived on this node yet.
     pub fn awaits_elements(&self, key: &[u8]) -> bool {
         self.range_tombstones().contains(key)
             && !self.origins().covers_all(&self.store.tombstone_range(key))
     }
 
-    /// The versions of `key` that a range tombstone deletes.
+    /// Returns the dots of the versions of `key` that are still stored, although a range tombstone
+    /// has deleted them.
     pub fn cleared(&self, key: &[u8]) -> Vec<Dot> {
         let mut dots = Vec::new();
         if !self.range_tombstones().is_empty() {
@@ -225,7 +249,8 @@ impl<S: Store> Replica<S> {
         self.origins.seen(self.me)
     }
 
-    /// Number of keys that have a value. An expired value counts until a sweep removes it.
+    /// Number of keys that have a value. An expired value counts until the background scan
+    /// ([`Replica::sweep`]) removes it.
     pub fn keys(&self) -> usize {
         self.keys
     }
@@ -235,7 +260,8 @@ impl<S: Store> Replica<S> {
         self.expired
     }
 
-    /// The cluster time that was passed to the last step.
+    /// Returns the current cluster time (the time on which most nodes agree), as a caller last
+    /// passed it in.
     pub fn time(&self) -> Millis {
         self.time
     }
@@ -273,8 +299,9 @@ impl<S: Store> Replica<S> {
         self.origins.rewind(origin);
     }
 
-    /// Advances `seen` of `origin` to `seq` at the end of a sync. The replica thereby *claims* to
-    /// have applied all writes of `origin` up to `seq`.
+    /// Advances `seen` of `origin` to `seq` at the end of a sync. This is called a *claim*, because
+    /// the replica now counts all writes of `origin` up to `seq` as applied, including those that
+    /// were overwritten before they could arrive.
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
         if seq > self.origins.seen(origin) {
             self.claims += 1;
@@ -293,15 +320,16 @@ impl<S: Store> Replica<S> {
             && (seen + 1..=last).all(|seq| self.origins.is_live(Dot { origin, seq }))
     }
 
-    /// The number of times that a sync may have skipped a write. Watchers have then missed an
-    /// intermediate value.
+    /// Returns the number of *skips*: times that a sync may have passed over a write. For example,
+    /// node A sets `x` to 1 and then to 2, and the sync brings only the 2. The watchers of this
+    /// node have then missed a change.
     pub fn skips(&self) -> u64 {
         self.skips
     }
 
-    /// Records that the data may already reflect `writes`, which are the highest sequence number of
-    /// each origin. Unless `seen` covers these writes, the table is catching up from now on
-    /// (rule "Catching up").
+    /// Records that the stored data may already contain effects of `writes`, which has the highest
+    /// such sequence number of each origin. If `seen` does not cover these writes, the table is
+    /// *catching up* from now on: readers may see part of a transaction (rule "Catching up").
     pub fn raise_high_water_mark(&mut self, writes: impl IntoIterator<Item = (Incarnation, u64)>) {
         for (origin, seq) in writes {
             // Only a faulty peer names writes that this process has not made.
@@ -318,7 +346,8 @@ impl<S: Store> Replica<S> {
         self.high_water_mark.is_covered(&self.origins)
     }
 
-    /// The components of the high-water mark that `seen` does not cover.
+    /// Returns the writes that the records may already reflect, although `seen` does not cover them
+    /// yet. For each such origin, the result has the highest sequence number.
     pub fn ahead(&self) -> VersionVector {
         self.high_water_mark.beyond(&self.origins)
     }
@@ -327,15 +356,16 @@ impl<S: Store> Replica<S> {
         &self.high_water_mark
     }
 
-    /// Drops the high-water mark, and so ends catching up.
+    /// Ends the state *catching up*, in which readers may see part of a transaction. The replica
+    /// forgets its high-water mark, which lists the writes that it was waiting for.
     pub fn drop_high_water_mark(&mut self) {
         self.high_water_mark = HighWaterMark::default();
         self.store.show_catching_up(false);
     }
 
-    /// Ends catching up if the missing writes seem lost for good: `expects_more`, which says that
-    /// they may still arrive, has been false for `idle_timeout` milliseconds. Returns true if this
-    /// call has ended catching up.
+    /// Ends the state *catching up* (rule "Catching up") if there is nothing left to wait for.
+    /// `expects_more` is true while a missing write may still arrive. Once it has been false for
+    /// `idle_timeout` milliseconds, this function drops the high-water mark, and returns true.
     pub fn drop_high_water_mark_when_idle(
         &mut self,
         expects_more: bool,
@@ -359,17 +389,19 @@ impl<S: Store> Replica<S> {
         self.is_dirty = true;
     }
 
-    /// Returns the components of `seen` that moved since the last call.
+    /// Returns the components of `seen` that have advanced since the last call, for the next report
+    /// to the peers.
     pub fn take_news(&mut self) -> VersionVector {
         self.origins.take_news()
     }
 
-    /// Compacts the state of the origins that are not in `present` and have no live dots.
+    /// Saves memory for the origins that have left the cluster and have no live dots. `present`
+    /// lists the processes that have not left. See [`Origins::deactivate`].
     pub fn deactivate_origins(&mut self, present: &BTreeSet<Incarnation>) {
         self.origins.deactivate(present);
     }
 
-    /// See [`Origins::shrink`].
+    /// Frees the memory that removed dots have left unused. See [`Origins::shrink`].
     pub fn shrink_origins(&mut self) {
         self.origins.shrink();
     }
@@ -378,9 +410,9 @@ impl<S: Store> Replica<S> {
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
         self.batch = Some(kind);
-        // A short batch edits collections in place and blocks readers meanwhile, whereas a long
-        // batch edits copies. A table without collections has nothing to copy, so there a long
-        // batch is just as cheap, and blocks no reader.
+        // A `Short` batch edits collections in place and makes readers wait. A `Long` batch edits
+        // copies of the collections, so no reader waits. A table without collections has nothing to
+        // copy, so there `Long` is just as cheap as `Short`, and is used instead.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }
@@ -402,12 +434,14 @@ impl<S: Store> Replica<S> {
         &self.delta
     }
 
-    /// The last change of a key, to take its discarded versions or to switch its recording on.
+    /// Returns the effect of the last change of a key, mutably. Callers use this to take the
+    /// versions that lost a conflict, or to start recording values for watchers.
     pub fn delta_mut(&mut self) -> &mut Delta {
         &mut self.delta
     }
 
-    /// Returns all values of `key`, including hidden and expired ones, the newest last.
+    /// Returns all values of `key`, the newest last. This includes the values that readers do not
+    /// see, because they have expired or their owner is down.
     pub fn values(&self, key: &[u8]) -> Vec<Entry> {
         self.matching(key, |entry| entry.value.is_some())
     }
@@ -433,7 +467,7 @@ impl<S: Store> Replica<S> {
         entry.is_visible(time) && !self.owners.hides(entry.owner())
     }
 
-    /// Returns true if the table is a bag.
+    /// Returns true if the table is a *bag*, which has several values for each key.
     pub(crate) fn is_bag(&self) -> bool {
         self.is_bag
     }
@@ -443,7 +477,8 @@ impl<S: Store> Replica<S> {
         self.remembers_deletes_of(self.config_version())
     }
 
-    /// Returns true if the deletes of `config_version` leave tombstones.
+    /// Returns true if a delete leaves a tombstone when it is written under `config_version`, that
+    /// is, after so many alterations of the table's config.
     pub(crate) fn remembers_deletes_of(&self, config_version: u8) -> bool {
         self.precedence.removes_older(config_version)
     }
@@ -460,7 +495,8 @@ impl<S: Store> Replica<S> {
     /// its dot is dead. Readers see both changes at once.
     ///
     /// `exact` is true if `replaces` are exactly the dots that the writer of `new` had seen, as in
-    /// an op. Only then can a resolution be recognised for the conflict log.
+    /// an op but not in a sync. If `new` resolves a conflict, the conflict log records the replaced
+    /// siblings as resolved only when `exact` is true.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.admit(key, replaces, new.filter(|version| !self.origins.refuses(version.dot)), exact);
     }
@@ -468,8 +504,9 @@ impl<S: Store> Replica<S> {
     /// Does the same as [`Replica::merge`], but does not check whether the dot of `new` is dead.
     fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
-        // Refuse the values of a superseded owner, but accept its tombstones, which must still beat
-        // older writes that are in flight.
+        // An owner is *superseded* once a newer process with the same name has started. Refuse the
+        // values of such an owner. But accept its tombstones, which must still remove older writes
+        // that are in flight.
         let value = new.filter(|version| version.value.is_some());
         let banned = value.filter(|version| self.owners.refuses(version.owner()));
         if let Some(version) = banned {
@@ -483,10 +520,11 @@ impl<S: Store> Replica<S> {
         let mut kept = 0;
         let mut beaten_by = None;
         let mut lost: Vec<Entry> = Vec::new();
-        // For the conflict log: the sibling that stays, if a resolution only deletes the others.
+        // A write that resolves a conflict may keep one sibling and only delete the others. `left`
+        // is then the kept sibling, which the conflict log names as the winner.
         let mut left: Option<Entry> = None;
-        // Fast path: if no version can beat the new one and there are no watchers, one lookup is
-        // enough.
+        // Fast path: without tombstones, no stored version can win against the new one, and without
+        // watchers, nobody needs the old values. One pass over the record is then enough.
         let is_plain = !self.remembers_deletes() && !self.delta.is_recording();
         let Replica { store, delta, precedence, .. } = self;
         let record = &S::locate(key);
@@ -538,8 +576,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Adds all `records` of `page` at once, if each is new here and replaces nothing. Otherwise
-    /// returns false, and changes nothing.
+    /// Inserts `page`, a ready-made block of a collection's elements, into the store as it is.
+    /// `records` are the elements of the page. This works only if each record is new on this node
+    /// and replaces nothing. Otherwise the function returns false, and changes nothing.
     pub fn adopt_page(&mut self, page: &ChunkPage, records: &PageRecords) -> bool {
         let is_new = |(_, entry): (_, EntryRef<'_>)| {
             entry.value.is_some()
@@ -557,8 +596,9 @@ impl<S: Store> Replica<S> {
         true
     }
 
-    /// Removes the versions that the delta lists from `record`, and adds `new`, in the store and in
-    /// all derived state. `kept` is the number of the record's values that stay.
+    /// Completes a change of `record`: removes the versions that `self.delta` lists from the store,
+    /// adds `new`, and updates the live dots and counters. `kept` is the number of the record's
+    /// values that stay.
     fn substitute(&mut self, record: &RecordKey<'_>, kept: usize, new: Option<EntryRef<'_>>) {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
@@ -567,7 +607,9 @@ impl<S: Store> Replica<S> {
         self.count(record.encoded, kept, new);
     }
 
-    /// Updates the derived state for the change in the delta, which the store has made already.
+    /// Updates the live dots, checksums and counters after the store has changed `key`. The store
+    /// has removed the versions in `self.delta`, has added `new`, and has left `kept` values in
+    /// place.
     fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
         self.with_removed_versions(|this, gone| this.count_change(key, kept, gone, new.as_ref()));
         debug_assert_eq!(
@@ -587,8 +629,8 @@ impl<S: Store> Replica<S> {
         self.delta.swap_removed_versions(&mut removed);
     }
 
-    /// Updates the derived state for a change of `key` that has replaced the versions `removed` by
-    /// `new`, and has left `kept` values.
+    /// Updates the live dots, checksums, counters and indexes after a change of `key`. The change
+    /// has replaced the versions `removed` by `new`, and has left `kept` other values in place.
     // Inlined, because a write in a direct transaction replaces at most one version, so the
     // compiler can remove most of this code.
     #[inline(always)]
@@ -669,8 +711,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Repairs a version whose content differs between two nodes, which only faulty memory can
-    /// cause. To converge, both nodes keep the content that sorts higher (see `is_greater`).
+    /// Repairs a version whose content differs between two nodes, although its dot is the same.
+    /// Only faulty memory can cause that. `theirs` is the version as the peer has it. Neither node
+    /// knows which content is right, so both keep the content that sorts higher (see `is_greater`).
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
         self.delta.clear();
         let mut kept = 0;

@@ -1,9 +1,10 @@
 //! The owners of records, in tables with `owner_down=hide` (rule "Hidden owners").
 //!
 //! Such a table is for data that is valid only while its node runs. For example, node A writes
-//! `ada` when that user connects to A. While A is down, every node hides `ada`, but keeps and
-//! replicates the record, because A may only be cut off. When a new process named A starts, the old
-//! process is *superseded*: its records are removed, and are refused if they arrive later.
+//! `ada` when that user connects to A. While A is down, every node *hides* `ada` from readers, but
+//! keeps and replicates the record, because A may only be cut off. When a new process named A
+//! starts, the old process is *superseded*: its records are removed (*purged*), and are refused if
+//! they arrive later.
 //!
 //! The owner of a record is usually the origin of its dot, so the live dots already count the
 //! records of each owner. [`Owners`] only counts the exceptions, such as a record that the leader
@@ -19,20 +20,23 @@ use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The state of a table's owners: which are up, which are superseded, and how many records each
-/// has.
+/// The state of a table's owners: which are up, which a restart of their node has replaced, and how
+/// many records each has.
 #[derive(Default, Debug)]
 pub(super) struct Owners {
-    /// The owners that are up, in a table that hides the records of all others.
+    /// The processes that are up. Readers do not see the records of any other process. `None`
+    /// unless the table has `owner_down=hide`.
     up: Option<BTreeSet<Incarnation>>,
     /// Owners that a newer process of the same name has replaced. Their records are refused.
     superseded: BTreeSet<Incarnation>,
-    /// Superseded owners with live records here, which a sweep must remove.
+    /// The owners in `superseded` that still have records here. The background scan of the table
+    /// (`Replica::sweep`) must remove those records.
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     written_for_others: usize,
     /// For each process, the number of live records that the process owns, minus the number that
-    /// the process wrote. Differences of 0 are left out.
+    /// the process wrote. For example, if leader A has written one record for node B, then A has -1
+    /// and B has 1. Differences of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
     pub(super) leases: LeaseIndex,
 }
@@ -49,25 +53,27 @@ impl Owners {
         self.up.is_some() && !self.leases.visible.contains(owner)
     }
 
-    /// Returns true if a write keeps the versions of `owner`, because the writer does not see them.
-    /// The grant and the term of a lease are hidden from readers, but their writers must replace
-    /// them.
+    /// Returns true if a write leaves the versions of `owner` in place, because the owner is down
+    /// and the writer does not see them. The two internal records of a client lease are the
+    /// exception: readers never see them, but a renewal or a revocation must replace them.
     pub(super) fn hides_from_writers(&self, owner: Incarnation) -> bool {
         self.hides(owner) && LeaseId::of_keeper(owner).is_none()
     }
 
-    /// Returns true if records of `owner` are refused, because the owner is superseded.
+    /// Returns true if records of `owner` are refused, because a newer process with the same name
+    /// has started.
     pub(super) fn refuses(&self, owner: Incarnation) -> bool {
         // This runs for every op, and most tables have no superseded owner.
         !self.superseded.is_empty() && self.superseded.contains(&owner)
     }
 
-    /// Returns true if the records of `owner` are to be removed.
+    /// Returns true if `owner` still has records here that must be removed, because a newer process
+    /// with the same name has started.
     pub(super) fn purges(&self, owner: Incarnation) -> bool {
         self.purged.contains(&owner)
     }
 
-    /// Returns true if the records of any owner are to be removed.
+    /// Returns true if [`Owners::purges`] is true for any owner.
     pub(super) fn purges_any(&self) -> bool {
         !self.purged.is_empty()
     }
@@ -96,9 +102,9 @@ impl Owners {
     fn count_written_for_other(&mut self, dot: Dot, owner: Incarnation, by: i64) {
         debug_assert!(by > 0 || self.written_for_others > 0, "a lent record that goes was counted");
         self.written_for_others = self.written_for_others.saturating_add_signed(by as isize);
-        // `owned` starts from an origin's live dots, so move this record from its writer's count to
-        // its owner's count. Skip an owner that is a lease, because `LeaseIndex` counts those
-        // records.
+        // `Replica::owned` counts the records that a process wrote, and corrects that by `surplus`.
+        // So move this record from its writer's count to its owner's count. An owner that is a
+        // client lease gets no count here, because `LeaseIndex` counts its records.
         let is_lease = LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_some();
         let gain = (!is_lease).then_some((owner, by));
         for (process, by) in gain.into_iter().chain([(dot.origin, -by)]) {
@@ -112,8 +118,9 @@ impl Owners {
 }
 
 impl<S: Store> Replica<S> {
-    /// Hides the records of all owners that are not in `up`. Without a list, hides none. Hidden
-    /// records stay in the table, and show again as soon as their owner returns.
+    /// Hides from readers the records of all processes that are not in `up`. If `up` is `None`, no
+    /// record is hidden. Hidden records stay in the table, and are visible again as soon as their
+    /// owner returns.
     ///
     /// Returns the owners whose records became hidden or visible.
     pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) -> BTreeSet<Incarnation> {
@@ -122,7 +129,8 @@ impl<S: Store> Replica<S> {
         }
         let hidden: BTreeSet<Incarnation> = self.hidden_owners().collect();
         if up.is_none() {
-            // The table no longer has `owner_down=hide`, so records of superseded owners are kept.
+            // The table no longer has `owner_down=hide`, so it keeps even the records of processes
+            // that a restart has replaced.
             self.owners.superseded.clear();
             self.owners.purged.clear();
         }
@@ -140,10 +148,11 @@ impl<S: Store> Replica<S> {
         turned.into_iter().collect()
     }
 
-    /// Publishes the visible owners to the store's readers. `turned` are the owners that have
-    /// become visible or hidden.
+    /// Tells the store whose records its readers may see. `turned` are the owners whose records
+    /// have just become visible or hidden.
     pub(super) fn show_owners(&mut self, turned: &[Incarnation]) {
-        // Publish the count first, so that no reader sees the new owners with the old count.
+        // Update the number of hidden keys first, so that no reader sees the new set of owners
+        // together with the old number.
         self.show_hidden_keys();
         let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
         self.store.show_owners(visible, turned);
@@ -160,20 +169,22 @@ impl<S: Store> Replica<S> {
         self.owners.hides(owner)
     }
 
-    /// Returns true if writes of `owner` are refused, because a newer process superseded the owner.
+    /// Returns true if writes of `owner` are refused, because a newer process with the same name
+    /// has started.
     pub fn refuses_owner(&self, owner: Incarnation) -> bool {
         self.owners.refuses(owner)
     }
 
-    /// Returns the owner for a write that stores the value of `entry` again, unchanged. The value
-    /// keeps its owner, unless that owner's records are hidden. In that case the result is `None`,
-    /// and the value will belong to this process.
+    /// Returns the owner for a write that stores the value of `entry` again, unchanged. Normally
+    /// the value keeps its owner. But if that owner is down, so that readers do not see its
+    /// records, the result is `None`, and the value will belong to this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         Some(entry.as_ref().owner()).filter(|owner| !self.owners.hides(*owner))
     }
 
-    /// Marks `owner` as superseded: the next sweeps remove its records, and new ones are refused.
-    /// Records that the owner had replaced do not come back.
+    /// Records that a newer process with the same name has replaced `owner`. The background scan
+    /// ([`Replica::sweep`]) will remove the records of `owner`, and any that arrive later are
+    /// refused. Older values that `owner` had overwritten do not come back.
     pub fn supersede(&mut self, owner: Incarnation) {
         if self.owners.superseded.insert(owner) && self.owned(owner) > 0 {
             self.owners.purged.insert(owner);
@@ -188,8 +199,9 @@ impl<S: Store> Replica<S> {
         self.hidden_processes().values().sum::<u64>() + of_leases as u64
     }
 
-    /// Returns the number of versions of each hidden process that has any. Takes time in proportion
-    /// to the number of origins.
+    /// For each process whose records are hidden because it is down, returns the number of its
+    /// stored versions. Processes without versions are left out. Takes time in proportion to the
+    /// number of origins.
     pub fn hidden_processes(&self) -> BTreeMap<Incarnation, u64> {
         if !self.hides_owners() {
             return BTreeMap::new();
@@ -198,7 +210,8 @@ impl<S: Store> Replica<S> {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Removes the owners from `purged` that have no live records left.
+    /// Updates the list of replaced processes whose records must still be removed (`purged`): drops
+    /// each process that has no live record left.
     pub fn forget_purged(&mut self) {
         let mut purged = core::mem::take(&mut self.owners.purged);
         purged.retain(|owner| self.owned(*owner) > 0);
@@ -234,20 +247,24 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// The number of keys for each set of owning processes. `hidden_keys.rs` explains and maintains
-/// these groups.
+/// Counts the keys that readers do not see because their owners are down, for `DBSIZE`. The keys
+/// are grouped by the set of processes that own their values. For example, a key with siblings of
+/// nodes A and B is in the group {A, B}, and is hidden while both are down. `hidden_keys.rs`
+/// maintains the groups.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
     /// The number of keys in each group. A group is a sorted list of processes. Groups without keys
     /// are left out.
     pub(super) counts: BTreeMap<Vec<Incarnation>, usize>,
-    /// Invariant: `hidden` is the sum of the `counts` whose processes are all hidden.
+    /// The number of hidden keys. Invariant: this is the sum of `counts` over the groups in which
+    /// the records of every process are hidden.
     pub(super) hidden: usize,
 }
 
 impl KeyGroups {
-    /// Returns the number of hidden keys. A key whose lease has just ended or returned may not be
-    /// counted yet.
+    /// Returns the number of keys that readers do not see because of their owners. If a client
+    /// lease has just ended or become live again, the number may not reflect that for all its keys
+    /// yet.
     pub(super) fn hidden(&self) -> usize {
         self.hidden
     }

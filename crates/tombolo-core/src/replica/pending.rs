@@ -23,18 +23,19 @@ const KEPT_WRITES: usize = 64;
 /// After a transaction, the list is freed if it has capacity for more bytes than this.
 const KEPT_BYTES: usize = 16 << 10;
 
-/// A local write that is in the store, but not in the derived state yet. The replica's delta has
-/// the versions that the write has removed.
+/// A local write that has changed the store, but not yet the replica's live dots and counters. The
+/// versions that the write has removed are listed in the replica's `Delta`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Edit<'c> {
     pub(super) version: EntryRef<'c>,
     /// False for a delete that leaves no tombstone.
     pub(super) is_stored: bool,
-    /// Number of the key's values that stay beside the version.
+    /// The number of the key's other values that the write has left in place.
     pub(super) kept: usize,
 }
 
-/// The writes that are in the store, but not in the derived state yet.
+/// The writes of the current direct transaction. They have changed the store already, but change
+/// the replica's live dots and counters only at the commit.
 #[derive(Default, Debug)]
 pub(super) struct PendingWrites {
     writes: Vec<PendingWrite>,
@@ -73,10 +74,12 @@ impl PendingWrites {
     ///
     /// # Errors
     ///
-    /// [`NeedsStaging`] if the key had siblings, because the conflict log must be updated at once.
-    /// Also if the version's HLC timestamp is after `now`: the element would count as written after
-    /// a deadline of its collection that has not passed yet, and would not expire with the
-    /// collection.
+    /// [`NeedsStaging`] in two cases:
+    ///
+    /// - The key had siblings, so the conflict log must be updated at once.
+    /// - The version's HLC timestamp is after `now`. Its collection may expire between the two
+    ///   times. The element would then count as written after that expiry, and would wrongly
+    ///   outlive the collection.
     #[inline(always)]
     pub(super) fn push(
         &mut self,

@@ -4,33 +4,41 @@
 //! another node has extended the TTL concurrently, a sync restores the record. A dot that leaves
 //! the set is dead, and its record can no longer return.
 //!
-//! The set must not grow for ever, so the dots age in generations. For example, node A reclaims
-//! A.7. The dot is `fresh`, becomes `aging` at the next rotation, and is dropped at the second
-//! rotation, about a minute later. But if node C had A.7 when its link broke, C may still extend
-//! the TTL, so the dot moves to `kept` instead. When `kept` exceeds its budget, its dots become
-//! `retiring`. The retiring dots are dropped once a later write has been reclaimed and is stable.
+//! The set must not grow for ever, so the dots age in four *generations*. A periodic *rotation*
+//! moves them from one generation to the next. For example, node A reclaims A.7. The dot is
+//! `fresh`, becomes `aging` at the next rotation, and is dropped at the second rotation, about a
+//! minute later.
+//!
+//! But if node C had A.7 when its link broke, C may still extend the TTL, so the dot moves to
+//! `kept` instead. When `kept` exceeds its memory budget, its dots become `retiring`. The retiring
+//! dots are dropped once a later write has been reclaimed and is stable.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::id::Incarnation;
 use core::mem;
 
-/// The reclaimed dots of a table. Each is in one of four generations.
+/// The dots of the records that this node has freed as expired, and that a sync may still restore.
+/// Each dot is in one of four generations, by its age. [`ReclaimedDots::rotate`] moves the dots on,
+/// and finally drops them.
 #[derive(Default, Debug)]
 pub struct ReclaimedDots {
-    /// The dots that were reclaimed since the last rotation.
+    /// The dots that were reclaimed since the last call of [`ReclaimedDots::rotate`].
     fresh: Dots,
-    /// The dots that were reclaimed in the period before that.
+    /// The dots that were reclaimed between the last two calls of [`ReclaimedDots::rotate`].
     aging: Dots,
-    /// Older dots whose records a disconnected node may still have.
+    /// Dots that are older than those in `aging`. They stay restorable, because a disconnected node
+    /// may still have their records.
     kept: Dots,
-    /// Dots that were in `kept` when it exceeded its budget.
+    /// The dots that were in `kept` when that set exceeded its memory budget. They are dropped once
+    /// a write after `retired_at` has been reclaimed and is stable.
     retiring: Dots,
     /// `seen` at the time when `retiring` was filled.
     retired_at: VersionVector,
-    /// The writes that a disconnected node may have, whether or not that node is forgotten.
+    /// The writes that a disconnected node may have, even a node that was removed from the
+    /// membership. If such a write is reclaimed, its dot ends up in `kept`.
     shared: VersionVector,
-    /// True if a disconnected node may have any write that this node has now. The next rotation
-    /// then raises `shared`.
+    /// True if a disconnected node may have any write that this node has now. The next call of
+    /// [`ReclaimedDots::rotate`] then sets `shared` to the table's `seen`.
     is_possibly_shared: bool,
     /// The dots that this node has reclaimed since [`ReclaimedDots::take_news`].
     news: Dots,
@@ -57,7 +65,7 @@ impl ReclaimedDots {
         self.beyond(&Dots::new())
     }
 
-    /// Returns the dots that are not among the `known`.
+    /// Returns the reclaimed dots that are not in `known`.
     pub fn beyond(&self, known: &Dots) -> Dots {
         let mut all = Dots::new();
         for (origin, dots) in self.generations().into_iter().flatten() {
@@ -69,7 +77,8 @@ impl ReclaimedDots {
         all
     }
 
-    /// Returns true if a rotation would move or drop a dot.
+    /// Returns true if there are recently reclaimed dots, which [`ReclaimedDots::rotate`] has yet
+    /// to move to an older generation or to drop.
     pub fn is_aging(&self) -> bool {
         !self.fresh.is_empty() || !self.aging.is_empty()
     }
@@ -116,7 +125,8 @@ impl ReclaimedDots {
     }
 
     /// Records that a disconnected node may have all writes so far, for example because a link has
-    /// just broken. If those writes are reclaimed, their dots move to `kept` rather than dying.
+    /// just broken. That node may extend their TTL. So if those writes are reclaimed, their dots
+    /// stay restorable, instead of being dropped after about a minute.
     pub fn note_possibly_shared(&mut self) {
         self.is_possibly_shared = true;
     }
@@ -129,8 +139,8 @@ impl ReclaimedDots {
             self.shared.clone_from(&seen);
         }
         let aged = mem::replace(&mut self.aging, mem::take(&mut self.fresh));
-        // Drop the retiring dots only after a later write, so that a node without clients drops
-        // nothing.
+        // Drop the `retiring` dots only once a write after `retired_at` has been reclaimed and is
+        // stable. So a node without clients never drops them, and can still get the records back.
         let follows = |(origin, dots): (&Incarnation, &DotSet)| {
             dots.rank(stable.seq_of(*origin)) > dots.rank(self.retired_at.seq_of(*origin))
         };

@@ -11,8 +11,8 @@
 //! field has not expired, B keeps the field, and A restores the field. Otherwise B reclaims the
 //! field too.
 //!
-//! The hidden records of absent owners, and the entries of client leases, are reclaimed in the same
-//! way.
+//! Two other kinds of records are reclaimed in the same way: those of an owner that seems gone for
+//! good, in a table with `owner_down=hide`, and those of a client lease that has timed out.
 
 use super::{LeasePhase, ReclaimedDots, Replica};
 use crate::causality::{Dot, Dots, Origins, VersionVector};
@@ -23,30 +23,38 @@ use crate::store::Store;
 use crate::time::Millis;
 
 /// The node that has reclaimed a dot, with what is known about the writes that it has seen.
+/// [`Replica::keeps`] needs this to tell whether that node had missed an extension of the TTL.
 #[derive(Clone, Copy)]
 pub enum Reclaimer<'a> {
     /// The reclaim came as an op, which does not say what its writer had seen.
     Unknown,
-    /// This node has reclaimed the dot, and a sync now brings the record back. This node counts as
-    /// having known every write in its current `seen`, even a write that a client has made since
-    /// the sync began.
+    /// This node has reclaimed the dot, and a sync now offers the record back. The decision uses
+    /// this node's current `seen`, and not that of its sync request, because a client may have
+    /// created the key again since the sync began.
     ThisNode,
-    /// The requester of a sync, which has seen these writes.
+    /// The node that has requested a sync from this node. The field is that node's `seen`.
     Requester(&'a VersionVector),
-    /// The responder of a sync, with its `seen` and the end of its response.
+    /// The node that is sending a sync response to this node. The fields are that node's `seen`,
+    /// and the last message of its response.
     Responder(&'a VersionVector, &'a SyncEnd),
 }
 
 impl Reclaimer<'_> {
-    /// Returns true if the version `ttl_record` may have kept `element` alive while the reclaiming
-    /// node let it expire. `here` is the causal context of this node.
+    /// Returns true if the TTL record with the dot `ttl_record` is a reason to keep `element`,
+    /// which the reclaiming node has freed. That is the case if the reclaiming node may not have
+    /// seen the TTL record, or if the TTL record belongs to the same collection as the element. A
+    /// TTL record that the reclaiming node has overwritten or deleted is no such reason.
+    ///
+    /// `creation_time` says when the TTL record's collection was created, and `here` has this
+    /// node's `seen`.
     fn is_covered(
         self,
         element: &EntryRef<'_>,
         (ttl_record, creation_time): (Dot, OriginalWrite),
         here: &Origins,
     ) -> bool {
-        // A TTL record with a later creation time belongs to a new collection under the same key.
+        // If the TTL record's collection was created after the element was written, it is a new
+        // collection under the same key, and the element does not belong to it.
         let is_its_own = creation_time.timestamp.millis() <= element.original().timestamp.millis();
         match self {
             Reclaimer::Unknown => true,
@@ -70,18 +78,20 @@ impl<S: Store> Replica<S> {
         &mut self.reclaimed
     }
 
-    /// Returns true if the table reclaims expired collections. In other tables, a reclaim acts as a
-    /// delete.
+    /// Returns true if the table frees expired collections in a way that a sync can undo. In a
+    /// table without collections, or with tombstones, a reclaim acts as a delete.
     pub fn reclaims(&self) -> bool {
         self.has_collections && !self.remembers_deletes()
     }
 
-    /// Returns true if `entry` of `key` is alive here at `time`, although the node `by` has
-    /// reclaimed it.
+    /// Returns true if this node should keep the version `entry` of `key`, although the node `by`
+    /// has reclaimed it. For example, this node may know that the TTL of the entry's collection was
+    /// extended beyond `time`.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if let Some(id) = LeaseId::of_entry(entry) {
-            // Keep the entry while this node has the grant, even if the term is over: a lease may
-            // time out and be renewed during one sync.
+            // The entry belongs to a client lease. Keep it while this node has the lease's grant,
+            // the record that creates the lease. Do so even if the lease has run out, because a
+            // lease may time out and be renewed during one sync.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
                 let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Requester(_));
@@ -94,8 +104,9 @@ impl<S: Store> Replica<S> {
             return !self.hides(entry.owner());
         }
         if self.store.may_hide_others(key) {
-            // A TTL record stays while there are expired elements that it hides. The winner among
-            // sibling TTL records stays too, or a losing sibling would take effect.
+            // `key` is a TTL record. It must stay while expired elements are stored, or they would
+            // be visible again. If it has several concurrent versions, the winning version must
+            // stay too, or a losing version would take effect.
             return self.store.hides_elements(key, time)
                 || self.store.winner_of(key) == Some(entry.dot);
         }
@@ -126,7 +137,8 @@ impl<S: Store> Replica<S> {
         keeps
     }
 
-    /// Removes the version `dot` of `key`, which need not have arrived, and notes it as reclaimed.
+    /// Frees the version `dot` of `key`, and notes the dot as reclaimed, so that a sync can restore
+    /// the version. This also works for a version that has not arrived on this node yet.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot) {
         self.merge(key, &[dot], None, false);
         self.reclaimed.insert(dot);
@@ -140,12 +152,14 @@ impl<S: Store> Replica<S> {
         self.admit(key, &[], Some(entry), false);
     }
 
-    /// Applies the sets of dots at the end of a sync response. `seen` is the responder's version
-    /// vector.
+    /// Applies what the last message of a sync response, `end`, says about removed dots. `seen` is
+    /// the version vector of the responder, the node that sent the response.
     ///
-    /// This adopts the responder's pending removals and reclaimed dots, and drops the dots that are
-    /// reclaimed here but dead there. Returns true if one of the responder's reclaimed dots was new
-    /// to this replica.
+    /// This replica takes over the dots that the responder has reclaimed, and its *pending
+    /// removals*: the dots that it knows to be overwritten or deleted although its `seen` does not
+    /// cover them. A dot that is reclaimed here but dead on the responder becomes dead here too.
+    ///
+    /// Returns true if the responder has reclaimed a dot that this replica had never applied.
     pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) -> bool {
         let mut has_dead = false;
         for theirs in &end.live {
@@ -163,9 +177,10 @@ impl<S: Store> Replica<S> {
             if !dot.is_in(&end.reclaimed) {
                 has_dead |= self.reclaimed.remove(dot);
             }
-            // A value that is still live here was only reclaimed on the responder, and stays. A
-            // tombstone stays too, but becomes a pending removal: a node that syncs from this node
-            // later may still have the version as a value, and must remove it.
+            // Note the dot as removed here too, unless it is still live. A value that is still live
+            // at this point was only reclaimed on the responder, and stays. A live tombstone stays
+            // as well, but its dot is noted: a node that syncs from this node later may still have
+            // the version as a value, and must remove that value.
             let is_tombstone =
                 self.tombstones.of(dot.origin).is_some_and(|it| it.contains(dot.seq));
             if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {
@@ -173,7 +188,8 @@ impl<S: Store> Replica<S> {
             }
         }
         if has_dead {
-            // One of the dead dots may be the grant of a lease whose records wait.
+            // One of the dead dots may be the grant that created a client lease. That lease is then
+            // revoked, and its records need not be kept any longer.
             self.owners.leases.revisit_waiting();
         }
         self.reclaimed.note_possibly_shared();
@@ -181,8 +197,8 @@ impl<S: Store> Replica<S> {
         has_adopted
     }
 
-    /// Marks those dots of `theirs` as reclaimed that this replica has never applied. Returns true
-    /// if there are any.
+    /// `theirs` are the dots that a peer has reclaimed. Marks those that this replica has never
+    /// applied as reclaimed here too. Returns true if there are any.
     fn adopt_unknown(&mut self, theirs: &Dots) -> bool {
         let mut has_adopted = false;
         let pending_removals = self.origins.pending_removals();

@@ -5,9 +5,13 @@
 //! stores the version A.7, and its op says that A.7 replaces B.3 and C.5. A peer removes exactly
 //! those two, so a concurrent B.4 would survive.
 //!
-//! A write has two halves. The first changes the store, and the second updates the derived state.
-//! Usually the second half follows at once. In a direct transaction it waits for the commit, so
-//! that a rollback has only the store to undo (see `pending.rs`).
+//! A write has two halves. The first changes the store. The second updates the *derived state*: the
+//! live dots, checksums, counters and indexes that the replica computes from the store. Usually the
+//! second half follows at once. In a direct transaction it waits for the commit, so that a rollback
+//! has only the store to undo. Until then the write is *pending* (see `pending.rs`).
+//!
+//! A version is *hidden* while its owner is down, in a table with `owner_down=hide`. A writer does
+//! not see hidden versions, so its write does not replace them.
 //!
 //! Invariant: the dots of this process have no gaps, so its own component of `seen` is its last
 //! write.
@@ -38,7 +42,7 @@ pub struct LocalWrite<'a> {
     pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
-    /// The dots that the write supersedes.
+    /// The dots of the versions that the write replaces.
     pub replaces: &'a [Dot],
     /// The writes of other origins that this write depends on. See [`OpRef::after`].
     pub after: &'a [Dot],
@@ -64,9 +68,11 @@ impl<'a> LocalWrite<'a> {
     }
 }
 
-/// Returns true if `change` adds a value to a bag or updates its TTL, and `entry` is another
-/// owner's copy of the same value. Each owner has its own copy, so the value stays visible while
-/// any of them is up.
+/// Returns true if `change` writes the same value as `entry`, but for a different owner.
+///
+/// This matters in a *bag*, a table with several values for each key. If nodes A and B both add
+/// `ada`, each owns a copy, and neither write replaces the other. So `ada` stays visible while
+/// either node is up.
 fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation) -> bool {
     let owner = match change {
         Change::Put { owner, .. } => owner.unwrap_or(me),
@@ -93,8 +99,9 @@ impl VersionSource<'_> {
         meta: WriteMeta,
     ) -> EntryRef<'_> {
         let VersionSource { dot, now, clock, precedence } = self;
-        // In a table with siblings, only the dots say what a write replaces. So the clock may
-        // return to the present after it has seen a timestamp from the far future.
+        // Only `last_writer_wins` needs each write to have a higher timestamp than all earlier
+        // writes. Under other policies, the dots say what a write replaces. So if a timestamp from
+        // the far future has pushed the clock ahead, the clock may return to the present.
         if !precedence.last_writer_wins() {
             clock.rewind_to(now);
         }
@@ -133,7 +140,8 @@ impl<S: Store> Replica<S> {
         Some(version)
     }
 
-    /// Writes `record` in a direct transaction, and appends the write to the pending list.
+    /// Writes `record` in a direct transaction. The store changes at once, but the live dots and
+    /// counters change only at the commit. Until then, the write is listed in `self.pending`.
     ///
     /// # Errors
     ///
@@ -149,7 +157,9 @@ impl<S: Store> Replica<S> {
         self.pending.push(now, record.encoded, edit, self.delta.removed_versions())
     }
 
-    /// Does the first half of a write: changes the store, and describes that in the delta.
+    /// Applies a local write to the store, and lists the removed versions in `self.delta`. The
+    /// caller must still update the live dots and counters. Returns `None` if the change has no
+    /// effect.
     #[inline(always)]
     fn edit<'c>(
         &mut self,
@@ -178,15 +188,17 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns true if a write can remove the old versions in a single pass, without inspecting
-    /// them first: no version is hidden, and no watcher needs the old values.
+    /// them first. That requires a table without `owner_down=hide`, where a write must keep the
+    /// versions of owners that are down, and without watchers, which need the old values.
     #[inline]
     fn needs_one_pass(&self) -> bool {
         !self.owners.are_watched() && !self.delta.is_recording()
     }
 
-    /// Returns true if direct transactions are possible. Such a transaction updates the derived
-    /// state only at the commit. So the table must have no feature that reads a key right before
-    /// each change, such as the change feed or the index of leases.
+    /// Returns true if the table allows direct transactions, which edit the store in place and can
+    /// be rolled back. Such a transaction updates the live dots and indexes only at the commit. So
+    /// the table must have no feature that reads a key right before each change, such as the change
+    /// feed or the index of leases.
     #[inline]
     pub fn allows_direct(&self) -> bool {
         !self.delta.is_recording()
@@ -204,28 +216,31 @@ impl<S: Store> Replica<S> {
         self.batch == Some(BatchKind::Direct)
     }
 
-    /// Returns the number of pending writes.
+    /// Returns the number of writes that the current direct transaction has made so far.
     #[inline]
     pub fn pending_writes(&self) -> usize {
         self.pending.len()
     }
 
-    /// Drops all pending writes but the first `count`. The caller must roll the store back too.
+    /// Forgets all but the first `count` writes of the current direct transaction. The caller must
+    /// roll the store back too.
     pub fn truncate_pending(&mut self, count: usize) {
         self.pending.truncate(count);
     }
 
-    /// Updates the derived state for each pending write, and then passes the write's op to
-    /// `follow`. During that call, the delta says how many values the key had before and after the
-    /// write, but does not list the removed versions.
+    /// Completes the writes of a direct transaction at its commit. For each write, this updates the
+    /// live dots and counters, and then passes the write's op to `follow`. During that call,
+    /// `self.delta` says how many values the key had before and after the write, but does not list
+    /// the removed versions.
     #[inline]
     pub fn count_pending(&mut self, mut follow: impl FnMut(&Self, &OpRef<'_>)) {
         if self.pending_writes() == 0 {
             return;
         }
-        // Advance `seen` first. Otherwise, if a transaction writes a key twice, the dot of the
-        // first write would become a pending removal. This is safe, because nothing tests for dead
-        // dots before the loop ends.
+        // Advance `seen` first. Suppose that the transaction writes one key twice, as A.7 and A.8.
+        // If `seen` did not cover A.7 when A.8 removes it, `Origins` would have to keep a note of
+        // that removal. Advancing early is safe, because nothing tests for dead dots before the
+        // loop ends.
         self.origins.advance(self.me, self.next_dot().seq - 1);
         let mut pending = mem::take(&mut self.pending);
         for (key, value, write) in pending.iter() {
@@ -269,7 +284,9 @@ impl<S: Store> Replica<S> {
         })
     }
 
-    /// Returns true if a write of the entry's key keeps `entry`, because its owner is hidden.
+    /// Returns true if a write to the entry's key would leave `entry` in place. That is the case if
+    /// the entry's owner is down in a table with `owner_down=hide`, because the writer does not see
+    /// the entry.
     pub fn hides_from_writers(&self, entry: &EntryRef<'_>) -> bool {
         self.owners.hides_from_writers(entry.owner())
     }
@@ -288,7 +305,9 @@ impl<S: Store> Replica<S> {
         let mut meant = None;
         let protected = match change {
             Change::Reclaim { .. } => self.store.winner_of(record.encoded),
-            // A counter's reset must not expire together with increments that it has not seen.
+            // A counter shard may have a *reset* as its sibling, by which a `DEL` or `SET` has
+            // cancelled the shard's earlier increments. Keep the reset, so that it does not expire
+            // together with later increments.
             Change::UpdateTtl { value, .. } => self.store.reset_beside(record.encoded, value),
             _ => None,
         };
@@ -305,7 +324,8 @@ impl<S: Store> Replica<S> {
             };
             let written_in = entry.meta.config_version;
             if stays && !precedence.removes_unseen(written_in) || protected == Some(entry.dot) {
-                // The writer does not see a hidden value, so the write keeps it.
+                // The write does not replace this version, for example because its owner is down,
+                // so that the writer does not see it.
                 kept += usize::from(entry.value.is_some());
                 return false;
             }
@@ -317,8 +337,9 @@ impl<S: Store> Replica<S> {
         });
         let newest = meant.map(|(_, original, _)| original);
         let config_version = match (change, meant) {
-            // Keep the config version of the value. With a later config version, these changes
-            // would beat concurrent writes that have replaced the value.
+            // Keep the config version of the value. A write under a later config version always
+            // wins, so these changes would otherwise beat concurrent writes that have replaced the
+            // value.
             (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., of_value))) => of_value,
             _ => precedence.config_version(),
         };
@@ -327,7 +348,8 @@ impl<S: Store> Replica<S> {
             Change::UpdateTtl { expires, owner, original, .. } => {
                 (expires, Some(owner), original.or(newest))
             }
-            // Only the delta has changed so far, so returning leaves the table untouched.
+            // There is no visible value to delete. `choose` has only listed versions in the delta,
+            // so returning here leaves the table untouched.
             Change::Delete | Change::DeleteOwned { .. } | Change::WeakDelete if !visible => {
                 return None;
             }
@@ -336,7 +358,9 @@ impl<S: Store> Replica<S> {
             Change::Reclaim { deadline } => {
                 ((reclaims && protected.is_none()).then_some(deadline), None, None)
             }
-            // A tombstone beats TTL updates by its timestamp, and needs no original.
+            // A delete names the write that created the value, so that concurrent TTL updates of
+            // the value can be deleted too. A delete that leaves a tombstone need not do that,
+            // because the tombstone beats those updates by its timestamp.
             Change::Delete | Change::DeleteOwned { .. } => {
                 (None, None, newest.filter(|_| !precedence.removes_older(config_version)))
             }
@@ -344,20 +368,23 @@ impl<S: Store> Replica<S> {
         let meta = WriteMeta { config_version, owner, original, is_resolution: false };
         let version =
             VersionSource { dot, now, clock, precedence }.version(change.value(), expires, meta);
-        // No need for `merge`: no version of the key has a higher timestamp.
+        // The checks of `merge` are not needed here: a local write has the highest timestamp of the
+        // key, so no stored version can win against it.
         let stored = precedence.to_keep(version);
         writer.replace(stored);
         Some(Edit { version, is_stored: stored.is_some(), kept })
     }
 
-    /// Returns true if `change` is a reclaim that leaves the record `key` restorable. Any other
-    /// reclaim acts as a delete.
+    /// Returns true if `change` frees the record `key` in a way that a sync can undo. That is the
+    /// case for a [`Change::Reclaim`] of a collection's record, in a table without tombstones. Any
+    /// other `Change::Reclaim` acts as a delete.
     fn is_reclaim(&self, change: Change<'_>, key: &[u8]) -> bool {
         matches!(change, Change::Reclaim { .. }) && self.reclaims() && self.is_of_collection(key)
     }
 
-    /// Writes a resolution: `value`, or a delete, that replaces the siblings `dots` of `key`.
-    /// `meta` supplies the config version, the owner and the original.
+    /// Writes a *resolution*, which ends a conflict: it replaces the siblings `dots` of `key` by
+    /// `value`, or deletes them if `value` is `None`. The new version gets its metadata from
+    /// `meta`.
     pub fn write_resolution<'v>(
         &mut self,
         now: Millis,
@@ -401,9 +428,13 @@ impl<S: Store> Replica<S> {
         self.dependencies.set_leads(leads);
     }
 
-    /// Records that the leader has applied an op which its followers may lack, so that the leader's
-    /// next op names that op as a dependency. Such an op comes from another site and was not
-    /// forwarded (rule "Sites"), or has arrived during a merge (rule "Requests to the leader").
+    /// Records that this node, as the leader, has applied an op which its followers may lack. The
+    /// leader's next op then names that op as a dependency, so that followers apply the two in
+    /// order.
+    ///
+    /// There are two such cases: an op from another site that the leader has not passed on
+    /// (rule "Sites"), and an op that arrived while two sides were merging
+    /// (rule "Requests to the leader").
     pub fn note_unrelayed(&mut self) {
         self.dependencies.on_claim();
     }
@@ -421,8 +452,8 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Pages that the local store has built before the table was locked, with new elements of one
-/// collection.
+/// New elements of one collection, which the local store has packed into *pages* before the table
+/// was locked. A page is a block in which the store keeps consecutive elements, one *row* for each.
 ///
 /// Writing a record costs a search and an edit of a page, under the table's lock. An import adds
 /// millions of elements, and should not pay that cost for each element. A row of a page stores its
@@ -430,9 +461,9 @@ impl<S: Store> Replica<S> {
 /// before the dots and timestamps are known.
 ///
 /// For example, node A restores a list, and its last write was A.7. The transaction brings a page
-/// with 150 elements. The core gives the first row the dot A.8, and adopts the page as it would in
-/// a sync. It then returns an ordinary op for each of A.8 to A.157. The table and the ops are the
-/// same as if each record had been written by itself.
+/// with 150 elements. The core gives the first row the dot A.8, and inserts the entire page into
+/// the store, as it would in a sync. It then returns an ordinary op for each of A.8 to A.157. The
+/// table and the ops are the same as if each record had been written by itself.
 ///
 /// Invariant: no row has an expiry, and the rows of a page have consecutive dots and consecutive
 /// timestamps. The encoding of any other row would depend on the page's timestamp, which is not
@@ -448,7 +479,9 @@ pub struct PrebuiltPages {
 }
 
 impl<S: Store> Replica<S> {
-    /// See [`Table::write_pages`](crate::Table::write_pages).
+    /// Writes many new elements of a collection by inserting the pages `built` into the store.
+    /// Returns the number of records written. See
+    /// [`Table::write_pages`](crate::Table::write_pages).
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,

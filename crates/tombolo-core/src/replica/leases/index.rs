@@ -12,6 +12,10 @@
 //! This file updates those structures when an entry is added or removed, and when a lease moves to
 //! another phase. It reads no record. The other files of the module decide when a lease moves.
 //!
+//! The *entries* of a lease are the records that its client wrote, and two internal records: the
+//! *grant*, which creates the lease, and the *term*, which says when it ends. `reclaiming.rs`
+//! defines *absent* and *forgotten* nodes, *passes* and *loss notes*.
+//!
 //! Invariant: unless `changed` lists a lease, the lease has exactly one item in `queues`. A lease
 //! is in `visible` if and only if its phase is `Live`.
 
@@ -25,25 +29,35 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-/// The state of a lease on one node. Only a live lease shows its records and can be renewed.
+/// The state of a client lease on one node. Only a live lease can be renewed, and only its records
+/// are visible to readers.
+///
+/// The *entries* of a lease are the records that its client wrote, and two internal records: the
+/// *grant*, which creates the lease, and the *term*, which says when the lease ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum LeasePhase {
-    /// The term is running.
+    /// The lease has not run out yet, so readers see its records.
     Live,
-    /// The term is over. The node still has all entries, so a renewal makes the lease live again.
+    /// The lease has run out, and its records are hidden. The node has not freed any of them yet,
+    /// so a renewal that arrives makes the lease live again.
     TimedOut,
-    /// An entry of the lease has arrived, but the grant or the term is missing. A sync may still
-    /// bring the missing entry.
+    /// Some record of the lease has arrived, but one of its two internal records is missing: the
+    /// grant, which creates the lease, or the term, which says when it ends. A sync may still bring
+    /// the missing record.
     #[default]
     Incomplete,
-    /// The node has reclaimed the grant, and is reclaiming the records.
+    /// The lease has ended, and the node is reclaiming its records. It has already reclaimed the
+    /// grant, the record that creates the lease, so a renewal alone cannot make the lease live
+    /// again.
     Freeing,
-    /// The only entries left are records that an absent node lacks. A client may be renewing the
-    /// lease on that node, so the records are kept.
+    /// The lease has ended here, and only those records are left that an unreachable node lacks. A
+    /// client may still be renewing the lease on that node, so these records are kept.
     Waiting,
-    /// The grant was deleted, and the node is removing the other entries.
+    /// The lease was revoked for good, by deleting the grant that created it. The node is removing
+    /// the lease's other records.
     Revoked,
-    /// No entry is left. The node remembers the grant for a few seconds, to recognise late writes.
+    /// No record of the lease is left. The node remembers the lease for a few more seconds, to
+    /// recognise writes with this lease that arrive late.
     Freed,
 }
 
@@ -52,7 +66,8 @@ pub enum LeasePhase {
 pub struct LeaseInfo {
     /// The id of the lease.
     pub id: LeaseId,
-    /// The user, the duration and the end of the term. `None` if the node does not have the grant.
+    /// The lease's user, duration and end. `None` if the node does not have the grant, the internal
+    /// record that creates the lease.
     pub granted: Option<ClientLease>,
     /// The state of the lease on this node.
     pub phase: LeasePhase,
@@ -64,21 +79,27 @@ pub struct LeaseInfo {
 #[derive(Default, Debug)]
 pub(crate) struct LeaseIndex {
     pub(super) leases: BTreeMap<LeaseId, LeaseState>,
-    /// The queues of all phases. Invariant: unless `changed` lists a lease, the lease has exactly
-    /// one item, with its `phase` and its `order`.
+    /// One queue of leases for each phase, sorted by `LeaseState::order`, which is usually a time.
+    /// So the lease that is due next is the first item of its phase.
+    ///
+    /// Invariant: unless `changed` lists a lease, the lease has exactly one item, with its `phase`
+    /// and its `order`.
     pub(super) queues: BTreeSet<(LeasePhase, u64, LeaseId)>,
     /// The keys under which each lease has a value.
     pub(super) keys: BTreeMap<(LeaseId, Box<[u8]>), IndexedKey>,
-    /// The leases that have their grant, by user.
+    /// The leases of each user. A lease is listed only while this node stores its grant, the
+    /// internal record that names the user.
     pub(super) by_user: BTreeSet<(u64, LeaseId)>,
     /// The leases whose phase has to be computed again.
     pub(super) changed: Vec<LeaseId>,
-    /// The leases that have ended or become live again, and whose keys are not all settled. The
-    /// value is the next key to settle.
+    /// The leases that have ended or become live again, and whose keys are not all *settled* yet.
+    /// To settle a key is to publish its event, and to update the count of hidden keys. The value
+    /// is the next key to settle.
     pub(super) unsettled: BTreeMap<LeaseId, Box<[u8]>>,
-    /// Invariant: a lease is visible if and only if its phase is `Live`.
+    /// The processes and leases whose records readers may see. Invariant: a lease is in this set if
+    /// and only if its phase is `Live`.
     pub(crate) visible: VisibleOwners,
-    /// Number of the records, grants and terms of all leases.
+    /// The number of stored values of all leases, including their internal grant and term records.
     pub(super) entries: usize,
     /// Number of the records of the leases that are not live.
     pub(super) hidden_values: usize,
@@ -93,32 +114,38 @@ pub(super) struct LeaseState {
     /// The sort key in the queue of `phase`:
     ///
     /// - `Live`, `TimedOut`: the end of the term.
-    /// - `Incomplete`, `Freed`: the time of entering the phase. An incomplete lease for which no
-    ///   peer had the grant has the end of its term instead.
-    /// - `Freeing`: the time of the next pass over its records.
-    /// - `Waiting`: `LeaseReclaiming::generation` at the last pass.
+    /// - `Incomplete`, `Freed`: the time of entering the phase. But if no peer could supply the
+    ///   missing grant of an incomplete lease, this is the end of its term.
+    /// - `Freeing`: the time at which its records are next examined, to free those that need not be
+    ///   kept any longer.
+    /// - `Waiting`: the value of `LeaseReclaiming::generation` when its records were last examined.
     pub(super) order: u64,
     pub(super) granted: Option<ClientLease>,
-    /// The dot of the grant, and the time at which the grant was written. Both are kept after the
-    /// grant is removed.
+    /// The dot and the write time of the *grant*, the internal record that created the lease. Both
+    /// are kept after the grant is removed, to tell whether the lease was revoked, and which nodes
+    /// may know it.
     pub(super) grant: Option<(Dot, Millis)>,
-    /// The end of the latest term that is stored, or 0.
+    /// The time at which the lease ends, according to the latest renewal that is stored. 0 if no
+    /// term record is stored.
     pub(super) until: Millis,
     /// Number of the values that were written with the lease.
     pub(super) records: usize,
-    /// Number of the stored grants and terms.
+    /// The number of stored versions of the lease's two internal records, the grant and the term.
     pub(super) bookkeeping: usize,
     /// The number of times that the lease has become live or stopped being live. It is odd while
     /// the lease is live.
     pub(super) turns: u32,
-    /// True if an entry has arrived since the phase was computed.
+    /// True if a grant or a term has arrived since the phase was computed, or a record that found
+    /// no grant.
     pub(super) has_arrival: bool,
-    /// True if this node has requested a sync for the missing grant since the term last changed.
+    /// True if this node lacks the lease's grant, and has already requested a sync to get it. The
+    /// next renewal that arrives resets the flag.
     pub(super) has_requested_grant: bool,
-    /// The time until which unstable records are not reclaimed.
+    /// The end of the grace period of an ended lease. Until then, its records that are not stable
+    /// are not reclaimed, because a partition may have begun that nobody has noticed yet.
     pub(super) grace_end: Millis,
-    /// An upper bound for the value that `LeaseReclaiming::reclaims` had when an entry of this
-    /// lease was last reclaimed.
+    /// Says when an entry of this lease was last reclaimed, as the value of the counter
+    /// `LeaseReclaiming::reclaims` at that moment. The field may be too high, but never too low.
     pub(super) last_reclaim: u64,
 }
 
@@ -126,8 +153,9 @@ pub(super) struct LeaseState {
 pub(super) struct IndexedKey {
     /// Number of the lease's values under the key. Concurrent writes make it more than 1.
     pub(super) values: u32,
-    /// The lease's `turns` when this key was last *settled*: counted as hidden or visible, and
-    /// published to watchers.
+    /// The value of `LeaseState::turns` when this key was last *settled*: counted as hidden or
+    /// visible, and published to watchers. If the two numbers differ, the lease has ended or become
+    /// live since then.
     pub(super) settled_turns: u32,
 }
 
@@ -183,9 +211,10 @@ impl LeaseIndex {
         }
     }
 
-    /// Makes all leases in the phase `Waiting` due for another pass over their records. Call this
-    /// when a reclaimed grant becomes dead: the lease is then revoked, but no stored entry changes,
-    /// so the index would not notice.
+    /// Schedules another look at the records of all leases in the phase `Waiting`. Call this when a
+    /// reclaimed dot becomes dead. If that dot is the grant that created a lease, the lease is now
+    /// revoked, and its records can go. No stored record changes in that case, so the index would
+    /// not notice by itself.
     pub(crate) fn revisit_waiting(&mut self) {
         self.reclaiming.begin_generation();
     }
@@ -219,7 +248,7 @@ impl LeaseIndex {
         has_turned
     }
 
-    /// The leases of `phase` in the order of its queue, each with its position.
+    /// Returns the leases in `phase`, each with its `LeaseState::order`, sorted by that number.
     pub(super) fn queue(
         &self,
         phase: LeasePhase,
@@ -228,7 +257,8 @@ impl LeaseIndex {
         self.queues.range(all).map(|&(_, order, id)| (order, id))
     }
 
-    /// The first lease of `phase`, if its position is at most `last`.
+    /// Returns the first lease in the queue of `phase`, if its `LeaseState::order` is at most
+    /// `last`.
     pub(super) fn first_due(&self, phase: LeasePhase, last: u64) -> Option<LeaseId> {
         self.queue(phase).next().filter(|(order, _)| *order <= last).map(|(_, id)| id)
     }
@@ -249,7 +279,8 @@ impl LeaseIndex {
         self.hidden_values
     }
 
-    /// The leases that are not live, as owners. Takes time in proportion to all leases.
+    /// Returns the owner ids of the leases that are not live. Takes time in proportion to the
+    /// number of all leases.
     pub(crate) fn hidden_owners(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.leases.iter().filter(|(_, it)| it.phase != LeasePhase::Live).map(|(id, _)| id.owner())
     }
@@ -257,59 +288,77 @@ impl LeaseIndex {
 
 /// Returns the lease that a value of `key` with this `owner` belongs to.
 pub(super) fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
-    // The *keeper* is the owner id of a lease's grant and term. Only a faulty peer uses that id for
-    // any other key. Ignore such an entry, because the index could never free it.
+    // The *keeper* is the owner id of a lease's two internal records, the grant and the term. Only
+    // a faulty peer uses that id for any other key. Ignore such an entry, because the index could
+    // never free it.
     let is_bookkeeping = |id: &LeaseId| id.records().iter().any(|record| record == key);
     LeaseId::of_owner(owner).or_else(|| LeaseId::of_keeper(owner).filter(is_bookkeeping))
 }
 
-/// The state of freeing leases that belongs to no single lease: the absent nodes, the current pass,
-/// and the loss notes. `reclaiming.rs` has the rules.
+/// The table-wide state for freeing the records of ended leases. It says which nodes are
+/// unreachable, which lease is being freed, and which freed records may be lost. `reclaiming.rs`
+/// has the rules.
 #[derive(Default, Debug)]
 pub(super) struct LeaseReclaiming {
-    /// The time of the last contact with the absent nodes, which cannot know a lease that was
-    /// granted later. `None` if no node is absent.
+    /// The time of the last contact with the *absent* nodes: members of the cluster that do not
+    /// keep up with this node's writes. They cannot know a lease that was granted later. `None` if
+    /// no node is absent.
     pub(super) absent_since: Option<Millis>,
-    /// The stable writes. Empty if no node is absent.
+    /// The writes that every node is known to have. Only needed while a node is absent (see
+    /// `absent_since`), and empty otherwise.
     pub(super) stable: VersionVector,
-    /// Counts the changes of `absent_since`, `stable` and `forgotten`, and the possible revocations
-    /// of reclaimed grants. Each change makes all waiting leases due for another pass.
+    /// Counts the events after which kept records may have become free to go: a change of
+    /// `absent_since`, `stable` or `forgotten`, or a possible revocation. A lease in the phase
+    /// `Waiting` is examined again whenever this number has grown.
     pub(super) generation: u64,
     pub(super) forgotten: Vec<ForgottenNode>,
-    /// The last time at which a node was absent or forgotten.
+    /// The last time at which a node was absent, or was listed in `forgotten`. `losses` is kept for
+    /// a while after this time.
     pub(super) last_absence: Millis,
-    /// The lease whose records are being visited, and the next key.
+    /// The current *pass*, which walks over the keys of one ended lease in short steps to free its
+    /// records: the lease, and the next key.
     pub(super) pass: Option<(LeaseId, Box<[u8]>)>,
-    /// Number of the entries of leases that were reclaimed so far.
+    /// The number of records of leases that this process has reclaimed so far, including their
+    /// internal grant and term records.
     pub(super) reclaims: u64,
-    /// The highest `last_reclaim` of all leases that were dropped from the index.
+    /// The highest `LeaseState::last_reclaim` of all leases that were dropped from the index. A
+    /// lease that enters the index starts with this value, because it may be one of those leases.
     pub(super) forgotten_reclaims: u64,
-    /// The latest write time among the records that were reclaimed before their grant arrived. A
-    /// record is written after its grant, so a lease that was granted later has lost no such
-    /// record.
+    /// The latest write time among the records that were reclaimed because the grant of their lease
+    /// had not arrived. A record is written after its grant. So if a grant arrives that is newer
+    /// than this time, no record of its lease was reclaimed in that way.
     pub(super) latest_record_without_grant: Millis,
-    /// The loss notes: records that were reclaimed although another side may lack them.
+    /// The *loss notes*: the lease and dot of each record that was reclaimed although the other
+    /// side of a partition may lack it. If the lease becomes live again without the record, the
+    /// lease is revoked.
     pub(super) losses: BTreeMap<(LeaseId, Dot), NoteAge>,
-    /// The live leases that have a loss note, each with the time at which that was noticed.
+    /// The leases that are live although `losses` lists records of them, each with the time at
+    /// which that was noticed. After a grace period, each is checked for records that are still
+    /// missing.
     pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
     /// The number of records that may be lost, and that the table has not yet added to its
     /// [`Overruns`](crate::Overruns).
     pub(super) dropped_count: u64,
 }
 
-/// Decides when a loss note is dropped.
+/// The state of a *loss note*, which remembers a freed record of a lease that may exist on no other
+/// node. The state decides when the note can be dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NoteAge {
-    /// No absent node was known to need the note when it was made.
+    /// The note was made only because a partition may have begun that nobody has noticed yet. No
+    /// unreachable node was known to lack the record.
     Provisional,
-    /// An absent or forgotten node may need the note.
+    /// The note must stay, because a node that is unreachable, or was removed from the membership,
+    /// may lack the record and still be renewing the lease.
     Kept,
-    /// All nodes have been present since before this time.
+    /// All nodes have been back since before this time. The note is dropped `NOTE_RETENTION` after
+    /// this time.
     AgingSince(Millis),
 }
 
 impl LeaseReclaiming {
-    /// Makes all waiting leases due for another pass. A pass that is under way starts again.
+    /// Makes all leases in the phase `Waiting` due for another pass over their records, to see
+    /// which records can be freed now. A pass that is under way starts again.
     pub(super) fn begin_generation(&mut self) {
         self.generation += 1;
         self.pass = None;

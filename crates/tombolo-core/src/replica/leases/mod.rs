@@ -27,11 +27,11 @@
 //!
 //! # Ending and returning
 //!
-//! A lease *turns* when it ends, or becomes live again. Readers see a turn at once, because the
-//! store gets a new snapshot of the visible owners. But watchers need one event for each key, and
-//! `DBSIZE` needs the number of hidden keys. A lease may have a million keys, so the events and the
-//! count are updated key by key, in short steps. A key is *settled* once its event is published and
-//! the count includes the turn.
+//! A lease *turns* when it ends, or *returns*, which means that it becomes live again. Readers see
+//! a turn at once, because the store gets a new snapshot of the visible owners. But watchers need
+//! one event for each key, and `DBSIZE` needs the number of hidden keys. A lease may have a million
+//! keys, so the events and the count are updated key by key, in short steps. A key is *settled*
+//! once its event is published and the count includes the turn.
 //!
 //! Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
 //! must get `expired` and then `set`, although the steps may not have reached `k`. So every change
@@ -79,7 +79,8 @@ impl LeaseIndex {
 
     #[inline(never)]
     fn replace(&mut self, key: &[u8], removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
-        // Add before removing, so that an overwrite keeps the key's item in the index.
+        // Add before removing. Otherwise an overwrite would drop the key from `keys`, only to
+        // insert it again.
         if let Some(entry) = new {
             self.add(key, entry);
         }
@@ -104,8 +105,9 @@ impl<S: Store> Replica<S> {
         changed
     }
 
-    /// Hides the leases whose term is over, and shows timed-out leases again if the clock was set
-    /// back into their term. Handles at most `limit` leases, and returns true if more may be due.
+    /// Hides the records of the leases that have run out. If the clock was set back, this also
+    /// makes timed-out leases live again whose end is now in the future. Handles at most `limit`
+    /// leases, and returns true if more may be due.
     pub fn time_out_leases(&mut self, limit: usize) -> bool {
         let time = self.lease_time().0;
         let index = &self.owners.leases;
@@ -118,16 +120,17 @@ impl<S: Store> Replica<S> {
         is_full
     }
 
-    /// The time with which the terms of leases are compared.
+    /// Returns the time that decides whether a lease has run out.
     ///
     /// A table without `owner_down=hide` can have leases, if they were granted while another node
-    /// turned that setting off. Nobody can renew those leases, so all their terms count as over.
+    /// turned that setting off. Nobody can renew those leases, so the result is then the highest
+    /// possible time, at which they have all run out.
     fn lease_time(&self) -> Millis {
         if self.allows_leases { self.expiry_time() } else { Millis(u64::MAX) }
     }
 
-    /// Reads the grant and the term of a lease, and moves the lease to its phase. Returns true if
-    /// the lease has ended or become live.
+    /// Reads the lease's two internal records, the grant and the term, and moves the lease to the
+    /// [`LeasePhase`] that follows from them. Returns true if the lease has ended or become live.
     fn refresh_lease(&mut self, id: LeaseId) -> bool {
         let (granted, until) = self.read_lease(id);
         let time = self.lease_time();
@@ -142,7 +145,9 @@ impl<S: Store> Replica<S> {
         }
         if granted.is_none() && until > state.until {
             state.has_requested_grant = false;
-            // Another node may have the lease, so a reclaimed grant must stay restorable for long.
+            // A renewal has arrived, so the lease is probably live on another node. If this node
+            // has reclaimed the grant, that dot must stay restorable for longer than the usual
+            // minute.
             self.reclaimed.note_possibly_shared();
         }
         state.granted = granted;
@@ -155,9 +160,10 @@ impl<S: Store> Replica<S> {
             _ if state.records + state.bookkeeping == 0 => (LeasePhase::Freed, now.0),
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),
             (None, LeasePhase::Freeing | LeasePhase::Waiting) if !has_arrival => unchanged,
-            // A lease that is new to the index is `Incomplete` too, but has no position in the
-            // queue yet (`order` is 0). A lease that `wait_for_end_of_term` has postponed becomes
-            // due again when one of its entries changes.
+            // The lease stays `Incomplete`, and keeps its place in the queue. But if
+            // `wait_for_end_of_term` has moved that place into the future, the lease is due again
+            // from now. An `order` of 0 means that the lease is new to the index, and has no place
+            // yet, so the next arm handles it.
             (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
@@ -168,7 +174,8 @@ impl<S: Store> Replica<S> {
         has_turned
     }
 
-    /// Reads a lease from the store, with the end of its latest term.
+    /// Reads a lease from the store. Returns the lease, or `None` if its grant is missing, and the
+    /// time at which its latest renewal ends.
     fn read_lease(&self, id: LeaseId) -> (Option<ClientLease>, Millis) {
         let entries = |key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)| {
             self.store.entries(key, &mut |entry| {
@@ -181,14 +188,15 @@ impl<S: Store> Replica<S> {
         (granted, granted.map_or_else(|| ClientLease::read_term(id, &entries), |it| it.until))
     }
 
-    /// Returns true if the table stores a record, a grant or a term of any lease.
+    /// Returns true if the table stores anything of a client lease: a record that was written with
+    /// a lease, or one of a lease's internal records.
     #[inline]
     pub fn has_leases(&self) -> bool {
         self.owners.leases.entries > 0
     }
 
-    /// Returns true if the index still has leases or loss notes, which garbage collection must drop
-    /// later.
+    /// Returns true if garbage collection still has state of leases to drop later: leases in the
+    /// index, or notes about freed records that may be lost.
     pub fn remembers_leases(&self) -> bool {
         !self.owners.leases.leases.is_empty() || !self.owners.leases.reclaiming.losses.is_empty()
     }
@@ -223,8 +231,9 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// The leases that have ended or returned since a key was last settled, by their owner ids. The
-/// value is true if the lease was live at that time.
+/// The leases of one key that have ended or become live again since [`Replica::settle_key`] last
+/// processed the key, by their owner ids. The value is true if the lease was live at that earlier
+/// call.
 pub type TurnedLeases = BTreeMap<Incarnation, bool>;
 
 impl LeaseIndex {
@@ -235,7 +244,8 @@ impl LeaseIndex {
 }
 
 impl<S: Store> Replica<S> {
-    /// Publishes the visible owners to readers, after `leases` have ended or returned.
+    /// Tells the store whose records its readers may see, after `leases` have ended or become live
+    /// again.
     fn show_turned_leases(&mut self, leases: &[LeaseId]) {
         if !leases.is_empty() && self.owners.are_watched() {
             let turned: Vec<Incarnation> = leases.iter().map(|id| id.owner()).collect();
@@ -243,7 +253,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Publishes the number of hidden keys, or that it is not known at present.
+    /// Tells the store how many keys are hidden from readers, for `DBSIZE`. While the keys of a
+    /// lease that has ended or become live again are still being counted, the store is told that
+    /// the number is unknown.
     pub fn show_hidden_keys(&mut self) {
         let index = &self.owners.leases;
         let count = match self.owners.are_watched() {
@@ -254,8 +266,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns true if a lease has ended or become live again, and some of its keys are not
-    /// *settled* yet. [`Replica::settle_key`] settles a key, which updates the count of hidden
-    /// keys.
+    /// *settled* yet: watchers have no event for them, and the count of hidden keys is out of date.
+    /// See [`Replica::settle_key`].
     #[inline]
     pub fn has_unsettled_keys(&self) -> bool {
         !self.owners.leases.unsettled.is_empty()
@@ -270,8 +282,10 @@ impl<S: Store> Replica<S> {
         found.is_none_or(|(indexed, state)| indexed.settled_turns == state.turns)
     }
 
-    /// Returns the next key of `lease`, or of any lease, that may be unsettled. The caller must
-    /// settle the key, and call [`Replica::show_hidden_keys`] after the last one.
+    /// Returns the next key that may still need [`Replica::settle_key`], because its lease has
+    /// ended or become live again. The key belongs to `lease`, or to any lease if `lease` is
+    /// `None`. The caller must settle the key, and call [`Replica::show_hidden_keys`] after the
+    /// last key.
     pub fn take_unsettled_key(&mut self, lease: Option<LeaseId>) -> Option<Box<[u8]>> {
         let index = &mut self.owners.leases;
         loop {
@@ -289,8 +303,9 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Updates the count of hidden keys for `key`. Returns the leases that have ended or returned,
-    /// which the caller must pass to the feed.
+    /// *Settles* `key`: updates the count of hidden keys for those leases of the key that have
+    /// ended or become live again since the last call. Returns these leases. The caller must pass
+    /// them to the feed, so that watchers get their events.
     pub fn settle_key(&mut self, key: &[u8]) -> TurnedLeases {
         let mut owners = Vec::new();
         self.store.entries(key, &mut |entry| owners.extend(entry.value.map(|_| entry.owner())));

@@ -1,6 +1,12 @@
 //! Frees the entries of client leases that have ended, without a write and without waiting for
 //! other nodes.
 //!
+//! The *entries* of a lease are the records that its client wrote, and two internal records: the
+//! *grant*, which creates the lease, and the *term*, which says when it ends. A node is *absent* if
+//! it is a member of the cluster, but does not keep up with this node's writes. A node is
+//! *forgotten* if it was removed from the membership, but may still be running. A *pass* walks over
+//! the keys of one lease in short steps, and frees the records that need not be kept.
+//!
 //! Node A cannot tell whether node B has crashed, or is cut off and still gets the renewals. If A
 //! deleted a lease that has timed out, the merge after the partition would end that lease on B too.
 //! If A waited for B, ended leases would fill A's memory. So A *reclaims* the entries, like those
@@ -67,16 +73,21 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-/// If more records than this are waiting, no record is kept for a forgotten node.
+/// Records of ended leases are kept for a node that lacks them and may still renew the lease. If
+/// more records than this are kept, they are no longer kept for *forgotten* nodes, which were
+/// removed from the membership.
 const MAX_WAITING_RECORDS: usize = 32_768;
 
-/// The number of loss notes beyond which a new note names only its lease, and no record.
+/// The maximum number of *loss notes* that name one record each. A loss note remembers a freed
+/// record that may exist on no other node. Beyond this number, a lease gets one note for all its
+/// further records.
 const MAX_RECORD_NOTES: usize = 32_768;
 
-/// Maximum number of loss notes in a table. They take at most 4 MB of a snapshot's last frame.
+/// The maximum number of all loss notes in a table, including those that stand for an entire lease
+/// (see [`MAX_RECORD_NOTES`]). They take at most 4 MB of a snapshot's last frame.
 const MAX_NOTES: usize = MAX_RECORD_NOTES + 131_072;
 
-/// Entries of a lease, each as its key and its dot.
+/// A list of stored versions that belong to one lease, each as its key and its dot.
 pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
 
 impl LeaseState {
@@ -88,8 +99,9 @@ impl LeaseState {
 
 /// Choosing the next lease, and visiting its entries.
 impl<S: Store> Replica<S> {
-    /// See [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` is empty if no
-    /// node is absent.
+    /// Sets the nodes that may be renewing leases on another side of a partition. See
+    /// [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` has the writes that
+    /// every node has, and is empty if `absent_since` is `None`.
     pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
@@ -104,8 +116,9 @@ impl<S: Store> Replica<S> {
             reclaiming.begin_generation();
         }
         if reclaiming.forgotten != forgotten {
-            // Otherwise each node that is forgotten for good would leave its loss notes here for
-            // ever.
+            // Drop the loss notes whose records were restored or deleted meanwhile. Notes do not
+            // age while any node is forgotten, so otherwise each node that never returns would
+            // leave its notes here for ever.
             reclaiming.losses.retain(|(id, dot), _| may_be_missing(&self.reclaimed, *id, *dot));
         }
         reclaiming.absent_since = absent_since;
@@ -126,30 +139,34 @@ impl<S: Store> Replica<S> {
         self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
-    /// Returns true if a node was absent at the last call of [`Replica::set_absent_nodes`].
+    /// Returns true if the last call of [`Replica::set_absent_nodes`] said that a node is *absent*:
+    /// a member of the cluster that does not keep up with this node's writes.
     pub fn has_absent_node(&self) -> bool {
         self.owners.leases.reclaiming.absent_since.is_some()
     }
 
-    /// Returns a lease that is revoked, and still has entries.
+    /// Returns a lease that was revoked, and that still has records to remove.
     pub fn next_revoked_lease(&self) -> Option<LeaseId> {
         self.owners.leases.first_due(LeasePhase::Revoked, u64::MAX)
     }
 
-    /// Returns a lease whose term ended at least `max_drift` ago, and that still has its grant.
+    /// Returns a lease that ran out at least `max_drift` milliseconds ago, and that this node has
+    /// not begun to free.
     pub fn next_timed_out_lease(&self, max_drift: u64) -> Option<LeaseId> {
         let ended = self.lease_time().0.checked_sub(max_drift)?;
         self.owners.leases.first_due(LeasePhase::TimedOut, ended)
     }
 
-    /// Returns a lease that has lacked its grant or its term for `max_drift`.
+    /// Returns a lease that has been [incomplete](LeasePhase::Incomplete) for `max_drift`
+    /// milliseconds: one of its two internal records, the grant or the term, has not arrived.
     pub fn next_incomplete_lease(&self, max_drift: u64) -> Option<LeaseId> {
         let arrived = self.expiry_time().0.checked_sub(max_drift)?;
         self.owners.leases.first_due(LeasePhase::Incomplete, arrived)
     }
 
-    /// Returns a lease without a grant whose records are due for a pass. Under memory pressure, all
-    /// such leases are due.
+    /// Returns an ended lease whose records are due to be examined and, if possible, freed. A lease
+    /// whose examination is under way comes first. Under memory pressure, all leases in the phases
+    /// `Freeing` and `Waiting` are due.
     pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
         let unless_under_pressure =
@@ -162,9 +179,10 @@ impl<S: Store> Replica<S> {
             .or_else(|| index.first_due(LeasePhase::Waiting, generation?))
     }
 
-    /// Returns true if this node should request a sync to get the grant of an incomplete lease: a
-    /// client is renewing the lease, and this node may have reclaimed the grant. The lease then
-    /// moves to the end of its queue, to give the sync time.
+    /// Returns true if this node should request a sync to get the missing *grant* of the lease
+    /// `id`, the record that creates the lease. That is the case if renewals of the lease are
+    /// arriving, and this node may have reclaimed the grant. The result is true only once for each
+    /// renewal. The lease then moves to the end of its queue, to give the sync time.
     pub fn begin_requesting_grant(&mut self, id: LeaseId) -> bool {
         let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
         let now = self.expiry_time();
@@ -178,12 +196,13 @@ impl<S: Store> Replica<S> {
         requests
     }
 
-    /// Postpones freeing an incomplete lease until the end of its term. Returns false if the term
-    /// is over.
+    /// Postpones freeing a lease whose grant is missing, until the end of its *term*, the record
+    /// that the last renewal wrote. Returns false if the term is already over.
     ///
-    /// A running term has replaced an older one, which may be running too. For example, node A has
-    /// the grant and the term `t1`. Node B has lost the grant, and gets the term `t2` from node C.
-    /// If B reclaimed `t2`, a sync from B would remove `t1` on A, and bring no term in its place.
+    /// A running term must not be reclaimed, because it has replaced an older term that other nodes
+    /// may still rely on. For example, node A has the grant and the term `t1`. Node B has lost the
+    /// grant, and gets the term `t2` from node C. If B reclaimed `t2`, a sync from B would remove
+    /// `t1` on A, and bring no term in its place.
     pub fn wait_for_end_of_term(&mut self, id: LeaseId) -> bool {
         let is_running = self.is_term_running(id);
         if is_running {
@@ -194,8 +213,9 @@ impl<S: Store> Replica<S> {
         is_running
     }
 
-    /// Begins to free a lease that is not live. Its unstable records wait for `grace` milliseconds.
-    /// The caller must reclaim the [grant and the term](Replica::lease_bookkeeping) at once.
+    /// Begins to free a lease that is not live. Its records that are not stable yet are kept for
+    /// `grace` milliseconds, in case a partition has begun that nobody has noticed. The caller must
+    /// reclaim the lease's [internal records](Replica::lease_bookkeeping) at once.
     pub fn begin_freeing_lease(&mut self, id: LeaseId, grace: u64) {
         let grace_end = self.expiry_time().plus(grace);
         let index = &mut self.owners.leases;
@@ -204,15 +224,17 @@ impl<S: Store> Replica<S> {
         debug_assert!(!has_turned, "a live lease is not freed");
     }
 
-    /// Returns the stored grants of a lease, and then its terms.
+    /// Returns the stored versions of a lease's two internal records: first those of the *grant*,
+    /// which creates the lease, and then those of the *term*, which says when it ends.
     pub fn lease_bookkeeping(&self, id: LeaseId) -> LeaseEntries {
         let mut found = LeaseEntries::new();
         id.records().iter().for_each(|key| self.find_values(key, id.keeper(), &mut found));
         found
     }
 
-    /// Returns the records under the next `limit` keys of a lease, and the key that follows them.
-    /// If a pass over this lease is under way, the keys continue that pass.
+    /// Returns the lease's records under its next `limit` keys, and the key that follows them. The
+    /// keys begin where [`Replica::continue_lease_pass`] has left off for this lease, or else at
+    /// the lease's first key.
     pub fn lease_records(&self, id: LeaseId, limit: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
         let index = &self.owners.leases;
         let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
@@ -230,28 +252,33 @@ impl<S: Store> Replica<S> {
         });
     }
 
-    /// Returns true if the unstable records of a lease have to wait, unless memory is under
-    /// pressure.
+    /// Returns true if those records of an ended lease that are not stable must be kept for now.
+    /// That is the case during the lease's grace period, and while an unreachable node may know the
+    /// lease and still renew it. Under memory pressure, the caller frees the records anyway.
     pub fn do_unstable_records_wait(&self, id: LeaseId) -> bool {
         let is_in_grace = |state: &LeaseState| self.expiry_time() < state.grace_end;
         self.owners.leases.leases.get(&id).is_some_and(is_in_grace) || self.is_exposed(id)
     }
 
-    /// Returns true if the lease is *exposed*: it is old enough that an absent node may know it.
+    /// Returns true if the lease is *exposed*: a node is unreachable, and the lease was granted
+    /// before the last contact with that node. A client may then be renewing the lease there.
     fn is_exposed(&self, id: LeaseId) -> bool {
         let index = &self.owners.leases;
         let found = index.leases.get(&id).zip(index.reclaiming.absent_since);
         found.is_some_and(|(state, since)| state.is_exposed(since))
     }
 
-    /// Returns true if the record `dot` of a lease must be kept for a forgotten node, unless memory
-    /// is under pressure. This needs its own check, because stability ignores forgotten nodes.
+    /// Returns true if the record `dot` of an ended lease must be kept for a *forgotten* node,
+    /// which was removed from the membership, but may lack the record and still renew the lease. A
+    /// stable record needs this check too, because stability ignores forgotten nodes. Under memory
+    /// pressure, the caller frees the record anyway.
     pub fn waits_for_forgotten_node(&self, id: LeaseId, dot: Dot) -> bool {
         self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
             && self.awaited_nodes(id).any(|node| !node.confirmed.covers(dot))
     }
 
-    /// Returns the forgotten nodes that are still awaited, and may know the lease.
+    /// Returns the nodes that were removed from the membership, for which this node still keeps
+    /// records, and that may know the lease `id`.
     fn awaited_nodes(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenNode> {
         let index = &self.owners.leases;
         let state = index.leases.get(&id);
@@ -259,7 +286,9 @@ impl<S: Store> Replica<S> {
         awaited.filter(move |node| state.is_some_and(|it| it.is_exposed(node.since)))
     }
 
-    /// Records that the pass over a lease continues at the key `next`, or is over.
+    /// Records the progress of the *pass* that walks over the keys of the lease `id` to free its
+    /// records. `next` is the key at which the pass continues. If `next` is `None`, the pass is
+    /// over, and a lease that still has records is queued for a later pass.
     pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
         let is_awaited = self.awaited_nodes(id).next().is_some();
         let is_exposed = is_awaited || self.is_exposed(id);
@@ -270,8 +299,9 @@ impl<S: Store> Replica<S> {
         let exceeds_limit = state.phase == LeasePhase::Freeing
             && index.waiting_values + state.records > MAX_WAITING_RECORDS;
         let (phase, order) = match is_exposed {
-            // Too many records would be kept. Position 0 makes the lease due again at once, and the
-            // next pass frees the records that are kept only for a forgotten node.
+            // Too many records would be kept. An `order` of 0 makes the lease due again at once,
+            // and the next pass frees the records that are kept only for a node that was removed
+            // from the membership.
             true if is_awaited && exceeds_limit => (LeasePhase::Waiting, 0),
             true => (LeasePhase::Waiting, index.reclaiming.generation),
             false => (LeasePhase::Freeing, state.grace_end.0),
@@ -282,8 +312,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Drops at most `limit` leases that have had no entry for `retention` milliseconds. Returns
-    /// true if more may be due.
+    /// Drops from the index at most `limit` leases that have had no record left for `retention`
+    /// milliseconds. Returns true if more may be due.
     pub fn forget_freed_leases(&mut self, retention: u64, limit: usize) -> bool {
         let now = self.expiry_time().0;
         let index = &mut self.owners.leases;
@@ -295,8 +325,9 @@ impl<S: Store> Replica<S> {
             let Some(state) = index.leases.remove(&id) else { continue };
             let reclaiming = &mut index.reclaiming;
             reclaiming.forgotten_reclaims = reclaiming.forgotten_reclaims.max(state.last_reclaim);
-            // No absent node can know the lease. So its records would have been freed by now even
-            // without memory pressure, and need no note.
+            // If no unreachable or removed node can know the lease, no client is renewing it
+            // elsewhere. The notes that were made in case of an unnoticed partition are then not
+            // needed.
             let forgotten = reclaiming.forgotten.iter().map(|node| node.since);
             if !forgotten.chain(reclaiming.absent_since).any(|since| state.is_exposed(since)) {
                 reclaiming.drop_provisional_losses(id);
@@ -308,13 +339,15 @@ impl<S: Store> Replica<S> {
 
 /// Reclaiming and restoring single entries.
 impl<S: Store> Replica<S> {
-    /// Returns true if the grant of a lease is known to be dead, so that the lease cannot return.
+    /// Returns true if the lease is known to be revoked for good: its *grant*, the record that
+    /// created the lease, was deleted and not merely reclaimed.
     pub fn is_lease_revoked(&self, id: LeaseId) -> bool {
         let grant = self.owners.leases.leases.get(&id).and_then(|state| state.grant);
         grant.is_some_and(|(dot, _)| !self.origins.is_live(dot) && !self.reclaimed.contains(dot))
     }
 
-    /// Returns true if the stored term of a lease is not over, with or without the grant.
+    /// Returns true if the latest stored renewal of the lease has not run out yet. This can be true
+    /// even if the grant is missing, so that the lease is not live.
     pub fn is_term_running(&self, id: LeaseId) -> bool {
         self.owners.leases.leases.get(&id).is_some_and(|state| self.lease_time() < state.until)
     }
@@ -330,12 +363,13 @@ impl<S: Store> Replica<S> {
         lease
     }
 
-    /// Checks whether the new `entry` of `key` is a *late grant*: this node may have reclaimed
-    /// records of the lease while the grant was in flight. If so, returns the lease.
+    /// Checks whether the new `entry` of `key` is a *late grant*. A grant is the record that
+    /// creates a lease. It is late if records of the lease may have arrived before it, and have
+    /// been reclaimed for lack of a grant. If so, returns the lease.
     ///
-    /// The index may have dropped the lease since, so this compares write times. A false positive
-    /// is therefore possible, but only for a grant that is as old as a record of another lease that
-    /// was reclaimed without its grant.
+    /// The index may have dropped the lease since then, so this compares write times: the grant is
+    /// late if it is no newer than some record that was reclaimed without its grant. That record
+    /// may belong to another lease, so a false positive is possible.
     #[inline]
     pub fn lease_of_late_grant(&self, key: &[u8], entry: &EntryRef<'_>) -> Option<LeaseId> {
         let id = LeaseId::of_keeper(entry.meta.owner?)?;
@@ -345,10 +379,11 @@ impl<S: Store> Replica<S> {
         LeaseId::of_grant(key).filter(|granted| *granted == id && is_late && is_new)
     }
 
-    /// Records that the entry `dot` of a lease is about to be reclaimed.
+    /// Call this before reclaiming the version `dot` of `key`, which belongs to the lease `id`. If
+    /// an unreachable node may lack the record, this notes the possible loss.
     ///
-    /// `is_stable` is true if the caller knows that every node has the entry. The replica's own
-    /// copy of the stable writes is up to a second old.
+    /// `is_stable` is true if the caller knows that every node has the version. The caller may know
+    /// more than the replica, whose copy of the stable writes is up to a second old.
     pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot, is_stable: bool) {
         let index = &mut self.owners.leases;
         let reclaiming = &mut index.reclaiming;
@@ -358,8 +393,8 @@ impl<S: Store> Replica<S> {
         reclaiming.reclaims += 1;
         state.last_reclaim = reclaiming.reclaims;
         if is_record && state.grant.is_none() {
-            // Cap the time at `now`. Otherwise a write from a wrong clock would make all future
-            // grants seem late.
+            // Cap the time at `now`. Otherwise one record with a timestamp from the future would
+            // make `lease_of_late_grant` take every new grant for a late one.
             let now = self.time;
             let latest = &mut reclaiming.latest_record_without_grant;
             self.store.entries(key, &mut |entry| {
@@ -383,13 +418,15 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Number of the entries of leases that this process has reclaimed.
+    /// The number of records of leases that this process has reclaimed, including their internal
+    /// grant and term records.
     pub fn lease_reclaims(&self) -> u64 {
         self.owners.leases.reclaiming.reclaims
     }
 
-    /// Returns false if no entry of a lease was reclaimed since [`Replica::lease_reclaims`]
-    /// returned `reclaims`.
+    /// Returns true if a record of the lease `id` may have been reclaimed since the moment at which
+    /// [`Replica::lease_reclaims`] returned `reclaims`. False means that this has certainly not
+    /// happened.
     pub fn may_have_reclaimed_since(&self, id: LeaseId, reclaims: u64) -> bool {
         self.owners.leases.leases.get(&id).is_none_or(|state| state.last_reclaim > reclaims)
     }
@@ -401,19 +438,23 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Returns the placeholder dot of a loss note that stands for all records of a lease. No write has
-/// this dot, because its origin is a lease and not a process.
+/// Returns the placeholder dot that stands for all records of a lease in `LeaseReclaiming::losses`,
+/// when there is no room to note each possibly lost record. No write has this dot, because its
+/// origin is a lease and not a process.
 fn any_record(id: LeaseId) -> Dot {
     Dot { origin: id.owner(), seq: 1 }
 }
 
-/// Returns false if the record of a loss note is known to be restored or deleted.
+/// Returns true if the record `dot` of the lease `id`, which was noted as possibly lost, may still
+/// be missing. False means that the record was restored or deleted since.
 fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
     if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
 }
 
 impl LeaseReclaiming {
-    /// Adds a loss note, within the limits. A provisional note replaces no other note.
+    /// Notes that the record `dot` of the lease `id` may be lost, as far as [`MAX_RECORD_NOTES`]
+    /// and [`MAX_NOTES`] allow. If the record has a note already, `age` replaces only the state
+    /// [`NoteAge::Provisional`].
     fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
         let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
         let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
@@ -427,7 +468,8 @@ impl LeaseReclaiming {
         }
     }
 
-    /// Drops the provisional notes of a lease whose grace period is over.
+    /// Drops the loss notes of the lease `id` that were made only in case of an unnoticed
+    /// partition. Call this when the lease's grace period is over.
     fn drop_provisional_losses(&mut self, id: LeaseId) {
         let is_provisional = |dot: &Dot| self.losses[&(id, *dot)] == NoteAge::Provisional;
         let dots: Vec<Dot> = self.losses_of(id).filter(is_provisional).collect();
@@ -440,14 +482,16 @@ impl LeaseReclaiming {
         following.take_while(move |(lease, _)| *lease == id).map(|(_, dot)| dot)
     }
 
-    /// Schedules the check of a live lease for lost records, if the lease has loss notes.
+    /// Call this when the lease `id` has become live. If records of the lease were noted as
+    /// possibly lost, this schedules the check whether they are still missing.
     pub(super) fn schedule_loss_check(&mut self, id: LeaseId, now: Millis) {
         if self.losses_of(id).next().is_some() {
             self.loss_checks.push_back((now, id));
         }
     }
 
-    /// Drops the loss notes of leases that cannot return any more, because all nodes are present.
+    /// Drops the notes about possibly lost records once all nodes have been back for a while. No
+    /// other side can then be renewing the leases, so they cannot become live again.
     fn age_losses(&mut self, now: Millis) {
         if self.absent_since.is_some() || !self.forgotten.is_empty() {
             self.last_absence = now;
@@ -464,14 +508,16 @@ impl LeaseReclaiming {
 }
 
 impl<S: Store> Replica<S> {
-    /// Makes a provisional note that the record `dot` of a lease is being reclaimed, although a
-    /// node may lack it.
+    /// Notes that the record `dot` of a lease is being reclaimed before it is stable, so that it
+    /// may be lost if a partition has begun unnoticed. The note is only provisional: it is dropped
+    /// if no node that may know the lease turns out to be unreachable.
     pub fn note_possible_loss(&mut self, id: LeaseId, dot: Dot) {
         self.owners.leases.reclaiming.add_loss(id, dot, NoteAge::Provisional);
     }
 
-    /// Returns the loss notes and the forgotten nodes, to be sent with a snapshot or a sync
-    /// response.
+    /// Returns what a snapshot or a sync response must carry about leases beside the records: the
+    /// freed records that may be lost, and the nodes that were removed from the membership but may
+    /// still be running.
     pub fn lease_notes(&self) -> LeaseNotes {
         if !self.remembers_leases() {
             return LeaseNotes::default();
@@ -482,7 +528,9 @@ impl<S: Store> Replica<S> {
         LeaseNotes { losses: losses.copied().collect(), forgotten: reclaiming.forgotten.clone() }
     }
 
-    /// Applies the notes of a snapshot or a sync response, after its reclaimed dots.
+    /// Adds the [`LeaseNotes`] of a snapshot or a sync response to this node's own. Apply the
+    /// response's reclaimed dots first, because a note about a lost record is ignored unless the
+    /// record's dot is reclaimed here.
     pub(crate) fn adopt_lease_notes(&mut self, notes: &LeaseNotes) {
         let now = self.expiry_time();
         let index = &mut self.owners.leases;
@@ -499,8 +547,9 @@ impl<S: Store> Replica<S> {
         reclaiming.forgotten.extend(unknown.cloned());
     }
 
-    /// Returns the next lease that has been live for `grace` milliseconds without one of its
-    /// records. Call this only while no sync is due.
+    /// Returns the next lease that has been live for `grace` milliseconds although one of its
+    /// records is lost. The caller must revoke that lease, so that its client writes the records
+    /// again. Call this only while no sync is due, because a sync might still restore the record.
     pub fn take_lease_with_lost_record(&mut self, grace: u64) -> Option<LeaseId> {
         let now = self.expiry_time();
         let index = &mut self.owners.leases;
@@ -508,7 +557,8 @@ impl<S: Store> Replica<S> {
         loop {
             reclaiming.loss_checks.front().filter(|(at, _)| now.0.abs_diff(at.0) >= grace)?;
             let (_, id) = reclaiming.loss_checks.pop_front()?;
-            // A lease that has timed out again keeps its notes for its next return.
+            // The lease has timed out again. Keep its loss notes, to check them when it next
+            // becomes live.
             if !index.visible.contains(id.owner()) {
                 continue;
             }
