@@ -21,6 +21,16 @@
 //!   messages may overtake them.
 //! - All other messages keep their order among each other, and overtake queued ops.
 //! - There is no order between tables.
+//!
+//! # Terms
+//!
+//! - A *pending removal* is a dot that a node has removed although its `seen` does not cover the
+//!   dot yet, because the write that replaces it arrived first.
+//! - A *fingerprint* is a checksum of a table's live values.
+//! - A *side* is a group of nodes that reach each other during a partition. A merge of two sides is
+//!   *blocked* while they do not replicate the table with each other, usually until an operator
+//!   decides.
+//! - A *route* is the chain of links through which a node reaches the leader.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::client_lease::LeaseNotes;
@@ -52,10 +62,12 @@ pub struct OpRef<'a> {
     pub entry: EntryRef<'a>,
     /// The dots of the versions that the writer saw under the key, and that this write replaces.
     pub replaces: &'a [Dot],
-    /// The dependencies on other origins: this op, and all later ops of its origin, must be applied
-    /// after the writes up to these dots. Only a leader names any (rule "Catching up").
+    /// The writes of other origins that this op depends on. This op, and all later ops of its
+    /// origin, must be applied after the writes up to these dots. The list is empty unless the
+    /// writer is a leader (rule "Catching up").
     pub after: &'a [Dot],
-    /// The request that the op executes, if it executes one (rule "Requests to the leader").
+    /// If a leader made this write for a forwarded request: the id and the result of that request
+    /// (rule "Requests to the leader").
     pub request: Option<RequestRef<'a>>,
 }
 
@@ -64,7 +76,8 @@ pub struct OpRef<'a> {
 pub struct Dropped {
     /// The name of the table.
     pub name: String,
-    /// The number of drops. All generations below this number are dropped.
+    /// The number of drops. The tables that have had this name are numbered from 0, and all with a
+    /// lower number than this are dropped.
     pub generations: u32,
 }
 
@@ -119,12 +132,13 @@ pub enum Message {
         about: Incarnation,
         /// The components of `seen` that changed.
         seen: VersionVector,
-        /// The table's fingerprint at the reported `seen`.
+        /// The checksum of the table's live values at the reported `seen`. Nodes with equal `seen`
+        /// compare it to detect that their data differs.
         fingerprint: u64,
     },
-    /// Says that the sender blocks the merge of the table with the receiver, or accepts no sync
-    /// from it, because both copies were written independently. It also describes the sender's
-    /// side, for the policy `larger_side_wins`.
+    /// Says that the sender does not merge the table with the receiver for now, because the two are
+    /// on different sides of a partition that were written independently. It also describes the
+    /// sender's side, so that the policy `larger_side_wins` can choose the winner.
     MergeBlocked {
         /// The table.
         table: TableId,
@@ -132,13 +146,17 @@ pub enum Message {
         nodes: u32,
         /// The lowest node name in the sender's side.
         lowest: String,
-        /// True if the receiver must block the merge too, even if it already replicates with the
-        /// sender. That is necessary in a rehearsal (see
-        /// [`Node::rehearse`](crate::Node::rehearse)), and if the two nodes have adopted the writes
-        /// of different sides.
+        /// True if the receiver must stop replicating the table with the sender, even if it has
+        /// already begun. That is necessary in two cases:
+        ///
+        /// - An operator has made all tables block their merges, in order to preview them (see
+        ///   [`Node::rehearse`](crate::Node::rehearse)).
+        /// - The two nodes have meanwhile merged with different sides of a partition, and would
+        ///   connect those sides without a decision.
         must_block: bool,
     },
-    /// A message about the atomic operations on the table (rule "Requests to the leader").
+    /// A message about the table's leader: its election, a request to it, or its reply
+    /// (rule "Requests to the leader").
     Atomic {
         /// The table.
         table: TableId,
@@ -205,10 +223,10 @@ pub enum JoinState {
 pub enum SyncBody {
     /// Requests the versions that the requester lacks.
     Request(SyncRequest),
-    /// Says that the origin digest of the request differs from the responder's. The requester must
-    /// repeat its request, and list all origins of these digest parts.
+    /// Says that some checksums in the request's [`OriginDigest`] differ from the responder's. The
+    /// requester must repeat its request, and list the origins of those groups one by one.
     NeedOrigins {
-        /// The digest parts whose origins must be listed.
+        /// The numbers of the groups whose origins must be listed.
         parts: Vec<u8>,
     },
     /// Starts the response, with the responder's `seen` at that moment.
@@ -224,8 +242,9 @@ pub enum SyncBody {
     /// Stops the response of this session, because the requester gets the same writes from another
     /// peer.
     Cancel,
-    /// Says that the sender lacks the memory to merge the receiver's table, and blocks the merge.
-    /// The receiver must block it too, until the sender attaches again (rule "Memory for a sync").
+    /// Says that the sender lacks the memory to merge the receiver's table, and has stopped
+    /// replicating the table with the receiver. The receiver must stop too, until it gets a new
+    /// [`Message::Attach`] from the sender (rule "Memory for a sync").
     OutOfMemory {
         /// The bytes by which the sender's memory limit is too low, at least. 0 means that the
         /// sender has enough memory again, so that only the table's config decides whether the
@@ -240,13 +259,15 @@ pub struct SyncEnd {
     /// The live dots of the origins whose `seen` or checksum differs from the requester's, or of
     /// which the requester has reclaimed dots.
     pub live: Vec<LiveSet>,
-    /// The responder's pending removals: dots above its `seen` that it has removed. Some of them
-    /// may be reclaimed rather than dead.
+    /// The dots that the responder has removed although its `seen` does not cover them, for example
+    /// because the write that replaces them arrived first. Some of them may be reclaimed rather
+    /// than dead.
     pub pending_removals: Dots,
     /// The dots that the responder has freed as expired, and that are therefore not dead
     /// (rule "Expired collections").
     pub reclaimed: Dots,
-    /// The state of freeing client leases (rule "Client leases").
+    /// What the responder knows about freed client leases beyond its records, such as which leases
+    /// may have lost a record (rule "Client leases").
     pub leases: LeaseNotes,
 }
 
@@ -270,13 +291,15 @@ impl SyncEnd {
     }
 }
 
-/// A message between nodes about atomic operations (rule "Requests to the leader").
+/// A message about a table's leader, which executes the atomic operations: its election, a request
+/// to it, or its reply (rule "Requests to the leader").
 #[derive(Clone, PartialEq, Debug)]
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// Says whether the sender's side stops executing requests until its merge with the receiver
-    /// has ended. If so, the receiver need not stop, and may count the sender for its majority.
+    /// Sent while two sides merge after a partition, and each still has its own leader. Says
+    /// whether the sender's side executes no requests until the merge has ended. If so, the
+    /// receiver's side can go on executing, and may count the sender as part of its majority.
     Defer {
         /// True if the sender's side executes no request until the merge has ended.
         defers: bool,
@@ -287,11 +310,12 @@ pub enum AtomicMessage {
         /// True if the receiver is to repeat its own `CaughtUp`, in case it has sent one before.
         wants_reply: bool,
     },
-    /// The sender's route to its leader, and its lease.
+    /// Announces which leader the sender follows, through which nodes, and whether it grants its
+    /// leader lease.
     Following(Following),
     /// Asks the leader whether it currently executes requests.
     Probe {
-        /// The [`Following::serial`] of the requester's route.
+        /// The version number of the requester's route to the leader ([`Following::serial`]).
         serial: u64,
     },
     /// The reply to [`AtomicMessage::Probe`].
@@ -305,7 +329,8 @@ pub enum AtomicMessage {
     Relayed {
         /// The nodes from the first sender to the final receiver.
         path: Vec<Incarnation>,
-        /// The [`Following::serial`] of the requester's route, or 0 on the way back.
+        /// The version number of the requester's route to the leader ([`Following::serial`]), or 0
+        /// on the way back.
         serial: u64,
         /// The message for the last receiver.
         body: Box<AtomicMessage>,
@@ -329,27 +354,32 @@ pub enum AtomicMessage {
 pub struct SyncRequest {
     /// The requester's `seen`.
     pub seen: VersionVector,
-    /// The digest of the origins that `seen` and `checksums` omit. `None` if no origin is omitted.
+    /// Checksums that stand for the origins which `seen` and `checksums` omit to keep the request
+    /// small. `None` if no origin is omitted.
     pub rest: Option<OriginDigest>,
     /// The requester's live dots that its `seen` does not cover.
     pub live_beyond: Dots,
     /// The checksums of the requester's live values, by origin; an absent origin has checksum 0.
     pub checksums: BTreeMap<Incarnation, u64>,
-    /// The dots that the requester has freed as expired. The responder sends those that are still
-    /// alive on its side (rule "Expired collections").
+    /// The dots that the requester has freed as expired. The responder sends those that have not
+    /// expired on its side, so that the requester can restore them (rule "Expired collections").
     pub reclaimed: Dots,
     /// The purpose of the response.
     pub purpose: SyncPurpose,
 }
 
-/// Checksums over the origins that a sync request omits because they are gone for good. A table
-/// keeps thousands of such origins (rule "Origins are never forgotten"), and two nodes nearly
-/// always agree about them.
+/// Checksums that stand for the origins of former nodes, which a sync request omits to stay small.
+///
+/// Every restart adds an origin, so a table may have thousands
+/// (rule "Origins are never forgotten"), and two nodes nearly always agree about the old ones. The
+/// origins are divided into 256 groups, called *parts*, with one checksum each. A request lists the
+/// origins of a part only if its checksum differs on the responder.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OriginDigest {
-    /// The digest parts whose origins are all listed in the request.
+    /// The groups whose origins the request lists one by one, so that their checksums are not
+    /// compared.
     pub named_parts: Vec<u8>,
-    /// One checksum for each of the 256 parts of the digest.
+    /// One checksum for each of the 256 groups of origins.
     pub checksums: Vec<u64>,
 }
 
@@ -363,8 +393,8 @@ pub struct SyncBegin {
     /// that no entry carries its timestamp. The requester's next write must still be newer than
     /// that delete.
     pub clock: Timestamp,
-    /// The responder's fingerprint at the start of the response. Together with `seen` it serves as
-    /// a report.
+    /// The checksum of the responder's live values at the start of the response. Together with
+    /// `seen`, it counts as a [`Message::Report`].
     pub fingerprint: u64,
     /// Number of entries that the requester lacks, for showing the progress of the sync.
     pub lacking: u64,
@@ -377,8 +407,9 @@ pub enum SyncPurpose {
     /// the request also says that it no longer does.
     #[default]
     Merge,
-    /// Copies an empty table from several peers at once. This peer sends the keys for which
-    /// [`part_of`] returns `index`. The requester's `seen` does not advance at the end.
+    /// Fills the requester's empty table from several peers at once, with one part of the keys from
+    /// each. This peer sends the keys for which [`part_of`] returns `index`. The requester's `seen`
+    /// does not advance at the end.
     InitialSync {
         /// Number of the part, from 0.
         index: u32,
@@ -410,23 +441,28 @@ pub struct Chunk {
     /// The components of the responder's `seen` that advanced between the start of the response and
     /// the reading of this chunk.
     pub seen_since: VersionVector,
-    /// Further writes that the response may reflect in part, because the responder is catching up
-    /// or its table has changed during the response. The requester adds them to its high-water mark
-    /// (rule "Catching up").
+    /// Further writes of which the response may contain only a part, because the responder is
+    /// itself catching up, or its table has changed during the response. The requester may have
+    /// incomplete transactions until its `seen` covers these writes (rule "Catching up").
     pub ahead: VersionVector,
     /// The responder's reclaimed dots that no earlier chunk has named. No key lists them as live,
     /// but the requester must not treat them as dead (rule "Expired collections").
     pub reclaimed: Dots,
-    /// The responder's pending removals that no earlier chunk has named. The responder knows that
-    /// these versions are gone, although its `seen` does not cover them. They apply to the keys of
-    /// this chunk and of later chunks, but not to the keys that the responder has read before.
+    /// The dots that the responder has removed although its `seen` does not cover them, except
+    /// those that an earlier chunk has named. For example, the responder has B.9, which replaces
+    /// A.4, but has never received A.4.
+    ///
+    /// The requester removes these versions from the keys of this chunk and of later chunks, but
+    /// not from the keys of earlier chunks.
     pub pending_removals: Dots,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
-    /// Pages of collections, of which the requester lacks every record. They follow `keys`.
+    /// Blocks of a collection's elements in the store's own format. The requester lacks every
+    /// record in them. They are applied after `keys`.
     pub pages: Vec<ChunkPage>,
-    /// Requests that the responder knows to be executed. They come in chunks of their own before
-    /// their writes, so that an interrupted sync leaves no write whose request is unknown.
+    /// The ids and results of client requests that a leader has executed. They come in chunks of
+    /// their own, before their writes. So even after an interrupted sync, a node that has such a
+    /// write recognises a retry of its request.
     pub requests: Vec<ExecutedRequest>,
 }
 
@@ -435,7 +471,8 @@ pub struct Chunk {
 pub struct ChunkKey {
     /// The key.
     pub key: Box<[u8]>,
-    /// The other live dots of the record. The requester already has their versions.
+    /// The other dots of the record that are live on the responder. Their versions are not sent
+    /// here, normally because the requester has seen them.
     pub others: Vec<Dot>,
     /// The entries that the requester lacks.
     pub entries: Vec<Entry>,
@@ -526,8 +563,8 @@ pub struct Route {
     pub leader: NodeId,
     /// The leader's priority.
     pub priority: LeaderPriority,
-    /// The leader's [`Following::serial`] when it began to lead. A lease that was granted for an
-    /// earlier term is void.
+    /// Identifies the period in which this node leads: its [`Following::serial`] when it began to
+    /// lead. A leader lease that was granted for an earlier term is void.
     pub term: u64,
     /// The nodes of the chain: the leader first, and last the node that has this route.
     pub path: Vec<Incarnation>,
@@ -553,11 +590,13 @@ impl Route {
 pub struct Following {
     /// The route to the leader; `None` if the node knows no open copy of the table.
     pub route: Option<Route>,
-    /// The number of times that the route has changed.
+    /// The version number of the route: the number of times that it has changed.
     pub serial: u64,
-    /// True if the node grants its lease to the next node on the route. The node thereby promises
-    /// that neither itself nor a node that follows it is an active leader. In the leader's own
-    /// announcement, true means that the leader executes requests.
+    /// True if the node grants its leader lease, the permission for the leader to execute writes,
+    /// to the next node on the route. The node thereby promises that neither it nor any node behind
+    /// it on the route acts as a leader.
+    ///
+    /// In the leader's own announcement, true means that the leader executes requests.
     pub lease: bool,
 }
 

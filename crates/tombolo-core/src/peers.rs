@@ -11,6 +11,9 @@
 //!
 //! Invariant: if ops are dropped on a link, no later op is acknowledged until a sync has closed the
 //! gap.
+//!
+//! A *gap* is a run of missing sequence numbers, such as A.6 to A.8 above. A peer may also *relay*
+//! (forward) the ops of another origin, usually a leader that has no link to this node.
 
 use crate::causality::{Dot, VersionVector};
 use crate::id::Incarnation;
@@ -33,19 +36,21 @@ pub struct PeerSet {
     skipped: BTreeSet<Incarnation>,
     /// Peers in other sites, if the table is zonal (rule "Sites").
     remote: BTreeSet<Incarnation>,
-    /// True while a linked peer may have another leader, because their merge has not ended.
+    /// True while a linked peer may still follow another leader. A new peer keeps its leader until
+    /// the two nodes have caught up with each other.
     has_merging_peers: bool,
-    /// This node's `seen` when it last began to send ops to a peer, or resumed after dropping ops.
-    /// That peer may get these writes only by a sync. Empty once all peers have reported these
-    /// writes.
+    /// The writes that some peer may get only by a sync, and so after this node's newer ops. It is
+    /// this node's `seen` when it last began to send ops to a peer, or resumed after dropping ops.
+    /// Empty once all peers have reported these writes.
     gap: VersionVector,
 }
 
 impl PeerSet {
-    /// Attaches `peer`, which gets this node's ops after the sequence number `base`.
+    /// Records that this node now sends its ops to `peer`, starting after the sequence number
+    /// `base`.
     pub fn attach(&mut self, peer: Incarnation, base: u64) {
-        // The peer may have attached this node first. Keep the sequence number from its `Attach`,
-        // or its first op would look like a gap.
+        // The peer may have begun to send its ops first. Keep the sequence number from its `Attach`
+        // message, or its first op would seem to follow missing ops.
         let not_yet_attached = self.not_yet_attached.remove(&peer);
         self.attached.insert(peer, not_yet_attached.unwrap_or_default().starting_at(base));
     }
@@ -57,7 +62,7 @@ impl PeerSet {
         assert!(attached.is_none() || not_yet_attached.is_none(), "a peer has one progress");
     }
 
-    /// Returns the progress of `peer`, if it is attached.
+    /// Returns the progress of `peer`, if this node sends it ops.
     pub fn get(&self, peer: Incarnation) -> Option<&PeerProgress> {
         self.attached.get(&peer)
     }
@@ -66,13 +71,14 @@ impl PeerSet {
         self.attached.get_mut(&peer)
     }
 
-    /// The attached peers, with their progress.
+    /// The peers that this node sends its ops to, with their progress.
     pub fn iter(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.attached.iter().map(|(peer, progress)| (*peer, progress))
     }
 
     /// Records the arrival of the op `dot` from `peer`, which wrote or forwarded it. Returns
-    /// whether the op is new, or `None` if the peer is not attached.
+    /// whether the op is new, or `None` if this node has not begun to replicate with the peer
+    /// ([`PeerSet::attach`]).
     pub fn on_op<S: Store>(
         &mut self,
         peer: Incarnation,
@@ -134,7 +140,8 @@ impl PeerSet {
         }
     }
 
-    /// Returns true if the op `dot` of a linked peer was applied, even if only beyond a gap.
+    /// Returns true if the write `dot` was applied: `seen` covers it, or its origin has sent it as
+    /// an op while earlier ops are still missing.
     pub fn has_applied<S: Store>(&self, dot: Dot, replica: &Replica<S>) -> bool {
         dot.seq <= replica.origins().seen(dot.origin)
             || self.get(dot.origin).is_some_and(|progress| progress.has_applied(dot.seq))
@@ -155,12 +162,14 @@ impl PeerSet {
         self.skipped = peers;
     }
 
-    /// Notes whether a linked peer may have another leader.
+    /// Notes whether a linked peer may still follow another leader, because the two nodes have not
+    /// caught up with each other yet.
     pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
         self.has_merging_peers = has_merging_peers;
     }
 
-    /// Returns true while a linked peer may have another leader.
+    /// Returns true while a linked peer may still follow another leader, because the two nodes have
+    /// not caught up with each other yet.
     #[inline]
     pub(crate) fn has_merging_peers(&self) -> bool {
         self.has_merging_peers
@@ -177,12 +186,14 @@ impl PeerSet {
         &self.remote
     }
 
-    /// Sets the writes that a peer may get only by a sync, and so after this node's later ops.
+    /// Sets the writes that some peer may have missed as ops. That peer gets them only by a sync,
+    /// so this node's newer ops may arrive first.
     pub fn set_gap(&mut self, writes: VersionVector) {
         self.gap = writes;
     }
 
-    /// The writes that a peer may get only by a sync, and so after this node's later ops.
+    /// The writes that some peer may have missed as ops. That peer gets them only by a sync, so
+    /// this node's newer ops may arrive first.
     #[inline]
     pub fn gap(&self) -> &VersionVector {
         &self.gap
@@ -208,8 +219,8 @@ impl PeerSet {
 /// Invariant: `acked` is at least `base` and `reported`, and never decreases while the link is up.
 #[derive(Clone, Default, Debug)]
 pub struct PeerProgress {
-    /// This node's last op before the peer was attached. The peer need not acknowledge this op or
-    /// earlier ops.
+    /// This node's last op before it began to send ops to the peer. A sync brings the ops up to
+    /// this one, so the peer need not acknowledge them.
     base: u64,
     /// The last op of this node that the peer has acknowledged (rule "Stability").
     acked: u64,
@@ -244,8 +255,8 @@ struct ReceivedRange {
 }
 
 impl PeerProgress {
-    /// Starts tracking the acknowledgements of this node's ops after `base`. The range of received
-    /// ops stays.
+    /// Starts tracking the peer's acknowledgements of this node's ops after `base`. The state of
+    /// the other direction, the ops that the peer has sent, is unchanged.
     fn starting_at(self, base: u64) -> PeerProgress {
         // A sync brings the older ops, so no writer waits for their acknowledgement.
         PeerProgress { base, acked: base, reported: 0, last_at_previous_check: base, ..self }
@@ -257,7 +268,8 @@ impl PeerProgress {
         if origin == peer {
             return self;
         }
-        // Forgetting a range is safe. It costs at most one more sync.
+        // Bound the memory by forgetting which forwarded ops have arrived. That is safe, and costs
+        // at most one more sync.
         if self.relayed.len() >= MAX_RELAYED_ORIGINS && !self.relayed.contains_key(&origin) {
             self.relayed.clear();
         }

@@ -54,8 +54,9 @@ pub struct Request {
     /// The lowest request number for which the requester may still await a reply. Nodes forget the
     /// requester's earlier requests.
     pub floor: u64,
-    /// The number of this attempt, from 1. A reply that says "nothing was done" counts only if it
-    /// is for the latest attempt, because a later attempt may still be executed.
+    /// The number of this attempt, from 1. The requester ignores a reply that says "nothing was
+    /// done" unless it is for the latest attempt, because the leader may still execute a later
+    /// attempt.
     pub attempt: u32,
     /// True if another leader may already have executed the request. The receiver must not execute
     /// it: the receiver repeats the remembered reply, or else replies [`Reply::Uncertain`].
@@ -100,8 +101,9 @@ pub struct ExecutedRequest {
     pub payload: Option<Arc<[u8]>>,
     /// True if the payload was too large to be remembered.
     pub is_payload_lost: bool,
-    /// True if the sender has known the request for a while. The receiver then forgets the request
-    /// earlier, so that two nodes cannot keep it alive by sending it back and forth.
+    /// True if the node that sends this entry in a sync has known the request for a while. The
+    /// receiver then forgets the request earlier. Otherwise two nodes could remember it for ever,
+    /// by sending it back and forth.
     pub old: bool,
 }
 
@@ -234,8 +236,8 @@ impl Reply {
 /// it to the table, which needs it for every op and request.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LeaderRole {
-    /// True if this node is the leader of its side and has the leases of its followers, so that it
-    /// may execute requests.
+    /// True if this node may execute requests: it is the leader, and all its followers have granted
+    /// their leader leases.
     pub serves: bool,
     /// Where this node gets the leader's ops from. `None` if this node leads, or has no leader.
     pub relay: Option<Relay>,

@@ -11,6 +11,9 @@
 //!
 //! Invariant: if the dot D is stable, this node has every write that another node made before that
 //! node got D. So no write that is concurrent with D can still arrive.
+//!
+//! A report also carries the node's *fingerprint*, a checksum of its live values. Two nodes with
+//! equal `seen` should have equal fingerprints.
 
 use crate::causality::VersionVector;
 use crate::id::Incarnation;
@@ -22,12 +25,16 @@ use alloc::collections::{BTreeMap, BTreeSet};
 /// The reports of the other nodes of the cluster.
 #[derive(Default, Debug)]
 pub struct Stability {
-    /// The other nodes. A dot is stable when a counted report of each of them covers it.
+    /// The other nodes. A dot is stable when each of them has reported it, in a report that this
+    /// node's own `seen` covers.
     nodes: BTreeSet<Incarnation>,
     reports: BTreeMap<Incarnation, NodeReports>,
 }
 
-/// The reports of one other node. Changes move from `later` to `waiting` to `counted`.
+/// What one other node has reported about its `seen`.
+///
+/// A report counts for stability only once this node has all writes that the report covers. So
+/// reported changes pass through three fields: from `later` to `waiting` to `counted`.
 ///
 /// Invariant: `later` is empty if `waiting` is.
 #[derive(Default, Debug)]
@@ -43,12 +50,13 @@ struct NodeReports {
     waiting_since: Millis,
     /// The changes that were reported after `waiting`.
     later: VersionVector,
-    /// The fingerprint of the last report.
+    /// The checksum of the node's live values, from its last report.
     fingerprint: u64,
 }
 
 impl NodeReports {
-    /// Returns the highest sequence number of `origin` that the node has reported, counted or not.
+    /// Returns the highest sequence number of `origin` that the node has reported, even if that
+    /// report does not count for stability yet.
     fn seq_of(&self, origin: Incarnation) -> u64 {
         let newer = self.later.seq_of(origin).max(self.waiting.seq_of(origin));
         self.counted.seq_of(origin).max(newer)
@@ -77,7 +85,8 @@ impl NodeReports {
         }
     }
 
-    /// Counts the waiting changes for which `covers` returns true.
+    /// Moves reported changes to `counted`, where they count for stability, as long as `covers`
+    /// says that this node has all their writes.
     fn count(&mut self, covers: impl Fn(&VersionVector) -> bool, now: Millis) {
         while !self.waiting.is_empty() && covers(&self.waiting) {
             self.counted.join(&self.waiting);
@@ -115,7 +124,8 @@ impl Stability {
         self.count(replica, now);
     }
 
-    /// Counts the reports that this node's own `seen` covers by now.
+    /// Lets reports count for stability once this node has all writes that they cover. Call this
+    /// after `seen` has advanced.
     pub fn count<S: Store>(&mut self, replica: &Replica<S>, now: Millis) {
         for reports in self.reports.values_mut() {
             reports.count(|waiting| replica.origins().covers_all(waiting), now);
@@ -144,9 +154,11 @@ impl Stability {
         self.reports.get(&node).is_some_and(|reports| !reports.waiting.is_empty())
     }
 
-    /// Returns the difference between the fingerprints of `node` and this table, if both have seen
-    /// exactly the same writes but their fingerprints differ. Fingerprints are sums, so further
-    /// writes that both apply do not change the difference.
+    /// Detects that `node` has other data than this table, although both have seen exactly the same
+    /// writes. Returns the difference of their fingerprints (checksums of the live values) in that
+    /// case.
+    ///
+    /// Fingerprints are sums, so further writes that both apply do not change the difference.
     pub fn difference<S: Store>(&self, node: Incarnation, replica: &Replica<S>) -> Option<u64> {
         let origins = replica.origins();
         let reports = self.reports.get(&node)?;

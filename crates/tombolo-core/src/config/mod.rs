@@ -7,6 +7,9 @@
 //! that a second later. If each node applied its current policy, the two would decide a conflict in
 //! that second differently. So [`ConfigHistory`] keeps the earlier policies, and every node applies
 //! to a write the policy of the write's own config version.
+//!
+//! A *bag* is a table with several values for each key ([`Kind::Bag`]). A config is *settled*, or
+//! *in use*, once some node may have accepted writes under it.
 
 mod policy;
 
@@ -238,9 +241,9 @@ pub enum TableConfigError {
     )]
     BagResolves(Policy),
 
-    /// A zonal table cannot have `merge=manual`, or the policy `ignore` or `larger_side_wins`. Each
-    /// site always has writes that the others lack, so the merge would be blocked whenever the
-    /// sites connect.
+    /// A zonal table cannot have `merge=manual`, or the policy `ignore` or `larger_side_wins`. With
+    /// these settings, replication stops for a decision whenever two nodes each have writes that
+    /// the other lacks. Two sites are nearly always in that state.
     #[error(
         "consistency=zonal cannot be combined with merge=manual, policy=ignore or \
          policy=larger_side_wins: the merge would be blocked whenever the sites link; use \
@@ -290,8 +293,9 @@ impl TableConfig {
     pub fn takes_collections(&self) -> bool {
         self.kind == Kind::Set
             && self.encoding == Encoding::Bytes
-            // Only the policy `newest` keeps the values that a concurrent delete or counter update
-            // had not seen.
+            // Collections and counters need a concurrent write to survive a delete or a counter
+            // update that had not seen it. Only the policy `newest` guarantees that. A strict table
+            // has no concurrent writes.
             && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
             && self.ttl.is_none()
@@ -444,7 +448,8 @@ words!(Evict, "eviction policy",
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfigHistory {
     past: Vec<PastConfig>,
-    /// True once an application was told that the current config is in effect.
+    /// True once the current config is in use, so that an application may rely on it. See
+    /// [`ConfigHistory::is_settled`].
     settled: bool,
 }
 
@@ -469,8 +474,9 @@ impl ConfigHistory {
         (past.len() <= ConfigHistory::MAX_ALTERATIONS).then_some(ConfigHistory { past, settled })
     }
 
-    /// Returns true if the config is in use: the table has accepted writes under this config on
-    /// some node. A config that was never in use loses against a config in use.
+    /// Returns true if the current config is in use: some node may have accepted writes under it.
+    /// If two nodes have different configs for a table, one that is in use wins over one that is
+    /// not.
     pub fn is_settled(&self) -> bool {
         self.settled
     }
@@ -485,7 +491,7 @@ impl ConfigHistory {
         &self.past
     }
 
-    /// The number of the current config version.
+    /// The current config version: the number of times that the table was altered.
     #[inline]
     pub fn current(&self) -> u8 {
         // `from_past` accepts at most 255 configs, so the number fits.
@@ -519,12 +525,13 @@ impl ConfigHistory {
 
     /// Returns true if the policy was `last_writer_wins` in any config version from `first` to
     /// `last`. `now` is true if the current policy is `last_writer_wins`. Config versions that this
-    /// node does not know yet count as keeping siblings.
+    /// node does not know yet count as having another policy.
     ///
-    /// If the result is true, a write W of config version `last` removes older writes of config
-    /// version `first`, even if W's own policy keeps siblings. W may have replaced a
-    /// `last_writer_wins` write that would have removed those older writes, so W must remove them
-    /// in its place.
+    /// If the result is true, a write of config version `last` removes an older concurrent write of
+    /// config version `first`, instead of becoming its sibling. For example, under
+    /// `last_writer_wins`, the write Y removes the older write X. After an alteration to `newest`,
+    /// Z overwrites Y. A node may get X and Z, but never Y. If Z did not remove X, then X would
+    /// come back on that node.
     pub fn last_writer_won(&self, first: u8, last: u8, now: bool) -> bool {
         (usize::from(first)..=usize::from(last)).any(|config_version| {
             match self.past.get(config_version) {

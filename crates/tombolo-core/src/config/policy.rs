@@ -1,8 +1,11 @@
 //! Conflict policies: how a table decides between concurrent writes of one key.
 //!
 //! This file defines the policies, their text such as `last_version(/version)`, and their numbers
-//! on the wire. The core itself applies only `last_writer_wins` and the policies that choose a
-//! side. The driver evaluates the others.
+//! on the wire. The core itself applies only `last_writer_wins`, and the two policies that choose
+//! one side of a partition, `ignore` and `larger_side_wins`. The runtime evaluates the others.
+//!
+//! A *bag* is a table with several values for each key. Its policy may name a *secondary key*
+//! (`per`): a field that says which values of a key are versions of each other.
 
 use crate::text::UnknownWord;
 use alloc::string::{String, ToString};
@@ -84,7 +87,8 @@ pub struct PolicyInfo {
 pub struct Arguments {
     /// Field to compare, or name of a function.
     pub first: Option<String>,
-    /// The optional second key of a bag.
+    /// The argument `per`, the [secondary key](Versioned::per) of a bag. `None` if the policy has
+    /// no such argument, and `Some(None)` if it has one that is not set.
     pub per: Option<Option<String>>,
 }
 

@@ -15,6 +15,13 @@
 //!
 //! The default methods of [`Store`] describe a store without collections. [`BTreeStore`] is such a
 //! store, for tests. The real one is in the crate `tombolo-store`.
+//!
+//! # Terms
+//!
+//! - A *batch* is a group of changes that readers see at once.
+//! - A *walk* is a scan of all records, in short steps.
+//! - A *page* is a block in which the store packs elements of one collection.
+//! - An element is *cleared* if a range tombstone has deleted it, but it is not freed yet.
 
 pub(crate) mod page;
 pub(crate) mod visible_owners;
@@ -36,12 +43,12 @@ pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 /// The minimum bytes that a record outside of a collection takes, in addition to its key and value.
 const SINGLE_RECORD_OVERHEAD: usize = 48;
 
-/// The minimum bytes that the index of leases takes for a record, a grant or a term, in addition to
-/// the key.
+/// The minimum bytes, in addition to the key, that the index of client leases takes for each record
+/// of a lease.
 const LEASE_OVERHEAD: usize = 64;
 
-/// Number of records up to which a batch is [short](BatchKind::Short). Applying them takes one or
-/// two milliseconds.
+/// Number of records up to which a batch is [short](BatchKind::Short): it edits collections in
+/// place, while their readers wait. Applying that many records takes one or two milliseconds.
 const MAX_SHORT_BATCH: usize = 1_024;
 
 /// Bytes of values up to which a batch is [short](BatchKind::Short).
@@ -103,7 +110,8 @@ pub enum BatchKind {
     /// Edits collections in place, so their readers wait until the commit. Readers of the batch's
     /// strings wait only during the commit.
     Short,
-    /// Edits clones of the collections, so no reader waits. The first edit of a page copies it.
+    /// Edits clones of the collections, so no reader waits. A clone shares its memory with the
+    /// original, and a page of elements is copied only when it is first edited.
     Long,
     /// A short batch that can be rolled back. It must not write a range tombstone.
     Direct,
@@ -189,9 +197,10 @@ pub trait Store {
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>),
     ) -> Option<WalkCursor>;
 
-    /// Does the same as [`Store::walk`], but first passes some pages of collections to `offer`,
-    /// which decides whether `visit` gets their records too. No record of an offered page has a
-    /// sibling.
+    /// Does the same as [`Store::walk`], but lets the caller handle entire pages, the blocks in
+    /// which a collection's elements are packed. A page may first be passed to `offer`, whose
+    /// result decides whether `visit` gets its records too. Only pages without siblings are passed
+    /// to `offer`.
     fn walk_pages(
         &self,
         from: &WalkCursor,
@@ -213,9 +222,11 @@ pub trait Store {
         Err(MalformedPage)
     }
 
-    /// Gives the first row of a [prebuilt](crate::PrebuiltPages) page the dot and the timestamp of
-    /// `first`. The other rows keep their distances from the first. A store that adopts pages must
-    /// implement this.
+    /// Sets the dots and timestamps in a page that was [packed ahead of its
+    /// write](crate::PrebuiltPages), when they were not known yet. The page's first record gets the
+    /// dot and the timestamp of `first`. The other records keep their distances from the first.
+    ///
+    /// A store that implements [`KeyCursor::adopt`] must implement this too.
     fn rebase_page(_page: &mut ChunkPage, _first: &EntryRef<'_>)
     where
         Self: Sized,
@@ -275,14 +286,15 @@ pub trait Store {
         None
     }
 
-    /// Returns true if the record `key` can hide other records from readers, as a TTL record does.
-    /// A sync removes such a record last, so that the hidden ones do not reappear.
+    /// Returns true if `key` is a TTL record, which hides the expired elements of its collection
+    /// from readers. A sync removes such a record last, so that those elements do not reappear.
     fn may_hide_others(&self, _key: &[u8]) -> bool {
         false
     }
 
-    /// Returns the client key to which a write of `value` under the record `key` adds something.
-    /// `None` if `WATCH` would not count that write as a change.
+    /// Returns the client key that counts as changed for `WATCH` if `value` is written to the
+    /// record `key`. For example, a write of the field `f` changes the hash `h`. `None` if the
+    /// write does not count as a change.
     fn key_gaining_from<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
         Some(key)
     }
@@ -293,9 +305,12 @@ pub trait Store {
         None
     }
 
-    /// Checks whether the winning version of `ttl_record` keeps an element visible at `time`. If
-    /// so, returns that version's dot and its original write, which is the collection's creation
-    /// time. `None` if the collection has expired, or the version hides the element.
+    /// Checks whether `element` is unexpired at `time`, according to `ttl_record`. If the TTL
+    /// record has siblings, the one that is in effect decides.
+    ///
+    /// If so, returns the dot of that TTL version, and its original write, which says when the
+    /// collection was created. Returns `None` if there is no TTL record, if the collection has
+    /// expired, or if the element belongs to an earlier, expired collection under the same key.
     fn ttl_record_showing(
         &self,
         _ttl_record: &[u8],
@@ -305,23 +320,30 @@ pub trait Store {
         None
     }
 
-    /// Returns the dot of the winning version of `ttl_record`, if the record has siblings.
+    /// If `ttl_record` has siblings, returns the dot of the version that is in effect.
     fn winner_of(&self, _ttl_record: &[u8]) -> Option<Dot> {
         None
     }
 
-    /// Returns the latest counter reset among the versions of `key`, if `value` is a counter shard
-    /// that its writer may still increment.
+    /// Finds the counter reset that a TTL update of `key` must not replace. A *reset* is stored
+    /// beside another node's counter shard by `SET` or `DEL`, and cancels the increments up to
+    /// then.
+    ///
+    /// Returns the dot of the latest reset among the versions of `key`. `None` if there is none, or
+    /// if `value` is a frozen shard, which gets no further increments.
     fn reset_beside(&self, _key: &[u8], _value: &[u8]) -> Option<Dot> {
         None
     }
 
-    /// Returns true if `ttl_record` hides an element at `time`, or will hide one at its deadline.
+    /// Returns true if `ttl_record` is still needed: its collection has an element that has expired
+    /// at `time`, or that will expire at the record's deadline.
     fn hides_elements(&self, _ttl_record: &[u8], _time: Millis) -> bool {
         false
     }
 
-    /// Returns the TTL record of the collection that a write of the record `key` may replace.
+    /// If a write of the record `key` can replace an entire collection, returns the key of that
+    /// collection's TTL record. That is the case if `key` is a string under the collection's key,
+    /// or is the TTL record itself.
     fn ttl_record_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None
     }
@@ -351,7 +373,8 @@ pub trait Store {
         false
     }
 
-    /// Returns the client keys that the encoded keyspace notifications of a transaction name.
+    /// Decodes the keyspace notifications of one transaction, and returns the client keys that they
+    /// are about.
     fn announced_keys(_announcements: &[u8]) -> Vec<&[u8]>
     where
         Self: Sized,
@@ -368,23 +391,24 @@ pub trait Store {
         None
     }
 
-    /// Restricts readers to the records of these owners; `None` shows all records. This affects
-    /// only concurrent readers: the table's own steps track the owners themselves.
+    /// Restricts readers to the records of these owners; `None` lets them see all records. This
+    /// affects only concurrent readers. The other methods of this trait still return all records.
     ///
-    /// `turned` are the owners that became hidden or visible since the last call. In a batch, the
-    /// change takes effect at the commit.
+    /// `turned` lists the owners that have changed between visible and hidden since the last call.
+    /// In a batch, the change takes effect at the commit.
     fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
 
-    /// Publishes to concurrent readers the number of keys whose values all have hidden owners:
-    /// processes that are down, and leases that are not live. `None` while the table is still
-    /// counting the keys of a lease that has ended or returned.
+    /// Tells concurrent readers how many keys they do not see, because all values of those keys
+    /// belong to processes that are down or to client leases that have ended. `None` while the
+    /// table is still counting, after a lease has ended or returned.
     fn show_hidden_keys(&mut self, _count: Option<usize>) {}
 
     /// Publishes to concurrent readers whether the table is catching up (rule "Catching up").
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 
-    /// Updates the store's own indexes for a limited number of records whose owners were hidden or
-    /// shown. Returns true if more such records are left.
+    /// Updates the store's own indexes for a limited number of records that disappeared or
+    /// reappeared, because their owner went down or came back. Returns true if more such records
+    /// are left.
     fn reindex_step(&mut self, _limit: usize) -> bool {
         false
     }
@@ -459,8 +483,9 @@ pub struct RecordKey<'a> {
     pub encoded: &'a [u8],
     /// The client key that the record belongs to.
     pub key: &'a [u8],
-    /// The role of the record in the collection under `key`, and its name there. Only the store
-    /// knows what a role means. `None` for the string under `key`.
+    /// For a record of a collection: its role, such as "field of a hash", and its name, such as the
+    /// name of the field. Only the store knows what a role means. `None` for the string under
+    /// `key`.
     pub subkey: Option<(u8, &'a [u8])>,
 }
 
@@ -472,7 +497,8 @@ impl<'a> RecordKey<'a> {
     }
 }
 
-/// An open key of a store. Every `record` that it gets must belong to that key.
+/// A handle for changing the records of one client key, from [`Store::open_key`]. Every `record`
+/// that is passed to it must belong to that key.
 ///
 /// Outside of a batch, readers see the changes once the cursor is dropped, or earlier.
 pub trait KeyCursor {
@@ -489,9 +515,12 @@ pub trait KeyCursor {
         new: Option<EntryRef<'_>>,
     );
 
-    /// Adds all `records` at once, by keeping the `page` that they were
-    /// [unpacked](crate::Store::unpack_page) from. Returns false, and changes no record, if the
-    /// store cannot do that, or may have a version of one of these records already.
+    /// Adds all `records` at once, by linking the `page` that they were
+    /// [unpacked](crate::Store::unpack_page) from into the collection. That is much faster than
+    /// adding them one by one.
+    ///
+    /// Returns false, and changes no record, if the store cannot do that, or may have a version of
+    /// one of these records already.
     fn adopt(&mut self, _page: &ChunkPage, _records: &PageRecords) -> bool {
         false
     }

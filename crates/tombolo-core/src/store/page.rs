@@ -76,7 +76,8 @@ pub trait StoredPage {
     fn to_chunk_page(&self) -> ChunkPage;
 }
 
-/// The way in which a walk goes on after it has offered a [`StoredPage`].
+/// What a [scan of the store](crate::Store::walk_pages) does with a [`StoredPage`], after the
+/// caller has looked at that page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PageChoice {
     /// Visit the records of the page one by one.
@@ -112,8 +113,8 @@ impl PageRecords {
         PageRecords { are_prebuilt: true, ..PageRecords::default() }
     }
 
-    /// Returns true if the local store has packed the page from these records. It need not validate
-    /// the page then.
+    /// Returns true if this node has packed the page itself, from these records, rather than
+    /// received it from a peer or a file. The store need not validate such a page.
     pub fn are_prebuilt(&self) -> bool {
         self.are_prebuilt
     }

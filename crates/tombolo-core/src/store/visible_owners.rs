@@ -1,16 +1,19 @@
 //! The owners whose records readers see, in a table with `owner_down=hide`.
 //!
-//! An owner is a process or a client lease. A process is visible while it is up, and a lease while
-//! its term runs. The table passes a [`VisibleOwners`] to its store after each change, and every
-//! read uses one such snapshot from start to end. So all records of an owner appear and disappear
-//! at one moment, without a change of the records themselves.
+//! An owner is a process or a client lease. A process is visible while it is up. A lease is visible
+//! while it is *live*: its client keeps renewing it, and has not revoked it. Each lease belongs to
+//! a *user*, which is identified by a number here.
+//!
+//! The table passes a [`VisibleOwners`] to its store after each change, and every read uses one
+//! such snapshot from start to end. So all records of an owner appear and disappear at one moment,
+//! without a change of the records themselves.
 
 use crate::client_lease::LeaseId;
 use crate::id::Incarnation;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Number of the bits of a key that one level uses.
+/// Number of bits of a key that one level of the trie [`RadixMap`] uses to choose a child.
 const LEVEL_BITS: u32 = 4;
 
 const CHILDREN: usize = 1 << LEVEL_BITS;
@@ -22,11 +25,13 @@ const MAX_LEAF_ENTRIES: usize = 32;
 /// time.
 #[derive(Clone, Default, Debug)]
 pub struct VisibleOwners {
-    /// In ascending order.
+    /// The processes that are up, in ascending order.
     processes: Arc<[Incarnation]>,
-    /// The live leases as owners, each with its user.
+    /// Maps the owner id of each live client lease to the user that the lease belongs to.
     leases: RadixMap<u64>,
-    /// Invariant: the count of a user is the number of `leases` with that user, and is never 0.
+    /// The number of live leases of each user.
+    ///
+    /// Invariant: each count matches `leases`, and a user without live leases has no entry.
     lease_counts: RadixMap<usize>,
 }
 
@@ -56,7 +61,8 @@ impl VisibleOwners {
         debug_assert!(self.processes.is_sorted());
     }
 
-    /// Shows the lease `id`, which belongs to `user`. `None` hides the lease.
+    /// Makes the records of the lease `id` visible, and counts the lease for `user`. If `user` is
+    /// `None`, hides the records instead.
     pub(crate) fn set_lease(&mut self, id: LeaseId, user: Option<u64>) {
         if let Some(before) = self.leases.get(id.owner().0) {
             let count = self.live_leases_of(before) - 1;

@@ -1,17 +1,21 @@
-//! The sink that measures a sync response which may not fit into memory (rule "Memory for a sync").
+//! Measures a sync response that may not fit into memory (rule "Memory for a sync").
 //!
 //! A merge adds new records first, and removes dead ones last, so it needs memory for both. Suppose
 //! that node B has 800 MB of a limit of 1 GB, and that node A has replaced all those keys during a
 //! partition. The merged table fits, but an ordinary merge would need 1.6 GB.
 //!
 //! 1. During every merge, [`Growth`] extrapolates the size of the response from the chunks so far.
-//! 2. If that size does not fit, the merge becomes a [`SizeEstimate`]. The estimate stores nothing.
-//!    It adds up the sizes of the new records, and subtracts those of the replaced and the dead
-//!    records.
-//! 3. If the result fits, the estimate *prunes*: it removes the dead records before any are added.
-//!    The node then requests the merge again.
+//! 2. If that size does not fit, the merge becomes a *size estimate*, [`SizeEstimate`]. The
+//!    estimate stores nothing. It adds up the sizes of the new records, and subtracts those of the
+//!    replaced and the dead records.
+//! 3. If the result fits, the merge is *admitted*, and the estimate *prunes*: it removes the dead
+//!    records before any are added. The node then requests the merge again.
 //!
-//! Otherwise the node evicts keys, or blocks the merge. `Node::on_estimated` makes that decision.
+//! Otherwise the node evicts keys, or *blocks* the merge: it stops replicating the table with that
+//! peer. `Node::on_estimated` makes that decision.
+//!
+//! A TTL record *hides* the expired elements of its collection from readers, so pruning must not
+//! remove it before those elements. `sync/mod.rs` defines the other terms.
 
 use super::merge;
 use super::removals::{self, DeadVersion, KeyRemovals, Removals};
@@ -50,7 +54,7 @@ pub struct MemoryUse {
 }
 
 impl MemoryUse {
-    /// Returns the bytes that are free, if the node may exceed its limit by `beyond` 32nds.
+    /// Returns the free bytes, if the node may exceed its limit by the fraction `beyond / 32`.
     fn free_bytes(self, beyond: u64) -> u64 {
         self.limit.saturating_add(self.limit / 32 * beyond).saturating_sub(self.used)
     }
@@ -86,9 +90,11 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// Returns true if there is enough memory to merge `chunk`. The `later` versions that follow
-    /// the chunk must fit too, unless an earlier size estimate has admitted the merge
-    /// (`is_admitted`).
+    /// Returns true if there is enough memory to merge `chunk`, and the `later` versions that are
+    /// still to come.
+    ///
+    /// `is_admitted` is true if the entire response was measured before, and the merge was allowed.
+    /// Then only the chunk must fit.
     pub(super) fn allows<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -102,7 +108,8 @@ impl Growth {
         let free = memory.free_bytes(2);
         let sent = chunk.size() as u64;
         let trees = NEW_TREE_BYTES * (chunk.keys.len() + chunk.pages.len()) as u64;
-        // Most syncs are far from the limit, and need not look up each key twice.
+        // Try a cheap upper bound first. Most syncs are far from the limit, and the exact
+        // measurement costs an extra lookup of each key.
         let upper_bound = (sent / entries + MAX_RECORD_OVERHEAD).saturating_mul(count);
         let surely_fits = upper_bound <= free.saturating_sub(trees);
         // The first of several chunks is always measured, because `expected` needs a sample.
@@ -114,7 +121,9 @@ impl Growth {
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
-        // Ignoring the pending removals of earlier chunks can only overestimate the growth.
+        // A version that the responder knows and does not list frees memory. Only this chunk's
+        // pending removals are considered. Missing those of earlier chunks can only overestimate
+        // the growth.
         let was_known = |dot: Dot| seen.covers(dot) || dot.is_in(&chunk.pending_removals);
         let add = &mut |_: &[u8], bytes| structure += bytes;
         let of_records =
@@ -137,9 +146,11 @@ impl Growth {
     }
 }
 
-/// Returns true if pruning could free at most a 16th of the memory limit. The responder can have
-/// deleted only the records that its `seen` covers. Their sizes are unknown without a walk of the
-/// table, so each counts as large as the largest record.
+/// Returns true if it is not worth removing the dead records before the merge: that could free at
+/// most a 16th of the memory limit, and this table has records that the responder has not seen.
+///
+/// The responder can have deleted only the records that its `seen` covers. Their sizes are unknown
+/// without a scan of the table, so each counts as large as the largest record.
 pub(super) fn has_little_to_prune<S: Store>(
     replica: &Replica<S>,
     seen: &VersionVector,
@@ -154,7 +165,7 @@ pub(super) fn has_little_to_prune<S: Store>(
     unknown_count > 0 && (all - unknown_count).saturating_mul(record_bytes) <= memory.limit / 16
 }
 
-/// The result of a size estimate.
+/// The result of measuring a sync response that may not fit into memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryNeed {
     /// A lower bound for the bytes by which the rest of the merge would make the table grow at its
@@ -173,22 +184,29 @@ pub(super) struct SizeEstimate {
     /// The bytes by which the table would shrink again after its peak size, because later chunks
     /// replace large records. The merge needs this memory until those chunks arrive.
     freed_late: i64,
-    /// The extra bytes for the structure of each collection, such as a tree of pages, by a hash of
-    /// its key. Each chunk is measured as if it were the only chunk, so only the first chunk of a
-    /// collection adds these bytes. A collection with dead elements adds none, because new elements
-    /// may reuse that space.
+    /// For each collection, by a hash of its key: the bytes that it needs beside its elements, for
+    /// example when it grows from one page into a tree.
+    ///
+    /// Every chunk of a collection would report that same cost, so only the first one counts. The
+    /// cost is dropped if the collection has dead elements, because new elements may reuse their
+    /// space.
     structures: BTreeMap<u64, i64>,
-    /// The dots that the chunks have named as reclaimed. No new entry replaces them.
+    /// The dots that the responder has reclaimed, according to its chunks. They are not dead, so a
+    /// new version of their record does not free their memory.
     reclaimed: Dots,
-    /// The pending removals that the chunks have named.
+    /// The dots that the responder has removed before its `seen` covered them, according to its
+    /// chunks.
     pending_removals: Dots,
-    /// The local versions of the records and small keys for which the response has new versions.
-    /// Pruning keeps them, so that readers never find such a key missing.
+    /// The local versions that a chunk would replace, including the dead elements of a small
+    /// collection that gets new ones. They are not removed ahead of the merge, because readers
+    /// would find the key missing until its new value arrives.
     protected: Dots,
-    /// The dots that were live here when the first chunk arrived. Pruning keeps all other versions:
-    /// another peer may have sent them after the chunk of their key, so `protected` lacks them.
+    /// The dots that were live here when the first chunk was measured. Only these may be removed
+    /// ahead of the merge. Another peer may have sent a later version after the chunk with its key
+    /// had passed, so `protected` would wrongly lack it.
     present: Option<Dots>,
-    /// All writes that the response may reflect.
+    /// All writes of which the response may contain a part. Removing dead records applies parts of
+    /// them, so the table is then catching up until `seen` covers these writes.
     high_water_mark: VersionVector,
     /// The last TTL record of the response so far.
     last_ttl_record: Option<Box<[u8]>>,
@@ -203,12 +221,13 @@ enum EstimatePass {
     Counting,
     /// Removes all dead records except TTL records.
     Pruning,
-    /// Removes the TTL records that hide nothing any more.
+    /// Removes the dead TTL records, unless readers would then see expired elements.
     PruningTtlRecords,
 }
 
 impl SizeEstimate {
-    /// Creates the estimate that replaces a merge, from the state of that merge.
+    /// Creates the measurement that takes over from a merge which ran out of memory. The arguments
+    /// are the state of that merge.
     pub(super) fn after(
         high_water_mark: VersionVector,
         reclaimed: Dots,
@@ -270,10 +289,11 @@ impl SizeEstimate {
         }
     }
 
-    /// Returns true if the merge would not restore the reclaimed record `chunk_key`, because its
-    /// collection has no TTL record here or in the response. This happens after eviction: a peer
-    /// keeps sending the collections that this node has evicted, until the peer learns that their
-    /// TTL records are deleted.
+    /// Returns true if `chunk_key` needs no memory, because the merge would not store it: this node
+    /// has reclaimed the element, and its collection has no TTL record here or in the response.
+    ///
+    /// This happens after an eviction, which reclaims the elements and deletes the TTL record. A
+    /// peer keeps sending those elements until it learns of that delete.
     fn is_refused<S: Store>(&mut self, replica: &Replica<S>, chunk_key: &ChunkKey) -> bool {
         let store = replica.store();
         if store.may_hide_others(&chunk_key.key) {
@@ -341,7 +361,8 @@ impl SizeEstimate {
         true
     }
 
-    /// Removes `dead`, unless it still has to hide other records.
+    /// Removes `dead` ahead of the merge. A TTL record or a range tombstone stays if readers might
+    /// otherwise see expired or deleted elements.
     fn prune_version<S: Store>(
         &self,
         content: &mut TableContent<S>,
@@ -355,7 +376,8 @@ impl SizeEstimate {
             || self.pass == EstimatePass::PruningTtlRecords
                 && !store.hides_elements(&dead.key, time);
         if is_free && !content.replica().awaits_elements(&dead.key) {
-            // Raise the mark again, because the table may have stopped catching up meanwhile.
+            // This removal may be part of a transaction, so mark the table as catching up. `prune`
+            // has done so too, but that state may have ended meanwhile.
             content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
             merge::remove(content, dead, seen, end);
         }
@@ -371,10 +393,12 @@ impl SizeEstimate {
     }
 }
 
-/// Returns the removals among `found` that pruning may make.
+/// Returns those of the dead versions `found` that can be removed ahead of the merge, and so count
+/// as freed memory.
 ///
 /// A TTL record is removed only after its elements, so it counts as removable if some of its
-/// elements are. If other elements stay, the estimate that follows the pruning corrects the result.
+/// elements are. That is too optimistic if other elements stay, but the response is then measured
+/// again after the removals.
 fn prunable<'a, S: Store>(
     replica: &Replica<S>,
     found: impl Iterator<Item = &'a DeadVersion>,
@@ -398,9 +422,14 @@ fn prunable<'a, S: Store>(
 }
 
 /// Returns the bytes by which the records `keys` of a response would make the store grow (see
-/// [`Store::growth`]). `seen` is the responder's version vector, and `was_known` also accepts its
-/// pending removals. A version for which `stays` is true is not replaced, and the `refused` keys
-/// add nothing.
+/// [`Store::growth`], which also explains `structure`).
+///
+/// - `refused` has the keys that the merge would not store.
+/// - `seen` is the responder's version vector.
+/// - `was_known` is true for the dots that the responder has seen or removed. A new version can
+///   replace those.
+/// - `stays` is true for the dots that the responder has only reclaimed. A new version does not
+///   replace those.
 fn growth<S: Store>(
     replica: &Replica<S>,
     keys: &[ChunkKey],
@@ -488,7 +517,8 @@ mod tests {
             let mut estimate = SizeEstimate::default();
             estimate.on_chunk(&replica, &chunk, &seen);
             assert_eq!(estimate.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
-            // Only pruning can free that memory.
+            // The new version does not replace the reclaimed one, so only the search for dead
+            // versions can free that memory.
             assert_eq!(old.dot.is_in(&estimate.protected), !is_reclaimed);
         }
     }

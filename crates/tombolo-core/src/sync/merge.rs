@@ -1,12 +1,14 @@
-//! The sink that merges a sync response into the table.
+//! Merges a sync response into the table.
 //!
-//! A response is ordered by key, so one chunk may have half of a transaction. [`MergeSink`] has two
-//! modes (rule "Catching up"):
+//! A response is ordered by key, so one chunk may have half of a transaction. The response's
+//! *high-water mark* is a version vector of all writes of which it may contain a part.
+//! [`MergeSink`] has two modes (rule "Catching up"):
 //!
 //! - **Buffered.** A small response is kept in memory, and merged in one step at its end. Readers
 //!   never see part of a transaction.
-//! - **Streaming.** Once the response exceeds the buffer, the sink raises the table's high-water
-//!   mark, and merges each chunk as it arrives. The table is then catching up.
+//! - **Streaming.** Once the response exceeds the buffer, the sink merges each chunk as it arrives.
+//!   It raises the table's own high-water mark to that of the response, so the table is catching up
+//!   until its `seen` covers that mark.
 //!
 //! For example, a link was down for a second, and node B lacks 100 writes: B buffers the response.
 //! After an hour, B lacks a gigabyte, and streams it.
@@ -14,7 +16,12 @@
 //! A *piece* of a response is either a chunk, or a list of local versions that are dead on the
 //! responder. In both modes, [`claim`] advances `seen` after the last piece.
 //!
-//! The end of this file repairs damaged records: see [`DamagedOrigins`].
+//! A merge also restores client leases that this node has reclaimed. A lease is stored as a *grant*
+//! record, which is written once, and a *term* record, which has the time at which the lease ends.
+//! Readers see the lease's records only while the grant is stored, so the grant is restored last.
+//!
+//! The end of this file repairs damaged records: see [`DamagedOrigins`]. `sync/mod.rs` defines the
+//! other terms.
 
 use super::estimate::{Growth, SizeEstimate};
 use super::removals::{self, DeadVersion, KeyRemovals};
@@ -33,7 +40,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-/// The number of reclaimed leases that one step of a merge restores.
+/// The number of reclaimed client leases that one step of a merge restores.
 const GRANTS_PER_STEP: usize = 64;
 
 const PAGES_ARE_VALID: &str = "pages are validated before they wait";
@@ -56,31 +63,38 @@ pub(super) struct MergeSink {
     /// True if the response also has records that this table already has, in order to repair
     /// damaged ones.
     repairs: bool,
-    /// The value of [`Replica::lease_reclaims`] when the sync was requested.
+    /// How many entries of client leases this node had reclaimed when it requested the sync
+    /// ([`Replica::lease_reclaims`]). The response may lack an entry that was reclaimed later.
     lease_reclaims: u64,
-    /// The reclaimed grants that the response has brought. See [`MergeSink::restore_grants`].
+    /// The grant records of client leases that this node had reclaimed, and that the response has
+    /// brought back. They wait here until the end: see [`MergeSink::restore_grants`].
     grants: Vec<(LeaseId, Entry)>,
-    /// The dots that the chunks have named as reclaimed.
+    /// The dots that the responder has reclaimed, according to its chunks. They are not dead,
+    /// although the responder does not list them as live.
     pub(super) reclaimed: Dots,
-    /// The pending removals that the merged chunks have named. Those of a buffered chunk are not
-    /// included, because they must not apply to the chunks before it.
+    /// The dots that the responder has removed before its `seen` covered them, according to the
+    /// chunks that were merged so far. The dots of a buffered chunk are not included yet, because
+    /// they must not apply to the chunks before it.
     pending_removals: Dots,
     /// True if the responder sent an element that is reclaimed here, and this node did not restore
     /// the element.
     pub(super) has_refused: bool,
-    /// True if the response has brought a new version. A version that this node refuses does not
-    /// count, because every later response brings that version again.
+    /// True if the response has brought a version that this node has stored. A version that is
+    /// already dead or reclaimed here does not count as progress, because later responses bring
+    /// that version again.
     has_merged: bool,
     report: SyncReport,
     pub(super) growth: Growth,
-    /// All writes that the response may reflect so far.
+    /// All writes of which the response so far may contain a part. Once `seen` covers them, the
+    /// merged response leaves no transaction incomplete.
     high_water_mark: VersionVector,
-    /// The buffered pieces, the oldest first.
+    /// The chunks and removals that are buffered and not merged yet, the oldest first.
     waiting: VecDeque<BufferedPiece>,
     /// The memory of the buffered pieces, in bytes.
     bytes: usize,
-    /// Range tombstones that are dead on the responder, but must stay until `seen` advances,
-    /// because their elements may still arrive (rule "Range tombstones").
+    /// Range tombstones that are dead on the responder, but must stay here until `seen` advances.
+    /// Until then, elements that they delete may still arrive, and would become visible
+    /// (rule "Range tombstones").
     range_tombstones: Vec<DeadVersion>,
     /// True once the entire response is buffered. It may then still wait for ops: the responder
     /// kept writing during its walk, so the response may contain parts of later transactions.
@@ -89,7 +103,8 @@ pub(super) struct MergeSink {
     ended_at: Option<Millis>,
 }
 
-/// A buffered piece, with the response's high-water mark at the time of its arrival.
+/// A chunk or a list of removals that waits in the buffer. It can be merged on its own once the
+/// table's `seen` covers `high_water_mark`, the writes of which it may contain a part.
 struct BufferedPiece {
     piece: ResponsePiece,
     high_water_mark: VersionVector,
@@ -119,8 +134,8 @@ impl MergeSink {
         &self.high_water_mark
     }
 
-    /// Returns the size estimate that replaces this merge. The estimate includes the buffered
-    /// chunks.
+    /// Turns this merge into a measurement of the memory that it would need, because it may not
+    /// fit. The buffered chunks are included in the measurement.
     pub(super) fn estimate<S: Store>(&self, replica: &Replica<S>) -> SizeEstimate {
         let mut estimate = SizeEstimate::after(
             self.high_water_mark.clone(),
@@ -137,7 +152,8 @@ impl MergeSink {
         estimate
     }
 
-    /// Raises the response's high-water mark to the responder's `seen`.
+    /// Handles the first message of the response. The response may contain any write that the
+    /// responder's `seen` covers.
     pub(super) fn on_begin(&mut self, seen: &VersionVector) {
         self.high_water_mark.join(seen);
     }
@@ -156,8 +172,8 @@ impl MergeSink {
         seen: VersionVector,
         buffer_bytes: usize,
     ) -> Result<(), MalformedPage> {
-        // Record the requests before the entries: an interrupted sync must leave no write whose
-        // request is unknown.
+        // Record the ids of executed client requests before their writes. Otherwise an interrupted
+        // sync could leave a write here, and this node would not recognise a retry of its request.
         content.executed_mut().learn_all(&chunk.requests);
         self.high_water_mark.join(&chunk.seen_since);
         self.high_water_mark.join(&chunk.ahead);
@@ -192,8 +208,9 @@ impl MergeSink {
         }
     }
 
-    /// Handles the arrival of the last piece. Returns true if the buffered pieces are to be merged
-    /// in one step. Otherwise all are merged already, and only `seen` has to advance.
+    /// Call this when all chunks have arrived and all dead versions were found. Returns true if the
+    /// response is buffered, and is to be merged in one step. Otherwise it is merged already, and
+    /// only `seen` has to advance.
     pub(super) fn on_end<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -209,8 +226,9 @@ impl MergeSink {
         self.has_ended
     }
 
-    /// Switches to streaming, if the complete response has waited for missing ops for `timeout`
-    /// milliseconds.
+    /// Limits how long a complete, buffered response waits for the ops that complete its
+    /// transactions. After `timeout` milliseconds, the table is marked as catching up, so that the
+    /// response is merged without those ops.
     pub(super) fn end_wait<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -232,8 +250,9 @@ impl MergeSink {
         });
     }
 
-    /// Merges the buffered pieces that reflect only writes which `seen` covers, and so cannot
-    /// expose part of a transaction. If the buffer exceeds `buffer_bytes`, merges all pieces.
+    /// Merges the buffered chunks and removals that need not wait: the table's `seen` covers all
+    /// writes that they may contain, so readers cannot see part of a transaction. If the buffer
+    /// exceeds `buffer_bytes`, merges all of it.
     pub(super) fn release<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -251,7 +270,7 @@ impl MergeSink {
         }
     }
 
-    /// Merges all buffered pieces, in the last step of the sync.
+    /// Merges all chunks and removals that are still buffered, in the last step of the sync.
     pub(super) fn merge_rest<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -296,7 +315,7 @@ impl MergeSink {
         ended: ResponseEnd<'_>,
     ) {
         let (seen, end) = ended.expect("only the end of a response removes events");
-        // An earlier piece may have replaced the version.
+        // A chunk that was merged since the search may already have replaced the version.
         let was_live = content.replica().origins().is_live(dead.dot);
         remove(content, dead, seen, end);
         let is_live = content.replica().origins().is_live(dead.dot);
@@ -321,8 +340,9 @@ impl MergeSink {
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
     }
 
-    /// Adds the `records` of a small client key, and removes the key's records that are gone on the
-    /// responder, in one step.
+    /// Merges a small client key, such as a hash with a few fields, so that readers see all its
+    /// changes at once. Adds the `records`, and removes the key's records that are dead or
+    /// reclaimed on the responder.
     fn merge_small_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -336,8 +356,9 @@ impl MergeSink {
         content.in_one_step(entries + removals.dead().len(), |content| {
             self.merge_records(content, records, seen);
             for dead in removals.dead() {
-                // Skip a value that stays alive here. The end of the response handles it, and
-                // offers a sync.
+                // Skip a value that the responder has reclaimed as expired, but that has not
+                // expired here. The end of the response finds it again, and then tells the peers
+                // that they can restore it from this node.
                 let replica = content.replica();
                 if replica.origins().is_live(dead.dot) && !removals.is_kept(replica, dead, seen) {
                     self.merge_dead(content, dead, Some((seen, removals.end())));
@@ -361,8 +382,8 @@ impl MergeSink {
         }
     }
 
-    /// Merges the single records of `chunk`, and then its pages. A page is stored as it is if
-    /// possible, and otherwise merged record by record.
+    /// Merges the single records of `chunk`, and then its pages (packed blocks of elements). The
+    /// store takes over a page unchanged if it can. Otherwise the page is merged record by record.
     fn merge_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -384,9 +405,13 @@ impl MergeSink {
         Ok(())
     }
 
-    /// Merges one record of a chunk. A local version is removed if the responder has seen it or has
-    /// it as a pending removal, and has neither listed it as live nor reclaimed it. Returns the
-    /// number of removed versions.
+    /// Merges one record of a chunk, and returns the number of local versions that it removes.
+    ///
+    /// A local version is removed if both of these hold:
+    ///
+    /// - The responder knows the dot: its `seen` covers the dot, or it has removed the dot before
+    ///   `seen` covered it (a pending removal).
+    /// - The responder neither lists the dot as live, nor has reclaimed it.
     fn merge_key<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -397,7 +422,8 @@ impl MergeSink {
         content.replica().store().entries(
             &chunk_key.key,
             &mut |EntryRef { dot, value, .. }| {
-                // As at the end of the response, a pending removal spares a tombstone.
+                // A pending removal of the responder does not remove a local tombstone, because an
+                // older value may still arrive. The end of the response keeps tombstones too.
                 let was_known =
                     seen.covers(dot) || value.is_some() && dot.is_in(&self.pending_removals);
                 if was_known && !chunk_key.lists(dot) && !dot.is_in(&self.reclaimed) {
@@ -419,7 +445,8 @@ impl MergeSink {
         dead.len() as u64
     }
 
-    /// Restores the reclaimed `entry` of `key`, if it is alive. The grant of a lease waits for the
+    /// Stores `entry` of `key` again, which this node had reclaimed, unless it still counts as
+    /// expired here. The grant record of a client lease is only put aside, and is restored at the
     /// end of the response.
     fn restore<S: Store>(&mut self, content: &mut TableContent<S>, key: &[u8], entry: &Entry) {
         match LeaseId::of_entry(&entry.as_ref()) {
@@ -429,11 +456,11 @@ impl MergeSink {
         }
     }
 
-    /// If more grants of leases wait than one step may restore, restores some of them and returns
-    /// true. Call this only after all pieces have arrived.
+    /// If the response has brought back more client leases than one step may restore, restores some
+    /// of them and returns true. Call this only after the entire response has arrived.
     ///
-    /// A heal may bring back 100,000 leases. Such a response is not merged in one step: the sink
-    /// switches to streaming, and the table is catching up.
+    /// After a partition, 100,000 leases may return. That is too many for one step, so the sink
+    /// stops buffering, and the table is catching up.
     pub(super) fn restore_surplus_grants<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -449,12 +476,12 @@ impl MergeSink {
         true
     }
 
-    /// Restores the grants of at most `limit` leases whose other entries are all back. All pieces
-    /// must be merged. `seen` is the responder's version vector.
+    /// Makes at most `limit` reclaimed client leases visible again, by restoring their grant
+    /// records. All chunks and removals must be merged. `seen` is the responder's version vector.
     ///
-    /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. If
-    /// the grant came back with its chunk too, a sync that breaks off would leave a live lease with
-    /// only some of its records.
+    /// The other records of such a lease are restored as their chunks arrive, but readers do not
+    /// see them without the grant. If the grant were restored with its chunk too, a sync that
+    /// breaks off would leave a visible lease with only some of its records.
     pub(super) fn restore_grants<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -487,8 +514,8 @@ impl MergeSink {
     }
 }
 
-/// Completes a merge: applies the responder's sets of removed dots, and advances `seen` to the
-/// responder's `seen`.
+/// Completes a merge: takes over the responder's pending removals and reclaimed dots, and advances
+/// `seen` to the responder's `seen`. The table thereby *claims* to have applied all those writes.
 pub(super) fn claim<S: Store>(
     content: &mut TableContent<S>,
     peers: &mut PeerSet,
@@ -535,8 +562,9 @@ pub(super) fn remove<S: Store>(
 #[derive(Default, Debug)]
 pub(super) struct DamagedOrigins {
     found: BTreeMap<Incarnation, BTreeSet<Incarnation>>,
-    /// The fingerprint difference at the last repair attempt with each peer. A record with a
-    /// damaged key cannot be repaired, so an unchanged difference is not tried again.
+    /// For each peer, the difference between the two tables' checksums (fingerprints) at the last
+    /// repair attempt. A record with a damaged key cannot be repaired, so no repair is tried again
+    /// while the difference stays the same.
     read_again: BTreeMap<Incarnation, u64>,
 }
 
@@ -573,8 +601,10 @@ impl DamagedOrigins {
         self.found.insert(peer, found);
     }
 
-    /// Takes the origins whose records must be fetched again from `peer`. There are none unless the
-    /// fingerprints still have a `difference`, because concurrent writes can cause false positives.
+    /// Takes the origins whose records must be fetched again from `peer`, because they seem
+    /// damaged. Concurrent writes can cause a false suspicion. So the result is empty unless the
+    /// checksums of the two tables still have a `difference`, and no repair was tried for that
+    /// difference yet.
     pub(super) fn take(
         &mut self,
         peer: Incarnation,
@@ -589,8 +619,8 @@ impl DamagedOrigins {
     }
 }
 
-/// Replaces each local version of a record for which the peer has greater content under the same
-/// dot.
+/// Repairs a damaged record: if the peer's version has the same dot as a local version but other
+/// content, keeps the content that sorts higher. Both nodes make the same choice.
 pub(super) fn repair<S: Store>(content: &mut TableContent<S>, chunk_key: &ChunkKey) {
     for theirs in &chunk_key.entries {
         content.repair(&chunk_key.key, theirs.as_ref());
@@ -631,7 +661,8 @@ mod tests {
         join.has_merged
     }
 
-    /// Otherwise a node whose memory is full would request the same response for ever.
+    /// A version that this node does not store must not count as progress. Otherwise a node whose
+    /// memory is full would request the same response for ever.
     #[test]
     fn an_entry_that_every_response_brings_again_is_no_progress() {
         assert!(is_progress(|_| ()));

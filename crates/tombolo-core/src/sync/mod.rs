@@ -5,15 +5,15 @@
 //!
 //! # Example
 //!
-//! Node B was cut off. Meanwhile node A overwrote `color` (A.2) and deleted `size`, which had the
-//! dot A.1 (A.3).
+//! Nodes A and B both have the keys `size` (A.1) and `color` (A.2). Then B is cut off. Meanwhile A
+//! overwrites `color` (A.3) and deletes `size` (A.4).
 //!
-//! 1. **Request.** B, the *requester*, sends its `seen`, which covers only A.1, and a checksum for
-//!    each origin.
+//! 1. **Request.** B, the *requester*, sends its `seen`, which is {A.2}, and for each origin a
+//!    checksum of that origin's live values.
 //! 2. **Begin.** A, the *responder*, takes a copy of its `seen` and its live dots, and sends that
 //!    `seen`.
-//! 3. **Chunks.** A walks its table in short steps, and sends each record with a version that B
-//!    lacks: here `color`. B adds A.2, and removes the older value in the same step.
+//! 3. **Chunks.** A *walks* (scans) its table in short steps, and sends each record with a version
+//!    that B lacks: here `color`. B adds A.3, and removes A.2 in the same step.
 //! 4. **End.** A sends the live dots of step 2. A has seen A.1, but A.1 is not live, so B removes
 //!    `size`. No tombstone is needed.
 //! 5. Last of all, B advances its `seen` to the `seen` that A sent in step 2.
@@ -21,10 +21,22 @@
 //! Invariant: `seen` advances only after all versions were added and all dead ones removed. So a
 //! sync can break off at any point: the requester keeps what it has got, and requests again.
 //!
+//! # Terms
+//!
+//! - A *client key* is a key as clients know it, such as a hash. It may have many records.
+//! - A *page* is a block in which the store packs elements of one collection. A chunk may carry
+//!   entire pages instead of single records.
+//! - A *pending removal* is a dot that was removed although `seen` does not cover it yet. For
+//!   example, B.9 replaces A.4, and arrives first. The node then refuses A.4 when it arrives.
+//! - A *reclaimed* dot is neither live nor dead: its record was freed on one node only, usually
+//!   because it had expired. A sync *restores* the record from a node on which it is still valid.
+//! - The *high-water mark* is a version vector of all writes whose effects the records may already
+//!   show. The table is *catching up* while its `seen` does not cover the mark.
+//!
 //! # Files
 //!
 //! `requester.rs` and `responder.rs` are the two ends. The requester passes the response to one of
-//! four *sinks*:
+//! four consumers, which are called *sinks*:
 //!
 //! - `merge.rs` merges the response into the table.
 //! - `preview.rs` only counts what a merge would change.

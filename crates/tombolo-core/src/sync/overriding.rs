@@ -1,12 +1,14 @@
-//! The sink that lets this side of a partition override the other side (rule "Siblings").
+//! Lets this side of a partition *override* the other side, so that this side's data wins the merge
+//! (rule "Siblings").
 //!
 //! Suppose that an operator chooses side A, or that A wins by `larger_side_wins`. Side B has
-//! written `x` and deleted `y`. A cannot just ignore these *exclusive* writes, because the next
-//! sync would bring them.
+//! written `x` and deleted `y`. These writes are *exclusive*: only B has them. A cannot just ignore
+//! them, because the next sync would bring them.
 //!
 //! So A requests a sync from B, but does not merge it. For each key in the response, A writes its
-//! own value again, or a delete if it has none, as a resolution that replaces B's dots. When the
-//! two sides merge afterwards, the ordinary rules give both of them A's content.
+//! own value again, or a delete if it has none. That write is a *resolution*: it replaces B's dots,
+//! as the write that ends a conflict does. When the two sides merge afterwards, the ordinary rules
+//! give both of them A's content.
 
 use crate::causality::Dot;
 use crate::client_lease::LeaseId;
@@ -31,10 +33,12 @@ pub struct ExclusiveWrite {
     pub writes: Vec<Dot>,
 }
 
-/// The state of overriding other sides.
+/// The state that this node keeps while it overwrites the changes of the losing side of a partition
+/// with its own values.
 #[derive(Default)]
 pub(super) struct Overriding {
-    /// The exclusive writes that were found, kept for the conflict log.
+    /// The versions that only the other side has. Each is kept until it is overwritten, and then
+    /// goes into the conflict log.
     exclusive: BTreeMap<Dot, Entry>,
     /// The peers that are being overridden, each with the sequence number up to which this node had
     /// seen its writes when the override began.
@@ -42,13 +46,15 @@ pub(super) struct Overriding {
 }
 
 impl Overriding {
-    /// Begins to override the exclusive writes of `peer`, whose ops were seen up to `seen`.
+    /// Begins to overwrite the changes that only the side of `peer` has. This node has seen the
+    /// peer's own writes up to the sequence number `seen`.
     pub(super) fn begin(&mut self, peer: Incarnation, seen: u64) {
-        // A repeated request keeps the first sequence number, or later ops would be overridden too.
+        // A repeated request keeps the first sequence number. Otherwise the peer's ops that have
+        // arrived since the first request would be overwritten too.
         self.peers.entry(peer).or_insert(seen);
     }
 
-    /// Ends the override of `peer`, after all its exclusive writes were found.
+    /// Forgets the state for `peer`, after all changes that only its side has were found.
     pub(super) fn end(&mut self, peer: Incarnation) {
         self.exclusive.clear();
         self.peers.remove(&peer);
@@ -62,7 +68,8 @@ impl Overriding {
         }
     }
 
-    /// Returns the exclusive writes in a chunk.
+    /// Returns the keys of a chunk with versions that this node has never had, and so must
+    /// overwrite.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -76,8 +83,8 @@ impl Overriding {
         content: &mut TableContent<S>,
         chunk_key: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
-        // An override keeps only what readers see, so it would delete the grants and terms of
-        // leases. These merge by their own rules.
+        // Skip the internal records that store client leases. Readers do not see them, so
+        // overwriting them with what readers see would delete them. They merge by their own rules.
         if chunk_key.key.starts_with(&LeaseId::RECORDS) {
             return None;
         }
@@ -94,8 +101,10 @@ impl Overriding {
         (!writes.is_empty()).then(|| ExclusiveWrite { key: chunk_key.key.clone(), writes })
     }
 
-    /// Overrides the other side's change of `key`: its writes `exclusive`, or its delete. To do so,
-    /// writes the local value again, or a delete if there is no value. Returns the write, and the
+    /// Makes this side's state of `key` win over the other side's change. `exclusive` has the dots
+    /// of the other side's writes, and is empty if that side has deleted the key.
+    ///
+    /// Writes the local value again, or a delete if there is no value. Returns the write, and the
     /// version that the write has copied.
     pub(super) fn write<'c, S: Store>(
         &mut self,

@@ -1,6 +1,7 @@
-//! The sink that counts what a merge would change, and changes nothing.
+//! Reads a sync response to count what a merge would change, and changes nothing.
 //!
-//! While a merge is blocked, an operator needs to know what approving it would do, for example
+//! Some tables, such as those with `merge=manual`, *block* the merge after a partition until
+//! somebody decides. An operator then needs to know what approving the merge would do, for example
 //! "adds 12 keys, deletes 3, and 2 are in conflict". The policy `larger_side_wins` needs to know
 //! whether there is any conflict. Both run an ordinary sync, and pass its response to
 //! [`PreviewSink`].
@@ -56,8 +57,9 @@ impl Preview {
 #[derive(Default)]
 pub(super) struct PreviewSink {
     preview: Preview,
-    /// The versions that a chunk has already counted as removed. The end of the response finds them
-    /// again.
+    /// The local versions that were already counted as replaced or deleted by a chunk. The search
+    /// for dead versions at the end of the response finds them again, and must not count them
+    /// twice.
     counted: BTreeSet<Dot>,
 }
 

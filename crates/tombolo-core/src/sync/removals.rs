@@ -31,6 +31,12 @@
 //! elements may still arrive. The same goes for a TTL record that has expired on the responder, or
 //! whose key is in no chunk: the TTL record may have to hide an element that a third node is still
 //! sending.
+//!
+//! # Terms
+//!
+//! A *client key* is a key as clients know it, with all its records. It is *small* if it has at
+//! most 256 versions and 8 KiB. A version is *gone* on the responder if it is dead or reclaimed
+//! there. `sync/mod.rs` defines the other terms.
 
 use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
@@ -41,17 +47,18 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
 
-/// The number of TTL records that one step returns, after all other dead versions.
+/// The number of dead TTL records that one step of the search returns. They are returned after all
+/// other dead versions.
 const LAST_REMOVALS_PER_STEP: usize = 1_024;
 
-/// The number of versions up to which a client key is small. The docs promise atomicity for 128
-/// elements. The margin is for records that clients do not see, such as counter shards and the TTL
-/// record.
+/// The number of versions up to which a client key counts as small, so that a sync changes all its
+/// records at once. The docs promise that for 128 elements. The margin is for records that clients
+/// do not see, such as counter shards and the TTL record.
 pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 
-/// The bytes up to which a client key is small, counting the key itself and the names and values of
-/// its records. The docs promise half of this size, to leave a margin for records that clients do
-/// not see.
+/// The bytes up to which a client key counts as small, so that a sync changes all its records at
+/// once. The key itself and the names and values of its records count. The docs promise half of
+/// this size, to leave a margin for records that clients do not see.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
 /// The search for versions that are live here and dead on the responder, in steps of a walk.
@@ -63,8 +70,8 @@ pub(super) struct Removals {
     /// The dead dots that the walk has found. They are still live here while their removal is
     /// buffered.
     found: Dots,
-    /// The found versions that [may hide others](Store::may_hide_others). They are removed last, so
-    /// that the hidden ones do not reappear.
+    /// The dead TTL records that the walk has found (see [`Store::may_hide_others`]). They are
+    /// removed last, so that readers do not see the expired elements of their collections again.
     last: Vec<DeadVersion>,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<WalkCursor>,
@@ -125,9 +132,8 @@ impl Removals {
     /// Does one step of the search for dead versions. Returns those that the step has found, or
     /// `None` when the search is complete.
     ///
-    /// A merge sets `until_none`, which repeats the search until it finds nothing, because the
-    /// table may change during the search. A preview of a merge removes nothing, and so searches
-    /// only once.
+    /// With `until_none`, the search is repeated until it finds nothing. A merge needs that,
+    /// because the table may change during the search. All other kinds of sync search only once.
     pub(super) fn step<S: Store>(
         &mut self,
         seen: &VersionVector,
@@ -147,15 +153,17 @@ impl Removals {
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
         let mut found = self.walk(&from, seen, replica);
-        // A preview removes nothing, and needs the versions of one key together.
+        // A merge postpones TTL records until the end. Other syncs do not: a preview, for example,
+        // needs the versions of one key together.
         let comes_last =
             |it: &mut DeadVersion| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
         Some(found)
     }
 
-    /// Returns the local live dots that are gone on the responder: its `seen` covers them and they
-    /// are not live, or they are pending removals there.
+    /// Returns the dots that are live here, but that the responder has removed. Either its `seen`
+    /// covers the dot and the dot is not live there, or it has removed the dot before `seen`
+    /// covered it (a pending removal).
     ///
     /// Tombstones are left out, and stay until they are stable. Before `seen` has advanced, an
     /// older version may still arrive, and would become visible without the tombstone.
@@ -191,8 +199,9 @@ impl Removals {
         dead
     }
 
-    /// Does the step of the walk that begins at `from`. When it finds a dead version of a small
-    /// key, it returns all dead versions of that key, even those that the walk has not reached.
+    /// Scans the next part of the table, starting at `from`, and returns the dead versions in it.
+    /// The dead versions of a small collection must be removed together. So if the scan finds one,
+    /// all of them are returned, even those that the scan has not reached.
     fn walk<S: Store>(
         &mut self,
         from: &WalkCursor,
@@ -207,7 +216,8 @@ impl Removals {
         });
         let mut found = Vec::new();
         for run in walked.chunk_by(|a, b| have_same_key::<S>(&a.key, &b.key)) {
-            // `dead` lacks the versions that a third node has sent since the search.
+            // Test against the end of the response, and not against `self.dead`. That set was
+            // computed earlier, and lacks the versions that a third node has sent since.
             let is_gone = |dot: Dot| !dot.is_in(&self.found) && self.end.is_gone(dot, seen);
             let mut together = find_dead(replica, S::locate(&run[0].key).key, is_gone);
             together.retain(|dead| !replica.store().may_hide_others(&dead.key));
@@ -230,10 +240,11 @@ impl Removals {
     }
 }
 
-/// Passes the entries of the client key `key` to `visit_entry`, each with the key of its record.
-/// Returns false if the key is not small. `visit_entry` has then got only some entries.
+/// Passes all versions of the client key `key` to `visit_entry`, each with the key of its record,
+/// provided that the key is small enough for a sync to change it at once.
 ///
-/// In a table without collections every key is one record, and the result is always false.
+/// Returns false if the key has too many versions or bytes. `visit_entry` has then got only some of
+/// them. In a table without collections every key is one record, and the result is always false.
 pub(super) fn visit<S: Store>(
     replica: &Replica<S>,
     key: &[u8],
@@ -275,8 +286,9 @@ pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &
     })
 }
 
-/// Returns the values of the client key `key` that are gone on the responder, without range
-/// tombstones. The result is empty if the key is not small.
+/// Returns the values of the client key `key` that are dead or reclaimed on the responder
+/// (`is_gone`), except range tombstones. The result is empty if the key is too large for a sync to
+/// change it at once.
 fn find_dead<S: Store>(
     replica: &Replica<S>,
     key: &[u8],
@@ -297,7 +309,8 @@ fn find_dead<S: Store>(
 /// readers never see half of the change.
 #[derive(Default)]
 pub(super) struct KeyRemovals {
-    /// The values that the responder knows, and does not list. TTL records come last.
+    /// The local values whose dots the responder has seen or removed, and does not list as live.
+    /// TTL records come last.
     dead: Vec<DeadVersion>,
     /// Says for each value in `dead` whether it is dead or only reclaimed on the responder. The
     /// real end of the response has not arrived yet, so this is built from the chunk.
@@ -305,9 +318,12 @@ pub(super) struct KeyRemovals {
 }
 
 impl KeyRemovals {
-    /// Finds the removals for `records`, which are one run of [`by_key`]. There are none unless the
-    /// key is small on both nodes. `was_known` tests if the responder knew a dot when it read the
-    /// key: its `seen` covered the dot, or the dot was a pending removal.
+    /// Finds the local values to remove from one client key. `records` are a chunk's records of
+    /// that key, as [`by_key`] groups them. The result is empty unless the key is small on both
+    /// nodes.
+    ///
+    /// `was_known` tests if the responder knew a dot when it read the key: its `seen` covered the
+    /// dot, or it had removed the dot before that (a pending removal).
     pub(super) fn find<S: Store>(
         replica: &Replica<S>,
         records: &[ChunkKey],
@@ -333,7 +349,8 @@ impl KeyRemovals {
         KeyRemovals { dead, end }
     }
 
-    /// Returns all values that are gone on the responder, in the order of their removal.
+    /// Returns all values that are dead or reclaimed on the responder, in the order in which they
+    /// must be removed.
     pub(super) fn dead(&self) -> &[DeadVersion] {
         &self.dead
     }
@@ -343,8 +360,8 @@ impl KeyRemovals {
         &self.end
     }
 
-    /// Returns true if `dead` stays, because it has only expired on the responder, and is alive
-    /// here (rule "Expired collections").
+    /// Returns true if the version `dead` must stay here after all: the responder has only
+    /// reclaimed it as expired, and it has not expired on this node (rule "Expired collections").
     pub(super) fn is_kept<S: Store>(
         &self,
         replica: &Replica<S>,

@@ -1,15 +1,20 @@
 //! The requesting end of a sync (rule "Syncs").
 //!
-//! [`Syncs`] has at most one open sync with each peer. Each request gets a new session number, so
-//! that late messages of an abandoned response are ignored. The table drives a sync like this:
+//! A sync is *open* from its request until it is complete or abandoned. [`Syncs`] has at most one
+//! open sync with each peer. Each request gets a new *session* number, so that late messages of an
+//! abandoned response are ignored. The table drives a sync like this:
 //!
-//! 1. [`Syncs::request`] builds the request, and chooses the sink for its [`SyncGoal`].
+//! 1. [`Syncs::request`] builds the request, and chooses the *sink* for its [`SyncGoal`]: the
+//!    consumer that merges, previews or measures the response.
 //! 2. [`Syncs::on_begin`] and [`Syncs::on_chunk`] pass the response to the sink.
 //! 3. [`Syncs::on_end`] stores the responder's live dots.
-//! 4. [`Syncs::finish_step`] is called until the dead versions are removed. For a merge, the last
-//!    step advances `seen`.
+//! 4. In the *final phase*, [`Syncs::finish_step`] is called until the dead versions are removed.
+//!    For a merge, the last step advances `seen`.
 //!
 //! Invariant: only the last step of a merge changes `seen`, so a sync can be abandoned at any time.
+//!
+//! An *offer* is a peer's hint that this node should request a sync, because the peer still has
+//! records that this node may have reclaimed. `sync/mod.rs` defines the other terms.
 
 use super::estimate::{self, MemoryNeed, MemoryUse, SizeEstimate};
 use super::merge::{self, DamagedOrigins, MergeSink, SyncReport};
@@ -33,7 +38,8 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The number of origins up to which a request lists all of them, rather than a digest.
+/// The number of origins up to which a request lists all of them. With more origins, it replaces
+/// those of former nodes by checksums (see [`OriginDigest`]).
 const MAX_NAMED_ORIGINS: usize = 256;
 
 /// The maximum number of responses, running or broken off, whose [`PartialKeys`] are remembered.
@@ -53,7 +59,8 @@ pub enum SyncGoal {
     },
     /// Show what a merge would change.
     Preview,
-    /// Find the writes that only the peer's side made, so that this side can override them.
+    /// Find the writes that only the peer's side of a partition made, so that this side can
+    /// overwrite them with its own values. This is used when this side was chosen as the winner.
     Override,
     /// Measure the memory that a merge would need.
     Estimate,
@@ -105,22 +112,24 @@ pub enum FinishStep {
     Nothing,
     /// Some keys were scanned, and more steps follow.
     Walked,
-    /// The response partly reflects writes whose ops are still in flight. Call again later
-    /// (rule "Catching up").
+    /// The response is complete and buffered, but may contain parts of transactions whose ops have
+    /// not arrived yet. Call again later (rule "Catching up").
     Waits,
     /// The merge is complete: `seen` covers all that the peer had seen when its response began.
     Complete(SyncReport),
-    /// One part of the peer's table has arrived.
+    /// An initial sync has received all keys of the part that it requested from this peer.
     PartReceived(SyncReport),
     /// The preview of a merge.
     Previewed(Preview),
-    /// The keys that only the peer's side has deleted. The caller must override those deletes, and
-    /// more steps follow.
+    /// For [`SyncGoal::Override`]: keys that the peer's side has deleted, and this side still has.
+    /// The caller must write those keys again, so that they survive the merge. More steps follow.
     Exclusive(Vec<ExclusiveWrite>),
-    /// All exclusive writes and deletes of the peer were returned.
+    /// For [`SyncGoal::Override`]: the sync is complete. All writes and deletes that only the
+    /// peer's side made were returned.
     Overridden,
-    /// The response was measured, and not merged. The caller must abandon the sync, or
-    /// [prune](crate::Table::prune) (rule "Memory for a sync").
+    /// The memory that a merge would need was measured, and nothing more was merged. The caller
+    /// must abandon the sync, or [prune](crate::Table::prune): free memory first, by removing the
+    /// records that are dead on the peer (rule "Memory for a sync").
     Estimated(MemoryNeed),
     /// The records that are dead at the peer were removed. The merge must be requested again.
     Pruned,
@@ -130,10 +139,11 @@ pub enum FinishStep {
 #[derive(Default)]
 pub struct Syncs {
     open: BTreeMap<Incarnation, OpenSync>,
-    /// The peers that may have records which this node has reclaimed, and from which no sync was
-    /// requested since that became known.
+    /// The peers with a pending offer: they may still have records that this node has reclaimed, so
+    /// a sync with them is due. Requesting that sync removes the peer from this set.
     offers: BTreeSet<Incarnation>,
-    /// The peers whose last response had a reclaimed element that this node did not restore.
+    /// The peers whose last response contained an element that this node had reclaimed, and did not
+    /// take back, for example because its collection still counts as expired here.
     refused: BTreeSet<Incarnation>,
     /// The collections that may be incomplete, by the session number of each response that is still
     /// arriving or has broken off.
@@ -143,12 +153,15 @@ pub struct Syncs {
     overriding: Overriding,
 }
 
-/// The collections of which one response may have brought only a part. Eviction must skip them.
+/// The collections of which one sync response may have brought only some elements so far. Eviction
+/// must skip these collections, because the rest may still arrive.
 ///
-/// The responder walks one key after the other. Each step of that walk sends a chunk with the pages
-/// that the step has read, and then chunks with the other records. So a collection can be
-/// incomplete only if it was the last key in the latest chunk of records, or if one of the last two
-/// chunks of pages had only a part of the collection.
+/// The responder scans one key after the other. For each step of that scan, it sends a chunk with
+/// whole pages (blocks of elements), and then chunks with single records. So a collection can be
+/// incomplete in only two cases:
+///
+/// - It was the last key in the latest chunk of single records.
+/// - One of the last two chunks of pages had only a part of the collection.
 #[derive(Default)]
 struct PartialKeys {
     of_records: Option<Box<[u8]>>,
@@ -189,7 +202,8 @@ struct OpenSync {
 }
 
 impl OpenSync {
-    /// The writes that the response brings, if it is being merged and has not ended.
+    /// The responder's `seen`, which covers the writes that this sync brings. `None` unless the
+    /// sync is a merge whose response has begun and has not ended.
     fn arriving_writes(&self) -> Option<&VersionVector> {
         self.seen
             .as_ref()
@@ -235,11 +249,12 @@ enum Sink {
 }
 
 impl Syncs {
-    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
-    /// request.
+    /// Requests a sync with `peer`, replacing any unfinished sync with that peer. Returns the
+    /// session number and the request.
     ///
-    /// If there are many origins, those that are gone for good are sent only as a digest, except
-    /// for the digest parts listed in `named_parts`.
+    /// If there are many origins, the request does not list those of former nodes. It divides them
+    /// into groups, and sends one checksum for each group (see [`OriginDigest`]). The origins of
+    /// the groups in `named_parts` are listed all the same.
     pub fn request<S: Store>(
         &mut self,
         content: &TableContent<S>,
@@ -276,8 +291,10 @@ impl Syncs {
                 Sink::Override
             }
         };
-        // The responder assumes that omitted origins are equal. So list all origins of the digest
-        // parts that have a damaged origin.
+        // A damaged origin has records whose content differs between the two nodes. The responder
+        // assumes that an origin which the request omits is equal on both nodes, unless the
+        // origin's group of the digest is in `named_parts`. So add the groups of the damaged
+        // origins.
         let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
         let named_parts: BTreeSet<u8> = parts.chain(named_parts).collect();
         // The request omits the damaged origins, so that the responder sends all of their versions
@@ -317,18 +334,19 @@ impl Syncs {
         self.offers.remove(&peer);
     }
 
-    /// Returns true if `peer` has an element that is reclaimed here and was not restored. The peer
-    /// may still extend its TTL.
+    /// Returns true if the last response of `peer` had an element that this node has reclaimed, and
+    /// did not take back. A later sync may still restore the element, if the peer extends its TTL.
     pub fn has_refused(&self, peer: Incarnation) -> bool {
         self.refused.contains(&peer)
     }
 
-    /// Returns true if `peer` has offered a sync that was not requested yet.
+    /// Returns true if a sync with `peer` is due in order to restore reclaimed records, and was not
+    /// requested yet.
     pub fn has_offer(&self, peer: Incarnation) -> bool {
         self.offers.contains(&peer)
     }
 
-    /// Returns true if no sync is open or offered.
+    /// Returns true if no sync is running, and none is due in order to restore reclaimed records.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.offers.is_empty()
     }
@@ -339,7 +357,7 @@ impl Syncs {
         self.partial_keys.values().any(|keys| keys.contains(key))
     }
 
-    /// The number of the last session.
+    /// The session number of the latest sync that was requested, from any peer.
     pub fn last_session(&self) -> u64 {
         self.last_session
     }
@@ -362,8 +380,8 @@ impl Syncs {
         self.open.get(&peer).filter(|open| open.session == session).map(|open| open.goal)
     }
 
-    /// The writes that the open merge with `peer` brings. `None` before the response has begun, and
-    /// after all of it has arrived.
+    /// The `seen` of `peer`, which covers the writes that the running merge with `peer` brings.
+    /// `None` before the response has begun, and after all of it has arrived.
     pub(crate) fn merging_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
         let open = self.open.get(&peer)?;
         open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
@@ -443,9 +461,11 @@ impl Syncs {
         Some(seen)
     }
 
-    /// Turns the merge with `peer` into a size estimate, if `chunk` or the rest of the response
-    /// does not fit into `memory`. If an earlier estimate has admitted the merge (`is_admitted`),
-    /// only the chunk must fit.
+    /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
+    /// does not fit, the sync stops merging, and only measures how much memory the response needs.
+    ///
+    /// `is_admitted` is true if such a measurement has already allowed this merge. Then only the
+    /// chunk must fit.
     ///
     /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
     /// merge.
@@ -472,11 +492,12 @@ impl Syncs {
         sink_merge.growth.expected(later)
     }
 
-    /// Returns true if the merge with `peer` does not fit into `memory`, and a size estimate would
-    /// find hardly any dead records to prune. A table that can evict then skips the estimate, which
-    /// would transfer the response twice.
+    /// Returns true if the merge with `peer` does not fit into `memory`, and removing the dead
+    /// records first would free hardly anything. Measuring the response would then only transfer it
+    /// twice. So a table with an eviction policy goes on merging, and evicts keys.
     ///
-    /// After `true` the table is catching up, so that the merge buffers no chunk.
+    /// Before it returns true, this marks the table as catching up, so that the merge spends no
+    /// memory on buffering chunks.
     pub fn skip_estimate<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -491,7 +512,8 @@ impl Syncs {
         };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        // `check_memory` adds the chunk to the merge's own estimate.
+        // Work on a copy: `allows` adds the chunk to the running estimate, and only `check_memory`
+        // should do that to the original.
         let mut growth = sink_merge.growth;
         let skips = chunk.entries() > 0
             && !growth.allows(
@@ -508,7 +530,8 @@ impl Syncs {
         skips
     }
 
-    /// Makes the completed size estimate of `peer` remove the records that are dead on that peer.
+    /// After the response of `peer` was measured, makes the next calls of [`Syncs::finish_step`]
+    /// remove the records that are dead on that peer. That frees memory for the merge.
     pub fn prune<S: Store>(&mut self, content: &mut TableContent<S>, peer: Incarnation) {
         if let Some(OpenSync { sink: Sink::Estimate(estimate), removals: Some(removals), .. }) =
             self.open.get_mut(&peer)
@@ -517,8 +540,11 @@ impl Syncs {
         }
     }
 
-    /// Passes a chunk to the sink of the open sync. A merge buffers up to `buffer_bytes`. Returns
-    /// the exclusive writes in the chunk, if the goal is [`SyncGoal::Override`].
+    /// Passes a chunk to the sync with `peer`, which merges, previews or measures it. A merge
+    /// buffers up to `buffer_bytes`.
+    ///
+    /// If the goal is [`SyncGoal::Override`], returns the chunk's writes that only the peer's side
+    /// of a partition has.
     pub fn on_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -562,8 +588,8 @@ impl Syncs {
         exclusive
     }
 
-    /// Stores the end of a response: the responder's live dots and pending removals.
-    /// [`Syncs::finish_step`] applies them.
+    /// Stores the last message of a response, which says which dots are live on the responder and
+    /// which it has removed. [`Syncs::finish_step`] then removes the dead versions here.
     pub fn on_end<S: Store>(
         &mut self,
         content: &TableContent<S>,
@@ -636,8 +662,9 @@ impl Syncs {
             }
             Sink::Override => {
                 if let Some(dead) = removals.step(seen, content.replica(), false) {
-                    // A record that is live here and dead at the peer was deleted by the other
-                    // side, unless its lease has only timed out there.
+                    // A record that is live here and dead on the peer was deleted by the other
+                    // side. There are two exceptions: a record whose client lease has merely timed
+                    // out on the peer, and the internal records that store the leases themselves.
                     let deleted = dead.into_iter().filter(|DeadVersion { key, dot, .. }| {
                         let has_timed_out = dot.is_in(&removals.end().reclaimed)
                             && content.replica().lease_of_version(key, *dot).is_some();
@@ -652,16 +679,17 @@ impl Syncs {
         self.close(content, peers, peer)
     }
 
-    /// The `seen` and the high-water mark of the response of `peer`, if it
-    /// [waits](FinishStep::Waits).
+    /// For a merge that [waits](FinishStep::Waits), returns the `seen` of `peer`, and the
+    /// response's high-water mark: all writes of which the response may contain a part.
     pub fn waiting(&self, peer: Incarnation) -> Option<(&VersionVector, &VersionVector)> {
         let open = self.open.get(&peer)?;
         let Sink::Merge(sink_merge) = &open.sink else { return None };
         Some((open.seen.as_ref()?, sink_merge.high_water_mark()))
     }
 
-    /// Adds the values of `ops` that are dead on `peer` to the removals of its buffered response.
-    /// The search could not find them, because the ops were not applied yet.
+    /// Call this for ops that had to wait, and are applied together with the buffered response of
+    /// `peer`. If the value of such an op is already dead on `peer`, the response will remove it
+    /// too. The earlier search for dead versions missed that value, because it was not stored yet.
     pub fn on_late_ops(&mut self, peer: Incarnation, ops: &[OpRef<'_>]) {
         if let Some(OpenSync {
             sink: Sink::Merge(sink_merge),
@@ -675,8 +703,9 @@ impl Syncs {
         }
     }
 
-    /// Ends the buffering of the responses that have waited for missing ops for `timeout`
-    /// milliseconds. The table is then catching up.
+    /// Stops buffering the complete responses that have waited for `timeout` milliseconds for the
+    /// ops that complete their transactions. Those responses are then merged anyway, and the table
+    /// is catching up.
     pub fn end_waits<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -701,7 +730,8 @@ impl Syncs {
         match open.sink {
             Sink::InitialSync(sink_merge) => FinishStep::PartReceived(sink_merge.report()),
             Sink::Merge(mut sink_merge) => {
-                // Both are present: `finish_step` has checked that.
+                // The responder's `seen` and the end of its response have both arrived:
+                // `finish_step` has checked that.
                 if let Some((seen, end)) =
                     open.seen.as_ref().zip(open.removals.as_ref().map(Removals::end))
                 {
@@ -713,8 +743,9 @@ impl Syncs {
                 if content.replica().is_consistent() && self.open.is_empty() {
                     self.partial_keys.clear();
                 }
-                // If a reclaimed element was not restored, repeat the sync once: this very sync may
-                // have removed the TTL record that hid the element.
+                // If the response had a reclaimed element that this node did not take back, repeat
+                // the sync once. The obstacle may have been an expired TTL record that this very
+                // sync has removed.
                 if !sink_merge.has_refused {
                     self.refused.remove(&peer);
                 } else if self.refused.insert(peer) {
@@ -731,7 +762,8 @@ impl Syncs {
         }
     }
 
-    /// Overrides the exclusive writes `exclusive` of another side. See [`Overriding::write`].
+    /// Writes this node's value of `key` again, so that it replaces the writes `exclusive`, which
+    /// only the other side of a partition made. See [`Overriding::write`].
     pub fn override_writes<'c, S: Store>(
         &mut self,
         content: &'c mut TableContent<S>,
@@ -770,7 +802,8 @@ fn build_request<S: Store>(
     } else {
         Dots::new()
     };
-    // The digest takes 2 KiB, which only pays off with many origins.
+    // The digest, which replaces the origins of former nodes by checksums, takes 2 KiB. That only
+    // pays off with many origins.
     if origins.len() <= MAX_NAMED_ORIGINS {
         return SyncRequest {
             seen: requested_seen.clone(),

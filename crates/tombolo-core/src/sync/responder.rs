@@ -13,6 +13,11 @@
 //! Invariant: every version that was live at the start of the response reaches the requester, with
 //! two exceptions: the requester has the version already, or the version was replaced, deleted or
 //! reclaimed before the walk reached its key.
+//!
+//! The *walk* is the scan of the table. The requester *lacks* a version if it has never seen the
+//! dot, or if it has reclaimed the version and may restore it. A *small key* is a client key with
+//! few records, which is sent in one chunk (see `removals.rs`). `sync/mod.rs` defines the other
+//! terms.
 
 use super::removals;
 use crate::causality::{Dot, DotSet, Dots, VersionVector, digest_part, unite};
@@ -46,25 +51,30 @@ struct Response {
     requester: RequesterContext,
     /// `seen` of this table at the start of the response.
     seen: VersionVector,
-    /// The last message, prepared when the response began. Only its reclaimed dots grow later.
+    /// The last message, prepared when the response began. Dots that are reclaimed during the
+    /// response are added to it, but nothing else changes.
     end: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<WalkCursor>,
-    /// Position in the list of executed requests up to which the list was sent.
+    /// How far the table's list of executed client requests was sent. A sync copies that list, so
+    /// that no leader executes a request twice.
     requests: u64,
     /// The range tombstones that existed when the response began, and are still to be sent.
     range_tombstones: Vec<ChunkKey>,
     /// The records that the walk has found to have versions which the requester lacks, in reverse
     /// order.
     todo: Vec<Box<[u8]>>,
-    /// The last client key that was found not to be small.
+    /// The last client key that had too many records or bytes to be sent as a unit. It is
+    /// remembered so that the check is not repeated for each of its records.
     large_key: Option<Box<[u8]>>,
-    /// The writes that the response may reflect, although they came after its start. The last chunk
-    /// must name them (rule "Catching up").
+    /// The writes beyond `seen` whose effects the response may contain in part. The last chunk
+    /// names them, so that the requester knows when it has only complete transactions
+    /// (rule "Catching up").
     ahead: VersionVector,
-    /// The reclaimed dots of this table that chunks have named.
+    /// The reclaimed dots of this table that were already sent in a chunk. Later chunks omit them.
     named: Dots,
-    /// The pending removals of this table that chunks have named.
+    /// The pending removals (dots that were removed before `seen` covered them) that were already
+    /// sent in a chunk. Later chunks omit them.
     named_removals: Dots,
     /// The dots that were reclaimed since the response began, and that `seen` does not cover. They
     /// are sent in an extra chunk before the end.
@@ -107,11 +117,13 @@ impl Responses {
         }
     }
 
-    /// Adds the newly reclaimed dots to the end of each running response that lists them as live.
+    /// Updates the running responses for the records that were reclaimed since the last call: the
+    /// last message of a response marks their dots as reclaimed, if it lists them as live.
     ///
-    /// The walk may miss an element that was reclaimed meanwhile, and the requester would then take
-    /// the element for deleted. That holds even if the element is restored or replaced after the
-    /// walk has passed its key.
+    /// For example, the element A.5 is live when a response begins, and is reclaimed before the
+    /// scan reaches its key. No chunk has A.5, but the requester's `seen` will cover it. Without
+    /// the mark, the requester would take A.5 for deleted. The mark stays even if A.5 is restored
+    /// or replaced after the scan has passed its key.
     pub fn note_reclaimed<S: Store>(&mut self, content: &mut TableContent<S>) {
         let news = content.replica_mut().reclaimed_mut().take_news();
         for response in self.0.values_mut().filter(|_| !news.is_empty()) {
@@ -139,8 +151,8 @@ impl Responses {
     /// Begins the response to a request of `peer`: copies `seen` and the live dots in one step, and
     /// returns the first message. An older response to the same peer is abandoned.
     ///
-    /// If the digest of the omitted origins differs here, returns [`SyncBody::NeedOrigins`]
-    /// instead.
+    /// A request may replace old origins by checksums (see [`OriginDigest`]). If those checksums
+    /// differ from this node's, returns [`SyncBody::NeedOrigins`] instead.
     pub fn begin<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -157,7 +169,8 @@ impl Responses {
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
-                // The next request replaces this request, so it must list the earlier parts again.
+                // The requester builds its next request from this list alone. So the list must also
+                // have the groups of origins that the requester has listed already.
                 parts.extend(&rest.named_parts);
                 return SyncBody::NeedOrigins { parts };
             }
@@ -224,9 +237,9 @@ impl Responses {
         let Some(response) = self.0.get_mut(&peer) else {
             return ResponseStep::Nothing;
         };
-        // Executed requests go first, including new ones: the requester must know a request before
-        // it gets the write that executed the request. Keys that the walk has found are sent before
-        // the walk continues.
+        // Send the ids of executed client requests first, including ids that were added meanwhile.
+        // If the peer had a write without the id of its request, it could not recognise a retry.
+        // Keys that the walk has found are sent before the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
         } else if !response.range_tombstones.is_empty() {
@@ -256,8 +269,8 @@ impl Responses {
         let mut response = self.0.remove(&peer).expect("a response is under way");
         let session = response.session;
         let reclaimed = mem::take(&mut response.reclaimed_beyond);
-        // Only a merge needs these dots: it restores the grant of a lease only if this table has
-        // kept that grant.
+        // Only a merge needs the extra chunk with these dots. A merge restores a client lease only
+        // if this table has not reclaimed the lease's grant record during the response.
         if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
             return ResponseStep::Send(session, SyncBody::End(response.end));
         }
@@ -267,7 +280,8 @@ impl Responses {
 }
 
 impl Response {
-    /// The next chunk of executed requests; `None` if no request is left to send.
+    /// Returns the next chunk with the ids and results of executed client requests. `None` if all
+    /// are sent.
     fn requests_chunk<S: Store>(
         &mut self,
         content: &TableContent<S>,
@@ -290,12 +304,12 @@ impl Response {
         chunk
     }
 
-    /// Does the step of the walk that begins at `from`, and queues the records with versions that
-    /// the requester lacks.
+    /// Scans the next part of the table, starting at `from`, and queues the records with versions
+    /// that the requester lacks.
     ///
-    /// If the step meets pages of which the requester lacks every record, it returns those pages at
-    /// once, in a chunk of about `max_bytes`. A page has no record key under which it could be
-    /// queued and read later.
+    /// The store packs the elements of a collection into pages. If the requester lacks every record
+    /// of a page, the page is not queued, because it has no key by which it could be read later.
+    /// Such pages are returned at once, in a chunk of about `max_bytes`.
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -314,8 +328,8 @@ impl Response {
             if !is_wanted(page.key()) || page.all_dots(&mut |dot| requester.has(dot)) {
                 return PageChoice::Skip;
             }
-            // A small key must arrive in one step, so do not send a page that has only a part of
-            // such a key.
+            // The requester must apply all records of a small collection at once, so they must be
+            // in one chunk. Do not send a page that has only a part of such a collection.
             let may_be_small = page.elements_of_key() <= replica.small_key_entries();
             if may_be_small && !page.is_entire_key()
                 || !page.all_dots(&mut |dot| requester.never_had(dot))
@@ -335,8 +349,8 @@ impl Response {
                 todo.push(key.into());
             }
         });
-        // `todo` is popped from its end. In their original order, elements fill the requester's
-        // pages best.
+        // `todo` is popped from its end, so reverse it. Elements that arrive in their original
+        // order pack most tightly into the requester's store.
         todo.reverse();
         ttl_records.dedup();
         chunk.keys.extend(ttl_records.iter().filter_map(|key| self.take_ttl_record(replica, key)));
@@ -379,8 +393,9 @@ impl Response {
         (!chunk.keys.is_empty()).then(|| self.with_context(replica, chunk))
     }
 
-    /// Completes a chunk whose records were just read: adds what this table has seen, reclaimed
-    /// and removed.
+    /// Completes a chunk whose records were just read. Adds how far `seen` has advanced since the
+    /// response began, and the reclaimed and removed dots that no earlier chunk has named. The
+    /// requester needs these to decide which of its own versions are dead.
     fn with_context<S: Store>(&mut self, replica: &Replica<S>, mut chunk: Chunk) -> Chunk {
         debug_assert!(replica.origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = replica.origins().seen_vector().beyond(&self.seen);
@@ -396,8 +411,9 @@ impl Response {
         chunk
     }
 
-    /// If `record` belongs to a small client key, adds all records of that key which the requester
-    /// lacks, and returns their bytes. Otherwise returns `None`, and adds nothing.
+    /// Sends a small client key, such as a hash with a few fields, as a unit. If `record` belongs
+    /// to such a key, appends to `records` all records of the key that the requester lacks, and
+    /// returns their bytes. Otherwise returns `None`, and appends nothing.
     fn add_small_key<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -441,9 +457,11 @@ impl Response {
         Some(added.iter().map(ChunkKey::size).sum())
     }
 
-    /// Returns the TTL record that must precede `element`, if the requester lacks both. Without the
-    /// TTL record, the requester would show an expired element, and would not restore one that it
-    /// has reclaimed.
+    /// Returns the TTL record of the collection of `element`, if the requester lacks both. The TTL
+    /// record must be sent first. Without it, the requester would let readers see an expired
+    /// element, and would not restore an element that it has reclaimed.
+    ///
+    /// `last` is the key of the TTL record that the previous call has checked.
     fn ttl_record_before<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -462,9 +480,9 @@ impl Response {
         (!ttl_record.entries.is_empty()).then_some(ttl_record)
     }
 
-    /// Records the table's latest writes in `ahead`, if the last record has just been read. The
-    /// response may reflect those writes even if no chunk has them: a value that was deleted before
-    /// the walk reached its key is simply missing.
+    /// Once the response has read its last record, adds the table's latest writes to `ahead`. The
+    /// response may contain effects of those writes even if no chunk has them. For example, a value
+    /// that was deleted before the scan reached its key is simply missing.
     fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
         if self.next.is_none() && self.todo.is_empty() {
             self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
@@ -497,13 +515,14 @@ impl RequesterContext {
         self.seen.covers(dot) || dot.is_in(&self.live_beyond)
     }
 
-    /// Returns true if the requester certainly does not [lack](RequesterContext::lacks) the entry
-    /// `dot`.
+    /// Returns true if the version `dot` certainly need not be sent: the requester has seen it, and
+    /// has not reclaimed it.
     fn has(&self, dot: Dot) -> bool {
         self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
 
-    /// Returns true if the requester certainly [lacks](RequesterContext::lacks) the entry `dot`.
+    /// Returns true if the version `dot` certainly must be sent: the requester has neither seen nor
+    /// reclaimed it.
     fn never_had(&self, dot: Dot) -> bool {
         !self.knows(dot) && !dot.is_in(&self.reclaimed)
     }
@@ -517,10 +536,12 @@ impl RequesterContext {
     }
 }
 
-/// Returns the range tombstones that the requester lacks. They are sent before the walk, because
-/// the response lists the elements that they hide as live. Garbage collection may drop a range
-/// tombstone before the walk reaches its key, and the requester would then never learn of the
-/// delete.
+/// Returns the range tombstones that the requester lacks. They are sent before the scan of the
+/// table.
+///
+/// The response lists the elements that a range tombstone has deleted as live, until they are
+/// freed. If garbage collection dropped the range tombstone before the scan reached its key, the
+/// requester would never learn of the delete.
 fn range_tombstones_for<S: Store>(
     replica: &Replica<S>,
     requester: &mut RequesterContext,
@@ -550,12 +571,13 @@ fn take_siblings<S: Store>(replica: &Replica<S>, chunk_key: &mut ChunkKey, dots:
     });
 }
 
-/// Returns the parts of the [`OriginDigest`] whose checksums differ between the requester `peer`
-/// and this node.
+/// Returns the groups of origins in the [`OriginDigest`] whose checksums differ between the
+/// requester `peer` and this node.
 ///
-/// To keep its request small, the requester omits origins from `seen`, and sends only their digest
-/// `rest`. This node computes the same digest of its own origins. The requester and the responder
-/// are never part of the digest, even if they have written nothing.
+/// To keep its request small, the requester omits old origins from `seen`. It divides them into
+/// groups, and sends only `rest`, with one checksum for each group. This node computes the same
+/// checksums of its own origins. The requester and the responder themselves are never in a group,
+/// even if they have written nothing.
 fn differing<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -571,8 +593,8 @@ fn differing<S: Store>(
     differing.map(|(part, _)| part as u8).collect()
 }
 
-/// Completes a request: adds the origins that the requester omitted, and that are equal on both
-/// nodes.
+/// Adds to `seen` and `checksums` the origins that the requester omitted from its request. The
+/// values are this node's own: the digest `rest` has shown that they are equal on both nodes.
 fn complete<S: Store>(
     replica: &Replica<S>,
     peer: Incarnation,
@@ -612,9 +634,11 @@ fn live_sets<S: Store>(
     origins.iter().filter(differs).map(live).collect()
 }
 
-/// Returns the live dots of `origin`, without the tombstones of values that have expired here. A
-/// requester that still has such a value must remove the value, which may have been replaced by a
-/// newer version that is gone too.
+/// Returns the live dots of `origin`, except those of expired values.
+///
+/// With `last_writer_wins`, an expired value stays here as a tombstone under its own dot. If that
+/// dot were listed as live, a requester that still has the value would keep it. But the requester
+/// must remove the value, because a newer version, which is gone too, may have replaced it.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
     let mut live = replica.origins().live(origin).unwrap_or_default();
     if let Some(expired) = replica.tombstones().expired_of(origin) {
@@ -674,9 +698,9 @@ mod tests {
         (0..2).for_each(|_| _ = replica.reclaimed_mut().rotate(seen.clone(), &seen, 0));
     }
 
-    /// Responds to two empty requesters from a table with one element. The three `changes` run
-    /// before the start, the walk and the end. Returns for each requester whether the end names the
-    /// element as reclaimed.
+    /// Runs responses to two empty requesters, from a table with one element. The three `changes`
+    /// run before the response begins, before its scan, and before its last message. Returns for
+    /// each requester whether the last message lists the element as reclaimed.
     fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
         let config = TableConfig::database(Consistency::Ordered);
         let store = BTreeStore::default();

@@ -37,6 +37,18 @@
 //! left or was forgotten.
 //!
 //! The table has no index of the records of a process. One walk in short steps finds them.
+//!
+//! # Terms
+//!
+//! - A *sweep* is the scan of the table that removes expired values. To *publish* a change is to
+//!   add it to the feed, for watchers.
+//! - A client lease is stored as a *grant* record, which is written once, and a *term* record,
+//!   which each renewal rewrites. The *entries* of a lease are these two and the records that it
+//!   owns. Deleting the grant *revokes* the lease.
+//! - A node is *absent* if it is in the cluster, but does not replicate with this node now. After a
+//!   long absence it is *forgotten*: it is removed from the membership, but may still return.
+//! - Garbage that waits for an absent node has a memory limit, its *budget*. An *overrun* is an
+//!   item that was dropped for that limit, although a node may still need it.
 
 use super::Table;
 use crate::budgets::Budget;
@@ -65,8 +77,9 @@ const TOMBSTONE_BYTES: usize = 128;
 /// Upper estimate of the memory of a range tombstone with the index of its collection, in bytes.
 const RANGE_TOMBSTONE_BYTES: usize = 1_024;
 
-/// The time within which this node notices that another node is absent, as a multiple of
-/// `max_drift`.
+/// The time within which this node is expected to notice that another node is unreachable, as a
+/// multiple of `max_drift`. Records of an ended client lease that other nodes may lack are kept at
+/// least that long, unless memory is short.
 const GRACE_FACTOR: u64 = 4;
 
 /// Progress of a table's garbage collection.
@@ -78,15 +91,19 @@ pub(super) struct GcState {
     next: WalkCursor,
     /// Number of records that the current round has yet to examine.
     left: usize,
-    /// Number of rounds since the reclaimed dots were last rotated.
+    /// Number of rounds since `age_dots` last let the reclaimed dots age by one generation.
     rounds: usize,
-    /// The dropped items that not all nodes have confirmed yet, the oldest first.
+    /// The garbage that was dropped early, while it is still open whether all nodes have got its
+    /// deletes. The oldest comes first.
     dropped_items: VecDeque<DroppedItems>,
 }
 
-/// Garbage that a round has dropped early, because the garbage exceeded its budget. A burst of
-/// deletes exceeds a budget in a healthy cluster too. So the items count as an overrun only if some
-/// node then fails to confirm the deletes.
+/// Garbage, such as range tombstones, that was dropped early because it exceeded its memory limit
+/// `budget`.
+///
+/// A burst of deletes exceeds that limit in a healthy cluster too, and does no harm there. So the
+/// items are reported to operators as an *overrun* only if some node then fails to confirm the
+/// deletes.
 #[derive(Debug)]
 struct DroppedItems {
     budget: Budget,
@@ -96,13 +113,15 @@ struct DroppedItems {
     at: Millis,
 }
 
-/// The state of the walk for hidden records.
+/// The state of the scan that frees the records of processes that are down, in a table with
+/// `owner_down=hide`.
 #[derive(Default, Debug)]
 pub(super) struct HiddenSweep {
-    /// The hidden processes that have records, but have left or were forgotten. Each has the time
-    /// at which that was noticed.
+    /// The processes that still own records here, but are no longer in the membership: they have
+    /// left, or were down for too long. Each has the time at which this node noticed that.
     former_nodes: BTreeMap<Incarnation, Millis>,
-    /// The `seen` that former nodes reported last, while the values that they lack are kept.
+    /// The last reported `seen` of each node that is no longer in the membership. A value that such
+    /// a node owns, but has not received, is kept for a while in case the node returns.
     last_reports: BTreeMap<Incarnation, VersionVector>,
     /// The time at which the hidden records were last counted, and whether memory was under
     /// pressure then.
@@ -111,9 +130,9 @@ pub(super) struct HiddenSweep {
     targets: BTreeSet<Incarnation>,
     /// The start of the next step, while a walk is under way.
     next: Option<WalkCursor>,
-    /// For each process, the number of its versions that the last walk could not free: its
-    /// tombstones, and the values that the process may lack. No further walk begins for the process
-    /// until the number changes.
+    /// For each process, the number of its versions that the last scan could not free: its
+    /// tombstones, and the values that other nodes wrote for it and that it may lack. Another scan
+    /// would be useless, so none begins for the process until that number changes.
     left: BTreeMap<Incarnation, u64>,
 }
 
@@ -126,15 +145,16 @@ impl HiddenSweep {
 
 /// The rounds of garbage collection: tombstones, expired values and reclaimed dots.
 impl<S: Store> Table<S> {
-    /// Does one short step of garbage collection: drops stable tombstones, publishes the records of
-    /// owners that went up or down, or removes expired values. Returns true if the current round
-    /// has more to do.
+    /// Does one short step of garbage collection. For example, it drops stable tombstones, removes
+    /// expired values, or tells watchers of the records whose owner went down or came back. Returns
+    /// true if the current round has more to do.
     ///
     /// The driver begins a round about ten times a second, and calls this until the round is over.
     /// It releases the lock between two steps. A round drops all stable tombstones, so they cannot
     /// pile up.
     ///
-    /// `now` is the monotonic time, `time` the cluster time, and `may_sweep` the result of
+    /// `now` is the monotonic time, and `time` is the cluster's wall clock time. `may_sweep` says
+    /// which expired values may be removed, and is the result of
     /// [`Node::may_sweep`](crate::Node::may_sweep).
     pub fn gc(&mut self, now: Millis, time: Millis, may_sweep: SweepScope) -> bool {
         self.set_wall(time);
@@ -164,9 +184,13 @@ impl<S: Store> Table<S> {
         self.gc.in_round
     }
 
-    /// Forgets deletes that are remembered only for an absent node, if they outnumber the keys.
-    /// Also begins to free the hidden records of nodes that are down. Call this before
-    /// [`Table::gc`] while the node is under memory pressure.
+    /// Frees memory that is kept only for unreachable nodes. Call this before [`Table::gc`] while
+    /// the node is under memory pressure.
+    ///
+    /// - It begins to free the records of nodes that are down, in a table with `owner_down=hide`.
+    /// - The table remembers recent deletes, so that a concurrent TTL update cannot undo them. If a
+    ///   node is unreachable, this forgets the oldest of those deletes when they outnumber the
+    ///   table's keys and exceed a fixed minimum.
     pub fn relieve_memory_pressure(&mut self) {
         self.free_hidden_records(true);
         if self.nodes().iter().any(|node| !self.is_attached(*node)) {
@@ -181,8 +205,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Counts dropped items as an overrun if a node is absent, has unmerged writes, or lags far
-    /// behind. Forgets the items whose deletes all nodes have confirmed.
+    /// Decides whether garbage that was dropped early may have been needed. Its items count as an
+    /// overrun, which operators see, if a node is unreachable, has writes that this node has not
+    /// merged, or lags far behind. They are forgotten once all nodes have confirmed their deletes.
     fn count_overruns(&mut self, now: Millis) {
         while let Some(oldest) = self.gc.dropped_items.front() {
             let nodes = || self.nodes().iter().copied();
@@ -199,8 +224,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the table needs garbage collection even without new writes: it has
-    /// tombstones, values that expire, or remembered deletes.
+    /// Returns true if the table needs garbage collection even without new writes. For example, it
+    /// has tombstones, values that expire, or recent deletes that it remembers until they are
+    /// stable.
     pub fn needs_gc(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
@@ -232,8 +258,10 @@ impl<S: Store> Table<S> {
         self.gc.left = records.div_ceil(ROUNDS_PER_SWEEP).min(MAX_EXAMINED_PER_ROUND);
     }
 
-    /// Every `reclaimed_rounds` rounds, compacts the live dots and rotates the generations of the
-    /// reclaimed dots. This is postponed while a sync may restore reclaimed records.
+    /// Every `reclaimed_rounds` rounds, compacts the memory of the live dots, and lets the
+    /// reclaimed dots age by one generation. The oldest generation then becomes dead, unless a
+    /// disconnected node may still have its records. This is postponed while a sync may restore
+    /// reclaimed records.
     fn age_dots(&mut self) {
         self.gc.rounds += 1;
         if self.gc.rounds < self.limits.reclaimed_rounds || self.may_restore() {
@@ -255,30 +283,34 @@ impl<S: Store> Table<S> {
         self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
     }
 
-    /// Stops counting the collection of `ttl_record` as a key if it has expired by `time`, and
-    /// publishes that expiry once.
+    /// If the collection of `ttl_record` has expired by `time`, removes it from the count of keys,
+    /// and tells watchers of the expiry, unless they were told already.
     pub fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) {
         self.content.note_expiry(ttl_record, time);
     }
 
-    /// Does one step of publishing the values that have expired by `time`, which watchers would
-    /// otherwise get only from the sweep. Returns true if there is more to do.
+    /// Does one step of telling watchers of the values that have expired by `time`. Without this,
+    /// they would learn of an expiry only when garbage collection removes the value. Returns true
+    /// if there is more to do.
     ///
-    /// `bracket` is the key of a marker record. A transaction with keyspace notifications begins by
-    /// writing the marker, and ends by deleting it. Between those two changes, only the expiries of
-    /// the keys that the transaction writes are published. Each such expiry directly follows a
+    /// `bracket` is the key of a marker record, which keeps unrelated expiries out of a
+    /// transaction's changes. A transaction with keyspace notifications begins by writing the
+    /// marker, and ends by deleting it. Between those two changes, the feed has only the expiries
+    /// of keys that the transaction writes. Each such expiry directly follows a
     /// [`Shown`](crate::ChangeKind::Shown) change of the marker.
     pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.publish_expiries(bracket)
     }
 
-    /// Begins or ends a period in which this node may lack TTL updates, as after a pause of the
-    /// process. Call this before each method that takes the cluster time.
+    /// Begins or ends a period in which this node does not act on expiry times, because it may have
+    /// missed TTL updates, for example after its process was suspended. Call this before each
+    /// method that takes the cluster time.
     ///
-    /// Meanwhile no expiry is published, no expired value is swept, and no client lease times out.
-    /// If a key expired before a later write of it, that expiry is still published before the
-    /// write. A strict table never defers, because its time comes with its writes.
+    /// Meanwhile watchers are told of no expiry, no expired value is removed, and no client lease
+    /// times out. There is one exception: if an expired key is written again, watchers get the
+    /// expiry before the write. A strict table never defers, because its time comes with its
+    /// writes.
     #[inline]
     pub fn defer_expiries(&mut self, defers: bool) {
         self.content.replica_mut().defer_expiries(defers && !self.is_strict);
@@ -295,7 +327,8 @@ impl<S: Store> Table<S> {
         self.content.feed().next_expiry()
     }
 
-    /// Compacts the state of origins that are gone, if there are many.
+    /// Saves memory if many origins have ended: those without live dots are stored in a compact,
+    /// *inactive* form.
     fn deactivate_origins(&mut self) {
         let nodes = self.stability.nodes();
         // Compacting scans all active origins, which pays off only if about half of them are gone.
@@ -315,14 +348,15 @@ impl<S: Store> Table<S> {
     ///
     /// If the tombstones exceed
     /// [`TableLimits::waiting_bytes`](crate::table::TableLimits::waiting_bytes), the surplus is
-    /// dropped as soon as all linked nodes have it, without waiting for absent nodes.
+    /// dropped as soon as all linked nodes have it, without waiting for unreachable nodes.
     pub fn drop_stable(&mut self, now: Millis) -> usize {
         if self.paused {
             return 0;
         }
         let Table { content, stability, peers, limits, overruns, .. } = self;
         let replica = content.replica();
-        // More reports may count now, because this node's `seen` has advanced since they arrived.
+        // A peer's report counts for stability only once this node's `seen` covers it. `seen` may
+        // have advanced since the reports arrived, so check them again.
         stability.count(replica, now);
         let stable = |origin| stability.stable(origin, replica);
         let tombstones = replica.tombstones();
@@ -358,17 +392,18 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().store_mut()
     }
 
-    /// Does one step of publishing the records whose owners or leases went down or came back.
-    /// Returns false if there was nothing to do.
+    /// Does one step of telling watchers of the records that disappeared or reappeared, because the
+    /// node or the client lease that owns them went down or came back. Returns false if there was
+    /// nothing to do.
     pub fn publish_visibility_changes(&mut self) -> bool {
         let crate::table::TableLimits { step, chunk_bytes, .. } = self.limits;
         self.content.settle_keys(None, step, chunk_bytes)
             || self.content.publish_owner_changes(chunk_bytes)
     }
 
-    /// Does one step of a sweep: removes values that expired more than `max_drift` ago, and the
-    /// records of superseded owners. Returns true if the sweep continues; if not, the next call
-    /// begins another one.
+    /// Does one step of a *sweep*, a scan of the table. It removes the values that expired more
+    /// than `max_drift` ago, and the records of [restarted owners](Table::supersede). Returns true
+    /// if the sweep continues; if not, the next call begins another one.
     ///
     /// Readers stop seeing a value at the moment it expires. The delay keeps a node with a fast
     /// clock from removing the value early for all nodes (rule "Expiry and clocks").
@@ -460,11 +495,11 @@ impl<S: Store> Table<S> {
     }
 }
 
-/// Freeing the hidden records of processes that may never return.
+/// Freeing the records of processes that may never return, in a table with `owner_down=hide`.
 impl<S: Store> Table<S> {
-    /// Does one step of freeing the hidden records of nodes that have left or were forgotten. Under
-    /// memory pressure, it also frees those of nodes that are only down. Writes nothing. Returns
-    /// false if there was nothing to do.
+    /// In a table with `owner_down=hide`, does one step of reclaiming the records whose owner is no
+    /// longer in the membership. Under memory pressure, it also reclaims the records of owners that
+    /// are merely down. Writes nothing. Returns false if there was nothing to do.
     pub fn free_hidden_records(&mut self, is_under_pressure: bool) -> bool {
         if self.paused || self.defers_expiries() {
             return false;
@@ -503,7 +538,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the value `dot` must not be reclaimed, because its `owner` may lack it.
+    /// Returns true if the value `dot` must not be reclaimed, because its `owner` may lack it. That
+    /// happens if another node wrote the value for the owner. No sync with the owner could then
+    /// restore the value.
     fn is_kept_for(&self, owner: Incarnation, dot: Dot) -> bool {
         if self.nodes().contains(&owner) {
             return !self.has_reported(owner, dot);
@@ -512,7 +549,8 @@ impl<S: Store> Table<S> {
         dot.origin != owner && seen.is_some_and(|seen| !seen.covers(dot))
     }
 
-    /// Begins a walk if one is due.
+    /// Begins a scan for the records of owners that are down, if some of those records are due to
+    /// be freed.
     fn plan_hidden_sweep(&mut self, is_under_pressure: bool) {
         let now = self.wall;
         let sweep = &mut self.hidden_sweep;
@@ -548,16 +586,17 @@ impl<S: Store> Table<S> {
 
 /// Client leases: queries, and the steps that end and free leases.
 impl<S: Store> Table<S> {
-    /// Returns true if the table stores a record, a grant or a term of any lease.
+    /// Returns true if the table stores anything of a client lease: a record that a lease owns, or
+    /// one of the two internal records of a lease, its grant and its term.
     pub fn has_leases(&self) -> bool {
         self.content.replica().has_leases()
     }
 
     /// Returns true while the table needs regular calls of [`Table::free_leases`].
     ///
-    /// A table that allows leases also needs those calls while a node is down, even before its
-    /// first lease. Otherwise the table would not know that the node went down before a lease was
-    /// granted, and would keep the lease's records for that node.
+    /// A table that allows client leases also needs those calls while a node is down, even before
+    /// its first lease. That is how the table learns when the node went down. A node cannot know a
+    /// lease that was created later, so the records of such a lease need not be kept for that node.
     pub fn needs_lease_gc(&self) -> bool {
         let replica = self.content.replica();
         let is_node_down = || self.nodes().iter().any(|node| replica.hides(*node));
@@ -570,18 +609,20 @@ impl<S: Store> Table<S> {
         self.content.replica().lease(id)
     }
 
-    /// Returns the first `limit` leases whose ids follow `after`, in any phase.
+    /// Returns the first `limit` client leases whose ids follow `after`, including leases that have
+    /// ended.
     pub fn leases(&self, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
         self.content.replica().leases(after, limit)
     }
 
-    /// Does the same as [`Table::leases`] for the leases of `user` whose grant is stored, live or
-    /// not.
+    /// Does the same as [`Table::leases`] for the leases of `user`. This includes a lease that has
+    /// timed out, as long as its grant, the record that created it, is still stored.
     pub fn leases_of(&self, user: u64, after: Option<LeaseId>, limit: usize) -> Vec<LeaseInfo> {
         self.content.replica().leases_of(user, after, limit)
     }
 
-    /// Returns the first `limit` users that follow `after` and have a grant, in ascending order.
+    /// Returns the first `limit` users after `after` that have a stored client lease, in ascending
+    /// order.
     pub fn lease_users(&self, after: Option<u64>, limit: usize) -> Vec<u64> {
         self.content.replica().lease_users(after, limit)
     }
@@ -601,8 +642,12 @@ impl<S: Store> Table<S> {
         self.is_attached(node) || !self.content.replica().hides(node)
     }
 
-    /// Sets the nodes that may be renewing leases on another side of a partition. `absent_since` is
-    /// the last contact with the absent nodes, which know no lease that was granted later.
+    /// Tells the table about unreachable nodes, which may be renewing client leases on another side
+    /// of a partition. The table keeps records of timed-out leases for those nodes.
+    ///
+    /// `absent_since` is the last contact with the unreachable nodes of the cluster, which cannot
+    /// know a lease that was created later. `forgotten` has the nodes that were down for so long
+    /// that they were removed from the membership.
     pub fn set_absent_nodes(
         &mut self,
         absent_since: Option<Millis>,
@@ -625,11 +670,12 @@ impl<S: Store> Table<S> {
         self.content.replica().may_have_lease_from(time)
     }
 
-    /// Frees about [`TableLimits::step`](crate::TableLimits::step) entries of leases that have
-    /// ended by `time`. Writes nothing. Returns false if there was nothing to do.
+    /// Frees about [`TableLimits::step`](crate::TableLimits::step) records of the client leases
+    /// that have ended by `time`. Writes nothing. Returns false if there was nothing to do.
     ///
-    /// Under memory pressure, no record waits for an absent node, and no lease waits for the end of
-    /// a sync.
+    /// Normally a timed-out lease is not freed during a sync, which may bring a renewal. And a
+    /// record that other nodes may lack is kept while a node is unreachable. Memory pressure ends
+    /// both waits.
     pub fn free_leases(&mut self, time: Millis, is_under_pressure: bool) -> bool {
         if self.paused || !self.has_leases() {
             return false;
@@ -664,8 +710,9 @@ impl<S: Store> Table<S> {
         lease
     }
 
-    /// Does one step of hiding the leases whose term is over, and of forgetting those that are
-    /// freed. Returns true if there may be more to do.
+    /// Does one step of ending the client leases that were not renewed in time, so that readers no
+    /// longer see their records. Also forgets the leases that are completely freed. Returns true if
+    /// there may be more to do.
     fn advance_leases(&mut self) -> bool {
         let step = self.limits.step;
         let retention = self.lease_grace();
@@ -674,7 +721,8 @@ impl<S: Store> Table<S> {
             && (replica.time_out_leases(step) || replica.forget_freed_leases(retention, step))
     }
 
-    /// Does one step of removing the entries of revoked leases. Returns false if there were none.
+    /// Does one step of removing the records of client leases that were revoked, including their
+    /// internal records. Returns false if there were none.
     fn free_revoked_leases(&mut self) -> bool {
         let mut work = 0;
         while work < self.limits.step
@@ -689,13 +737,15 @@ impl<S: Store> Table<S> {
         work > 0
     }
 
-    /// Visits about `limit` entries of the lease that is due next, and returns their number. `None`
-    /// if no lease is due.
+    /// Does one step of freeing the next client lease that is due: it has timed out, or only a part
+    /// of it has arrived. Handles about `limit` of its records, and returns their number. `None` if
+    /// no lease is due.
     fn visit_next_lease(&mut self, is_under_pressure: bool, limit: usize) -> Option<usize> {
         let max_drift = self.limits.max_drift;
         let replica = self.content.replica();
-        // Even under memory pressure, an incomplete lease waits for a sync that may bring its
-        // grant.
+        // A lease is incomplete if records of it have arrived, but its grant or its term record has
+        // not. A sync may still bring the missing record, so such a lease is not freed during a
+        // sync, even under memory pressure.
         let is_complete = self.syncs.is_idle() && replica.is_consistent();
         if let Some(id) = replica.next_timed_out_lease(max_drift) {
             return Some(self.begin_freeing_lease(id));
@@ -714,7 +764,8 @@ impl<S: Store> Table<S> {
         Some(self.free_lease_records(id, is_under_pressure, limit))
     }
 
-    /// Reclaims the grant of a lease and then its terms. Returns their number.
+    /// Begins to free a client lease, by reclaiming its internal records: first the grant, without
+    /// which the lease cannot become visible again, and then its terms. Returns their number.
     fn begin_freeing_lease(&mut self, id: LeaseId) -> usize {
         let grace = self.lease_grace();
         self.content.replica_mut().begin_freeing_lease(id, grace);
@@ -725,8 +776,9 @@ impl<S: Store> Table<S> {
         entries.len()
     }
 
-    /// Continues the pass over the records of a lease without a grant. Returns the number of the
-    /// visited records.
+    /// Frees the next records of a client lease whose grant record is already gone. A record that
+    /// other nodes may lack can stay for now. Visits about `limit` records, and returns their
+    /// number.
     fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
         let replica = self.content.replica();
         // A revocation from the other side of a partition can arrive after the grant was reclaimed
@@ -741,8 +793,9 @@ impl<S: Store> Table<S> {
                 continue;
             }
             let is_unstable = dot.seq > self.stable(dot.origin);
-            // Note the loss even if no node is known to be absent, because a partition may not be
-            // noticed yet.
+            // Memory pressure forces out a record that may exist on no other node. Note that, so
+            // that the lease is revoked if it returns without the record. Do so even if all nodes
+            // seem reachable, because a partition may not be noticed yet.
             if cannot_wait && is_unstable {
                 self.content.replica_mut().note_possible_loss(id, *dot);
             }
@@ -812,7 +865,8 @@ mod tests {
         assert_eq!(left.last(), Some(&0), "{left:?}");
     }
 
-    /// No link breaks in this case, so nothing else would start the sync that restores the grant.
+    /// A renewal arrives after this node has freed the lease. No link breaks in this case, so only
+    /// the renewal can start the sync that restores the lease.
     #[test]
     fn a_running_term_of_a_freed_lease_makes_the_table_request_a_sync() {
         let [me, peer] = [1, 2].map(Incarnation);

@@ -8,6 +8,9 @@
 //!   executed again.
 //! - **Where ops go.** A node forwards the leader's ops to its children. In a zonal table, a node
 //!   sends its ops to another site only through that site's leader (rule "Sites").
+//!
+//! A follower without a link to the leader reaches it through other nodes. The next node on its way
+//! is its *parent*, and the follower is that node's *child*.
 
 use super::{OpArrival, Table};
 use crate::causality::Dot;
@@ -34,7 +37,8 @@ pub enum ServeResult {
     },
     /// Nothing was written, so the reply can be sent at once.
     Reply(Reply),
-    /// The requester no longer waits for the request.
+    /// The requester no longer waits for the request, for example because this is a late duplicate.
+    /// The request is not executed.
     Stale,
 }
 
@@ -61,8 +65,10 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if it is certain that the writes of `origin` after the sequence number
-    /// `checked` have added nothing to `keys`. The leader uses this to validate `WATCH`. `origin`
-    /// must be another node.
+    /// `checked` have stored no value under `keys`. `origin` must be another node.
+    ///
+    /// The leader uses this to validate `WATCH`: the requester has checked the writes up to
+    /// `checked` itself, and the leader checks the later ones.
     pub fn is_untouched_by(&self, origin: Incarnation, checked: u64, keys: &[&[u8]]) -> bool {
         // Writes beyond `seen` are left out. They come from a sync that has broken off, and no
         // requester can have checked them.
@@ -107,20 +113,21 @@ impl<S: Store> Table<S> {
         self.has_been_zonal
     }
 
-    /// Returns true if this node has a lower id than the leaders of all other sites. Only that
-    /// leader does work which two leaders must not do at once, such as compacting counters.
+    /// Returns true if this node's [`Incarnation`] is lower than those of the leaders of all other
+    /// sites. That picks one leader for work which two leaders must not do at once, such as
+    /// compacting counters.
     pub fn is_first_site(&self) -> bool {
         self.role.remote_leaders.iter().all(|leader| self.me() < *leader)
     }
 
-    /// Returns true if this node's ops are sent to the attached `peer`. Another site gets them
-    /// through its leader.
+    /// Returns true if this node sends its ops directly to `peer`. In another site, only the leader
+    /// gets them, and forwards them to the other nodes there.
     pub fn sends_to(&self, peer: Incarnation) -> bool {
         !self.is_remote(peer) || self.role.remote_leaders.contains(&peer)
     }
 
-    /// If `peer` is in another site, returns the leader through which this node gets the writes of
-    /// `peer`.
+    /// If `peer` is in another site, returns the leader of this node's own site, which forwards the
+    /// writes of `peer`. `None` if this node is that leader, or has no leader.
     pub fn gateway_to(&self, peer: Incarnation) -> Option<Incarnation> {
         self.role.relay.as_ref().filter(|_| self.is_remote(peer)).map(|relay| relay.leader)
     }
@@ -151,13 +158,16 @@ fn early_result<S: Store>(
     let id = request.id;
     let requester = id.origin;
     let executed = content.executed();
-    // A table with `owner_down=hide` accepts no write for a superseded process.
+    // Ignore the request if the requester no longer waits for it: its number is below the
+    // requester's floor, the lowest number that is still unanswered. A table with `owner_down=hide`
+    // also ignores a process whose node has restarted since.
     if id.number < executed.floor(requester) || content.replica().refuses_owner(requester) {
         return Some(ServeResult::Stale);
     }
     if let Some(Execution { dot, payload, is_payload_lost, .. }) = executed.find(id) {
-        // During the election, this leader got every write of its side. So the write that executed
-        // the request is on another side, or is lost.
+        // The request was executed, but its write may be missing here. During the election, this
+        // leader got every write of its side of the network. So a missing write is on another side
+        // of a partition, or is lost.
         if !peers.has_applied(*dot, content.replica()) {
             return Some(ServeResult::Reply(Reply::Uncertain));
         }

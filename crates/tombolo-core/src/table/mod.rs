@@ -31,6 +31,18 @@
 //! when the caller gets the ops. A batch returns each op with its write. A direct transaction
 //! yields its ops at the commit, when they are final. Either way, the ops must be sent to every
 //! attached peer together.
+//!
+//! # Terms
+//!
+//! - A peer is *attached* while this node sends it the table's ops.
+//! - A *pending removal* is a dot that was removed although `seen` does not cover it yet, because
+//!   the write that replaces it arrived first.
+//! - The *cluster time* is the wall clock time on which most nodes agree.
+//! - A record is *hidden* if it is stored, but readers do not see it because its owner is down.
+//! - A *sweep* is the scan of the table that removes expired values.
+//! - A *resolution* is the write that replaces siblings by the conflict policy's choice. If the
+//!   policy leaves the choice to a person, the conflict is *unresolved*, and the key has an
+//!   *alarm*.
 
 mod gc;
 mod leader;
@@ -83,8 +95,8 @@ pub struct Table<S> {
     hidden_sweep: HiddenSweep,
     overruns: Overruns,
     limits: TableLimits,
-    /// The cluster time of the last [`Table::set_wall`]. Writes also set the replica's time, which
-    /// may therefore be ahead of this time.
+    /// The time that [`Table::set_wall`] got last. It is kept apart from the replica's own time,
+    /// which writes advance too.
     wall: Millis,
     is_strict: bool,
     is_ordered: bool,
@@ -99,7 +111,9 @@ pub struct TableLimits {
     /// The largest expected difference between two clocks, in milliseconds. An expired record is
     /// removed that much later. Default: 1 s.
     pub max_drift: u64,
-    /// The number of pending removals above which the table requests a sync. Default: 10,000.
+    /// The number of pending removals above which the table requests a sync. A pending removal is a
+    /// dot that was replaced before `seen` covered it, and that must be remembered until then.
+    /// Default: 10,000.
     pub pending_removals: usize,
     /// The bytes of keys and values in one chunk of a sync. Default: 32 KiB.
     pub chunk_bytes: usize,
@@ -110,20 +124,24 @@ pub struct TableLimits {
     pub feed_bytes: usize,
     /// The number of records that one step of garbage collection changes. Default: 256.
     pub step: usize,
-    /// The memory limit for tombstones and other garbage that is kept for an absent node, in bytes.
-    /// Default: 2 MiB.
+    /// The memory limit, in bytes, for tombstones and other garbage that must be kept only because
+    /// some node is down or unreachable. Default: 2 MiB.
     pub waiting_bytes: usize,
-    /// For how long, in milliseconds after the last contact, records are kept for a forgotten node
-    /// that lacks them. This applies to the records of timed-out leases, and to the hidden records
-    /// that the node owns. Default: one day.
+    /// For how long records are kept for a forgotten node that lacks them, in milliseconds after
+    /// the last contact. A forgotten node was down for so long that it was removed from the
+    /// membership, but it may still return.
+    ///
+    /// This applies to the records of client leases that have timed out, and to the records that
+    /// the forgotten node owns in a table with `owner_down=hide`. Default: one day.
     pub forgotten_wait: u64,
     /// The minimum number of garbage collection rounds for which a reclaimed dot stays restorable
     /// (rule "Expired collections"). The unit is rounds rather than time, because no rounds pass
     /// while the process is suspended. Default: 300.
     pub reclaimed_rounds: usize,
-    /// The bytes of waiting ops, and of each sync response, that the table buffers in order to
-    /// apply them in one step. Beyond that, the table is catching up (rule "Catching up"). Default:
-    /// 8 MiB.
+    /// The size of the buffer, in bytes, that keeps readers from seeing part of a transaction. It
+    /// applies to the ops that wait for earlier writes, and separately to each sync response. What
+    /// fits is applied in one step. Anything larger is applied as it arrives, and the table is
+    /// catching up (rule "Catching up"). Default: 8 MiB.
     pub one_step_bytes: usize,
     /// The number of versions up to which a sync changes a client key in one step, however large
     /// the response is. The default and maximum is [`MAX_SMALL_KEY_ENTRIES`].
@@ -200,24 +218,26 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Applies an altered config. Later writes get the new config version.
+    /// Switches to a new config, after the table was altered. Later writes carry the number of this
+    /// config, their *config version*.
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
-        // The flag is never cleared, because `history` lacks a config that has lost against a
-        // concurrent alteration.
+        // Never clear the flag. If nodes alter a table concurrently, only one config wins, and
+        // `history` lacks the others, which may have been zonal.
         self.has_been_zonal |= config.is_zonal() || history.was_zonal();
         self.content.adopt(config, history);
         self.is_ordered = config.consistency != Consistency::Eventual;
         self.content.track_remote_writes(self.is_ordered && self.role.serves);
         if !self.paused {
-            // Recheck the siblings. They may have arisen under a config that another side set
-            // concurrently, and that has lost against this config.
+            // Apply the new policy to the existing siblings. They may have arisen under another
+            // config, which the other side of a partition set concurrently, and which has now lost.
             self.content.reapply_policy();
         }
         // Readers follow the new policy also while the table is paused.
         self.content.publish_siblings();
     }
 
-    /// Sets the cluster time. Readers see no record that has expired by then.
+    /// Sets the cluster time, the wall clock time on which most nodes agree. Readers see no record
+    /// that has expired by then.
     pub fn set_wall(&mut self, wall: Millis) {
         let replica = self.content.replica();
         let is_set_back = self.wall.since(wall) > self.limits.max_drift;
@@ -233,8 +253,9 @@ impl<S: Store> Table<S> {
     /// Writes `key` (rule "Local writes"). Returns `None`, and does nothing, for a delete of a key
     /// that has no value.
     ///
-    /// The op must be sent to every attached peer, in the order of the writes. A direct transaction
-    /// must use [`Table::write_record`] instead.
+    /// The caller must send the op to all [attached peers](Table::attached_peers), in the order of
+    /// the writes. A transaction from [`Table::begin_direct`] must use [`Table::write_record`]
+    /// instead.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<LocalWrite<'_>> {
         debug_assert!(!self.content.replica().is_direct(), "this function cannot fail");
@@ -265,12 +286,12 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().commit();
     }
 
-    /// Pauses the table: neither its live dots nor its `seen` change until [`Table::unpause`]. The
-    /// caller must not call [`Table::write`] meanwhile.
+    /// Pauses the table, as `TOMBOLO PAUSE` does: neither its live dots nor its `seen` change until
+    /// [`Table::unpause`]. The caller must not call [`Table::write`] meanwhile.
     ///
-    /// Open syncs are abandoned, no expired value is removed, and no conflict is resolved.
-    /// Responses to peers continue. Ops of peers are dropped without an acknowledgement, so that
-    /// memory stays bounded. They form an ordinary gap, which a sync closes after the pause.
+    /// The syncs that this node has requested are abandoned, no expired value is removed, and no
+    /// conflict is resolved. Responses to peers continue. Ops of peers are dropped without an
+    /// acknowledgement, so that memory stays bounded. A sync brings those writes after the pause.
     ///
     /// A strict table does not pause, because it must keep applying its log.
     pub fn pause(&mut self) {
@@ -298,11 +319,15 @@ impl<S: Store> Table<S> {
 
 /// Local transactions. See the overview of this module.
 impl<S: Store> Table<S> {
-    /// Tries to begin a direct transaction. After `true`, the caller must call [`Table::commit`],
-    /// even if it has rolled all writes back.
+    /// Tries to begin a direct transaction, which edits the table in place and can be rolled back.
+    /// After `true`, the caller must call [`Table::commit`], even if it has rolled all writes back.
     ///
-    /// Returns false if the table is strict or a bag, has watchers or leases, hides owners or
-    /// defers expiries, or if the store cannot roll back.
+    /// Returns false if the table is strict, if the store cannot roll back, or if a feature must
+    /// look at each key right before it changes. That applies to a table that:
+    ///
+    /// - is a bag (`kind=bag`), or has `owner_down=hide`;
+    /// - has watchers or client leases;
+    /// - currently [defers expiries](Table::defer_expiries).
     #[inline]
     pub fn begin_direct(&mut self) -> bool {
         let replica = self.content.replica_mut();
@@ -342,13 +367,15 @@ impl<S: Store> Table<S> {
         self.content.write(now, record, change)
     }
 
-    /// Writes new records by adopting the `built` pages, in a batch that is not direct. `records`
-    /// has the encoded key and the value of each row, and `owner` owns the values. Calls `wrote`
-    /// with the op of each record.
+    /// The fast path for adding many elements to a collection. The caller has packed them into the
+    /// pages `built`, which the store takes over unchanged. Call this after [`Table::begin_batch`].
+    ///
+    /// `records` has the encoded key and the value of each element in those pages, and `owner` owns
+    /// the values. Calls `wrote` with the op of each record.
     ///
     /// Returns the number of records that were written. The caller must pass the others to
     /// [`Table::write_record`]. Writing stops at the first page whose range overlaps existing
-    /// elements of the collection. Nothing is written if the table has watchers or leases.
+    /// elements of the collection. Nothing is written if the table has watchers or client leases.
     pub fn write_pages<'r>(
         &mut self,
         now: Millis,
@@ -360,7 +387,8 @@ impl<S: Store> Table<S> {
         self.content.write_pages(now, (built, owner), records, wrote)
     }
 
-    /// Returns the config version that local writes get in their [`WriteMeta`](crate::WriteMeta).
+    /// Returns the config version: the number of times that the table was altered. Local writes
+    /// carry it in their [`WriteMeta`](crate::WriteMeta).
     #[inline]
     pub fn write_config_version(&self) -> u8 {
         self.content.replica().config_version()
@@ -405,7 +433,8 @@ impl<S: Store> Table<S> {
         self.content.replica().store()
     }
 
-    /// Number of keys that have a value. An expired value counts until a sweep removes it.
+    /// Number of keys that have a value. An expired value counts until garbage collection removes
+    /// it.
     pub fn len(&self) -> usize {
         self.content.replica().keys()
     }
@@ -420,8 +449,9 @@ impl<S: Store> Table<S> {
         self.content.replica().visible(key, now)
     }
 
-    /// Returns the total size of the values that a write of `key` replaces: all siblings, expired
-    /// ones included. A hidden value stays, so it does not count. `None` if there is no such value.
+    /// Returns the total size of the values that a write of `key` would replace: all siblings,
+    /// expired ones included. A value that is hidden because its owner is down would stay, so it
+    /// does not count. `None` if the write would replace no value.
     pub fn replaced_bytes(&self, key: &[u8]) -> Option<usize> {
         let replica = self.content.replica();
         let mut total = None;
@@ -449,18 +479,20 @@ impl<S: Store> Table<S> {
         self.content.replica().claims()
     }
 
-    /// The number of times that a sync may have skipped a write, because a later write had replaced
-    /// it.
+    /// The number of times that a sync may have skipped a write. For example, a key was set to 1
+    /// and then to 2, and the sync brings only 2. Watchers then miss the value 1.
     pub fn skips(&self) -> u64 {
         self.content.replica().skips()
     }
 
-    /// The causal context: `seen`, live dots and pending removals, by origin.
+    /// What the table knows about the writes of each origin: its component of `seen`, its live
+    /// dots, and the dots that were removed before `seen` covered them.
     pub fn origins(&self) -> &Origins {
         self.content.replica().origins()
     }
 
-    /// Returns false if no value has an expiry of its own.
+    /// Returns false if no single value has an expiry time. The TTL of an entire collection does
+    /// not count.
     pub fn may_have_expiries(&self) -> bool {
         self.content.replica().needs_sweep()
     }
@@ -471,13 +503,15 @@ impl<S: Store> Table<S> {
         self.content.replica().reclaimed()
     }
 
-    /// The number of items that this process has dropped for each budget, although another node may
-    /// need them.
+    /// Counts the items, such as tombstones, that this process has dropped early although another
+    /// node may still need them. There is one count for each [`Budget`], a kind of item with its
+    /// own memory limit.
     pub fn overruns(&self) -> Overruns {
         self.overruns
     }
 
-    /// Counts `items` that exceeded `budget`, and that another node may have needed.
+    /// Records that `items` were dropped because they exceeded the memory limit `budget`, although
+    /// another node may still need them.
     pub fn note_overrun(&mut self, budget: Budget, items: u64) {
         self.overruns.add(budget, items);
     }
@@ -523,15 +557,15 @@ impl<S: Store> Table<S> {
         self.content.replica().hidden()
     }
 
-    /// Returns the number of records whose owner is not in `up`: those that the table would hide if
-    /// it had `owner_down=hide`.
+    /// Returns the number of records whose owner is not in `up`. If the table had
+    /// `owner_down=hide`, readers would not see these records.
     pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
         self.content.replica().records_of_absent_owners(up)
     }
 
     /// Returns the owner for a write that stores the value of `entry` again, unchanged. The value
-    /// keeps its owner, unless that owner's records are hidden. In that case the result is `None`,
-    /// and the value will belong to this process.
+    /// keeps its owner, unless that owner is down and the table hides its records. In that case the
+    /// result is `None`, and the value will belong to this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
         self.content.replica().owner_of_copy(entry)
     }
@@ -554,9 +588,11 @@ impl<S: Store> Table<S> {
         self.content.feed().since(number, limit)
     }
 
-    /// Registers a watcher that needs no values, and has read up to the number `read`. Its unread
-    /// changes are kept even if they no longer fit into the feed. They then pass through `shrink`,
-    /// which must be the same for all readers. Call [`Table::watch`] first.
+    /// Registers a *backlog reader*: a watcher that needs no values, and may fall further behind
+    /// than the feed reaches. It has read the changes up to the number `read`.
+    ///
+    /// When a change that it has not read leaves the feed, `shrink` makes a smaller copy, which is
+    /// kept for the reader. `shrink` must be the same for all readers. Call [`Table::watch`] first.
     pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
         self.content.feed_mut().add_backlog_reader(read, shrink)
     }
@@ -566,13 +602,14 @@ impl<S: Store> Table<S> {
         self.content.feed_mut().remove_backlog_reader(reader);
     }
 
-    /// Does the same as [`Table::changes_since`] for `reader`, which has read up to `number`.
+    /// Does the same as [`Table::changes_since`] for a reader from [`Table::add_backlog_reader`],
+    /// which has read up to `number`.
     ///
     /// # Errors
     ///
-    /// If the reader is behind by more than 16 times
-    /// [`feed_bytes`](crate::table::TableLimits::feed_bytes) of shrunk changes, not counting the
-    /// largest step between two calls of [`Table::take_changed`].
+    /// If the reader is too far behind: the changes that are kept for it exceed 16 times
+    /// [`feed_bytes`](crate::table::TableLimits::feed_bytes). The largest burst of changes between
+    /// two calls of [`Table::take_changed`] does not count towards that limit.
     pub fn changes_with_backlog(
         &mut self,
         reader: BacklogReader,
@@ -609,8 +646,9 @@ impl<S: Store> Table<S> {
         self.content.set_owners(up);
     }
 
-    /// Marks `owner` as superseded: the next sweeps remove its records, and new ones are refused.
-    /// Records that the owner had replaced do not come back.
+    /// Records that the node of the process `owner` has restarted, so that the process is gone for
+    /// good. Garbage collection removes its records, and any that arrive later are refused. Values
+    /// that its writes had replaced do not come back.
     pub fn supersede(&mut self, owner: Incarnation) {
         self.content.replica_mut().supersede(owner);
     }
@@ -623,8 +661,9 @@ impl<S: Store> Table<S> {
         self.content.conflicts().conflict_log()
     }
 
-    /// Records in the conflict log a value that was deleted because another key hid it from
-    /// readers.
+    /// Records in the conflict log that the version `lost` of the record `key` was deleted after a
+    /// type conflict. For example, node A made a key a string, and node B made it a hash. Readers
+    /// see the string, so the fields are deleted.
     pub fn note_hidden(&mut self, now: Millis, key: &[u8], lost: Entry) {
         let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_resolution: true };
         self.content.note_discarded(now, key, discarded);
@@ -645,7 +684,8 @@ impl<S: Store> Table<S> {
         self.content.conflicts().siblings().keys()
     }
 
-    /// The number of keys with an unresolved conflict.
+    /// The number of keys with an unresolved conflict: the conflict policy has left the choice to a
+    /// person.
     pub fn alarms(&self) -> usize {
         self.content.conflicts().siblings().alarms()
     }
@@ -660,9 +700,15 @@ impl<S: Store> Table<S> {
         self.content.conflicts().siblings().unresolved_key(key)
     }
 
-    /// Returns the next keys that are ready for the conflict policy: all their siblings are stable,
-    /// not all are resolutions, and the key has no alarm. Examines at most `limit` keys, and fewer
-    /// if their values are large.
+    /// Returns the next keys whose siblings the conflict policy should now replace by one value. A
+    /// key is ready if:
+    ///
+    /// - all its siblings are stable;
+    /// - at least one sibling is an ordinary write, and not the result of resolving an earlier
+    ///   conflict;
+    /// - the policy has not already left the choice to a person (see [`Table::alarm`]).
+    ///
+    /// Examines at most `limit` keys, and fewer if their values are large.
     pub fn resolvable(&mut self, now: Millis, limit: usize) -> Vec<ResolvableKey> {
         if self.paused {
             return Vec::new();
@@ -684,19 +730,20 @@ impl<S: Store> Table<S> {
         self.content.alarm(resolvable, now, cause)
     }
 
-    /// Clears all alarms, so that the policy is applied to their keys again. Call this when the
-    /// policy's conflict function has been registered.
+    /// Removes the marks that [`Table::alarm`] has set, so that the policy is applied to those keys
+    /// again. Call this when the policy's conflict function has been registered.
     pub fn end_alarms(&mut self) {
         self.content.end_alarms();
     }
 
-    /// Returns the resolution that keeps `sibling`. The sibling is normally not written again,
-    /// because a concurrent delete would not remove the new write, and the value would come back.
+    /// Returns the write that ends a conflict in favour of `sibling`. Normally that write only
+    /// deletes the other siblings. If it wrote the value again under a new dot, a concurrent delete
+    /// would not remove that dot, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolution<'e> {
         match &sibling.value {
-            // A table that was once `last_writer_wins` still writes tombstones. The tombstone for
-            // the other siblings could remove the chosen sibling too, so the chosen sibling is
-            // written again, like a TTL update.
+            // The sibling's config version stores deletes as tombstones, because the table was once
+            // `last_writer_wins`. The tombstone for the other siblings could remove the chosen
+            // sibling too. So write the chosen sibling again, in the way of a TTL update.
             Some(value)
                 if self.content.replica().remembers_deletes_of(sibling.meta.config_version) =>
             {
@@ -706,8 +753,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Writes a resolution that replaces the siblings, if the key still has exactly those siblings.
-    /// The op must be sent to every attached peer, like that of any write.
+    /// Ends a conflict: replaces the siblings by `resolved`, if the key still has exactly those
+    /// siblings. The caller must send the op to the peers, like that of any write.
     pub fn resolve(
         &mut self,
         now: Millis,
@@ -737,24 +784,30 @@ impl<S: Store> Table<S> {
         Some(self.content.write_resolution(now, &resolvable.key, dots, resolved, owner))
     }
 
-    /// Deletes the next TTL updates whose value another node has deleted concurrently
-    /// (rule "Expiry and clocks"). Returns their key and the delete, whose op must be sent to every
-    /// attached peer.
+    /// Keeps a concurrent `EXPIRE` from bringing a deleted value back (rule "Expiry and clocks").
+    /// For example, node A deletes a key while node B updates its TTL. The delete has not seen B's
+    /// TTL update, which carries the value, so that update needs a delete of its own.
     ///
-    /// Call this after applying ops and sync messages, until it returns `None`.
+    /// Deletes such TTL updates of one key. Returns the key and the delete, whose op the caller
+    /// must send to the peers. Call this after applying ops and sync messages, until it returns
+    /// `None`.
     pub fn delete_stale_ttl_updates(&mut self, now: Millis) -> Option<(Box<[u8]>, LocalWrite<'_>)> {
         if self.paused { None } else { self.content.delete_stale_ttl_updates(now) }
     }
 
-    /// Records whether the merge with any peer is blocked. Meanwhile no TTL update is deleted as
-    /// stale, because the other side may be chosen.
+    /// Records whether the merge with any peer is blocked, for example until an operator chooses
+    /// one side of a partition. Meanwhile [`Table::delete_stale_ttl_updates`] deletes nothing,
+    /// because the side that made the TTL update may be chosen.
     pub fn set_merge_blocked(&mut self, is_merge_blocked: bool) {
         self.content.recent_deletes_mut().set_merge_blocked(is_merge_blocked);
     }
 
-    /// Writes the value of `key` again, to override the other side's writes `exclusive` or its
-    /// delete. Returns the write and the version that it has copied, which is `None` if the write
-    /// is a delete.
+    /// Makes this side of a partition win for `key`, by writing its local value again. The write
+    /// replaces the other side's writes, whose dots are `exclusive`, or undoes the other side's
+    /// delete.
+    ///
+    /// Returns the write and the version that it has copied. That version is `None` if the key has
+    /// no value here, so that the write is a delete.
     pub fn override_writes(
         &mut self,
         now: Millis,

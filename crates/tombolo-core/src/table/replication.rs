@@ -22,6 +22,15 @@
 //! A snapshot has the form of a sync response to an empty peer, except that all its records are
 //! from one moment. A restarting node replays the snapshot with the code of a sync. A value that
 //! was deleted after that moment is removed by the first real sync, as on a node that was cut off.
+//!
+//! # Terms
+//!
+//! - A *gap* is a run of missing sequence numbers of one origin, such as A.6 to A.8 above.
+//! - The *high-water mark* is a version vector of all writes whose effects the records may already
+//!   show. While `seen` covers it, the table is *consistent*: it has only complete transactions.
+//! - A *fingerprint* is a checksum of a table's live values.
+//! - A node is *absent* if it is in the cluster, but is not attached.
+//! - A *remote* peer is in another site of a zonal table.
 
 use super::Table;
 use super::waiting_ops::{OpFrame, is_in_turn};
@@ -93,8 +102,9 @@ impl<S: Store> Table<S> {
         arrival
     }
 
-    /// Handles the ops of one frame that cannot be applied at once, because they are not in turn or
-    /// the table is paused. Returns `None` if the caller should apply them.
+    /// Handles the ops of one transaction if they cannot be applied at once: they depend on a
+    /// missing write, earlier ops of their link are waiting, or the table is paused. Returns `None`
+    /// if the caller should apply them.
     #[inline]
     fn divert(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<OpArrival> {
         if self.paused {
@@ -153,14 +163,15 @@ impl<S: Store> Table<S> {
         // timestamps (rule "Local writes").
         self.content.replica_mut().observe(op.entry.timestamp);
         let Some(is_new) = self.peers.on_op(from, dot, self.content.replica()) else {
-            // The peer is not attached here yet, so the op was not applied. A sync brings it.
+            // This node has not begun to replicate with the peer, so the op is ignored. A sync
+            // brings it.
             return OpArrival::Gap;
         };
         if is_new {
-            // During a merge, this node's followers may lack this op. For example, the op comes
-            // from the leader of another side, or it comes from another site and is not forwarded
-            // to a merging peer. This node's next write may build on the op, so that write must
-            // name the op as a dependency (rule "Catching up").
+            // While two sides merge after a partition, this node's followers may lack this op. For
+            // example, the op comes from the leader of the other side, or it comes from another
+            // site and is not forwarded to a peer that is still merging. This node's next write may
+            // build on the op, so that write must name the op as a dependency (rule "Catching up").
             if self.peers.has_merging_peers() {
                 self.content.replica_mut().note_unrelayed();
             }
@@ -174,9 +185,12 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Advances `seen` over an op that is the next of its origin, although the op is outside of its
-    /// link's received range. That happens when a blocked merge ends: the new `Attach` message
-    /// overtakes ops that were queued before the merge was blocked.
+    /// Handles an applied op that its link's range of received ops does not include. Advances
+    /// `seen` over the op if it directly follows `seen`, and otherwise reports a gap.
+    ///
+    /// That happens when replication with a peer stops and resumes on the same link, as around a
+    /// merge that waits for an operator. The new `Attach` message then overtakes older ops in the
+    /// queue.
     #[cold]
     fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> OpArrival {
         if dot.seq - seen > 1 {
@@ -187,7 +201,8 @@ impl<S: Store> Table<S> {
         OpArrival::InOrder
     }
 
-    /// Applies ops even if they are not in turn, and raises the high-water mark accordingly.
+    /// Applies ops even if writes that they depend on are missing. The table is then catching up
+    /// until those writes arrive.
     fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
         if self.is_remote(from) {
             self.content.replica_mut().note_unrelayed();
@@ -196,14 +211,16 @@ impl<S: Store> Table<S> {
         self.reflect(ops);
     }
 
-    /// Raises the high-water mark to the applied `ops`, and to the writes that they depend on.
+    /// Records that readers may see the applied `ops`. The table is catching up until `seen` covers
+    /// these ops and the writes that they depend on.
     fn reflect(&mut self, ops: &[OpRef<'_>]) {
         let dots = ops.iter().flat_map(|op| op.after.iter().chain([&op.entry.dot]));
         self.content.replica_mut().raise_high_water_mark(dots.map(|dot| (dot.origin, dot.seq)));
     }
 
-    /// Applies the buffered response of `peer` and the waiting ops in one step, if the table is
-    /// consistent afterwards. Otherwise returns [`FinishStep::Waits`].
+    /// Applies the buffered sync response of `peer` together with the ops that waited for it, in
+    /// one step. If that would leave a transaction incomplete, applies nothing and returns
+    /// [`FinishStep::Waits`].
     fn finish_at_once(&mut self, peer: Incarnation) -> FinishStep {
         let Some((theirs, high_water_mark)) = self.syncs.waiting(peer) else {
             return FinishStep::Nothing;
@@ -232,9 +249,9 @@ impl<S: Store> Table<S> {
         finished
     }
 
-    /// Returns the bytes that waiting ops, and each sync, may buffer. That is 0 for a table that is
-    /// not open yet or is already inconsistent, because buffering only serves to hide partial
-    /// transactions from readers.
+    /// Returns the bytes that waiting ops, and each sync, may buffer. Buffering only serves to keep
+    /// readers from seeing part of a transaction. So the limit is 0 if the table has no readers
+    /// yet, or already has incomplete transactions.
     fn buffer_limit(&self) -> usize {
         if self.is_open && self.is_consistent() { self.limits.one_step_bytes } else { 0 }
     }
@@ -247,8 +264,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Applies the waiting ops that are in turn now. Returns the peers whose ops have stopped
-    /// waiting since the last call, which the caller must acknowledge.
+    /// Applies the waiting ops whose dependencies have arrived. Returns the peers whose ops have
+    /// stopped waiting since the last call. The caller must send each of them an acknowledgement.
     pub fn release_ops(&mut self) -> BTreeSet<Incarnation> {
         if !self.waiting_ops.is_empty() {
             let frames = match self.is_consistent() {
@@ -299,22 +316,25 @@ impl<S: Store> Table<S> {
         self.content.replica().is_consistent()
     }
 
-    /// Returns true while the table is not [consistent](Table::is_consistent), and afterwards until
-    /// [`Table::end_catching_up`] has dropped the high-water mark.
+    /// Returns true while the table is not [consistent](Table::is_consistent), so that readers may
+    /// see part of a transaction. It stays true a little longer, until [`Table::end_catching_up`]
+    /// ends that state.
     pub fn is_catching_up(&self) -> bool {
         self.content.replica().high_water_mark().is_catching_up()
     }
 
-    /// Returns the part of the high-water mark that `seen` does not cover: the writes that readers
-    /// may already see in part. It is empty unless the table is catching up.
+    /// Returns the writes that readers may already see in part, although `seen` does not cover
+    /// them. The result is empty unless the table is catching up.
     pub(crate) fn ahead(&self) -> VersionVector {
         self.content.replica().ahead()
     }
 
-    /// Ends catching up once none of the missing writes could arrive for `idle_timeout`
-    /// milliseconds. `may_arrive` is called with the first missing write of each origin.
+    /// Ends the state of catching up, if for `idle_timeout` milliseconds no missing write had a
+    /// chance to arrive. `may_arrive` says whether a write still can arrive, and is called with the
+    /// first missing write of each origin.
     ///
-    /// If catching up ends now, returns the writes that are still missing. Usually there are none.
+    /// If catching up ends now, returns the writes that are still missing, and are given up.
+    /// Usually there are none.
     pub fn end_catching_up(
         &mut self,
         now: Millis,
@@ -331,7 +351,7 @@ impl<S: Store> Table<S> {
     }
 }
 
-/// Attached peers, their acknowledgements, and reports.
+/// The peers that get this node's ops, their acknowledgements, and their reports of `seen`.
 impl<S: Store> Table<S> {
     /// Starts sending this node's ops to `peer`. Returns the sequence number for the `Attach`
     /// message: the peer gets the ops after this number on the link.
@@ -360,9 +380,12 @@ impl<S: Store> Table<S> {
         self.has_remote_peers() || !self.peers.gap().is_empty()
     }
 
-    /// Returns true if a linked peer may apply this node's next op long before the write `dot`.
-    /// That is possible if `dot` is still in flight between two other sites, or reaches the peer
-    /// only by a sync.
+    /// Returns true if a linked peer may apply this node's next op long before it gets the write
+    /// `dot`. That is possible in two cases: `dot` is still in flight between two other sites, or
+    /// the peer has missed its op and gets it only by a sync.
+    ///
+    /// For example, a writer that adds an element asks this about the collection's TTL record. If
+    /// the element may arrive first, the writer writes the TTL record again.
     pub fn may_overtake(&self, dot: Dot) -> bool {
         let is_crossing =
             self.has_remote_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
@@ -466,7 +489,8 @@ impl<S: Store> Table<S> {
         is_contiguous && !self.paused && self.sync_activity(peer).is_none()
     }
 
-    /// Returns true if the op `dot` of a linked peer was applied, even if only beyond a gap.
+    /// Returns true if the write `dot` was applied: `seen` covers it, or its origin has sent it as
+    /// an op while earlier ops are still missing.
     pub fn has_applied(&self, dot: Dot) -> bool {
         self.peers.has_applied(dot, self.content.replica())
     }
@@ -488,7 +512,8 @@ impl<S: Store> Table<S> {
 
     /// Sets the other nodes of the cluster.
     pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
-        // A strict table needs no stability, because no node can send it an older write.
+        // A strict table need not track what other nodes have seen. All its writes come from the
+        // Raft log in order, so no older write can arrive late.
         if !self.is_strict && others != *self.nodes() {
             self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
@@ -501,9 +526,9 @@ impl<S: Store> Table<S> {
         self.stability.nodes()
     }
 
-    /// Returns true if a report of `node` covers `writes`, and that report counts for stability.
-    /// This node then also has everything that `node` wrote before `node` got `writes`
-    /// (rule "Stability").
+    /// Returns true if `node` has reported `writes`, and this node has everything else that the
+    /// report covers. This node then has every write that `node` made before it got `writes`, so no
+    /// concurrent write of `node` can still arrive (rule "Stability").
     pub fn is_confirmed_by(&self, node: Incarnation, writes: &VersionVector) -> bool {
         let replica = self.content.replica();
         writes.iter().all(|(origin, seq)| {
@@ -511,12 +536,14 @@ impl<S: Store> Table<S> {
         })
     }
 
-    /// Stores the roster of the cluster for the table's writers. The table itself does not use it.
+    /// Stores the [`Roster`], which says which processes may still be running. Writers need it to
+    /// compact counters. The table only uses it to tell whether a node was removed from the
+    /// membership while it was down.
     pub fn set_roster(&mut self, roster: Arc<Roster>) {
         self.roster = roster;
     }
 
-    /// The roster of the cluster.
+    /// The [`Roster`]: the size of the cluster, and the processes that may still be running.
     pub fn roster(&self) -> &Arc<Roster> {
         &self.roster
     }
@@ -565,8 +592,8 @@ impl<S: Store> Table<S> {
         match self.peers.get_mut(about) {
             Some(progress) => progress.on_reported(reported_seq),
             // The node `about` has no link here, and gets writes through other nodes. This node
-            // would not notice if `about` were cut off, so assume that it may be cut off with any
-            // write.
+            // would not notice if `about` were cut off. So assume that it may have any record, and
+            // keep reclaimed dots restorable for long.
             None => self.content.replica_mut().reclaimed_mut().note_possibly_shared(),
         }
         let is_news = |(origin, seq)| seq > self.stability.seq_of(about, origin);
@@ -594,7 +621,7 @@ impl<S: Store> Table<S> {
         node == dot.origin || self.stability.seq_of(node, dot.origin) >= dot.seq
     }
 
-    /// The `seen` and the fingerprint that `peer` reported last.
+    /// The `seen` that `peer` reported last, and the checksum of its live values at that moment.
     pub fn reported(&self, peer: Incarnation) -> Option<(VersionVector, u64)> {
         self.stability.reported(peer)
     }
@@ -609,12 +636,14 @@ impl<S: Store> Table<S> {
         self.stability.is_behind(peer)
     }
 
-    /// Returns true if `peer` has the same `seen` as this node, but a different fingerprint.
+    /// Returns true if `peer` has the same `seen` as this node, but a different checksum of its
+    /// live values (fingerprint).
     pub fn differs(&self, peer: Incarnation) -> bool {
         self.difference(peer).is_some()
     }
 
-    /// The difference of the fingerprints, if [`Table::differs`].
+    /// If [`Table::differs`], returns the numeric difference between the two tables' checksums.
+    /// Writes that both nodes apply do not change it.
     pub(crate) fn difference(&self, peer: Incarnation) -> Option<u64> {
         self.stability.difference(peer, self.content.replica())
     }
@@ -627,11 +656,12 @@ impl<S: Store> Table<S> {
 
 /// Syncs: the requests of this node, and its responses to peers.
 impl<S: Store> Table<S> {
-    /// Requests a sync with `peer`, replacing any open one. Returns the session number and the
-    /// request.
+    /// Requests a sync with `peer`, replacing any unfinished sync with that peer. Returns the
+    /// session number and the request.
     ///
-    /// If there are many origins, those that are gone for good are sent only as a digest, except
-    /// for the digest parts listed in `named_parts`.
+    /// If there are many origins, the request does not list those of former nodes. It divides them
+    /// into groups, and sends one checksum for each group (see `OriginDigest`). The origins of the
+    /// groups in `named_parts` are listed all the same.
     pub fn request_sync(
         &mut self,
         peer: Incarnation,
@@ -674,8 +704,9 @@ impl<S: Store> Table<S> {
         self.syncs.may_have_cut(key)
     }
 
-    /// Returns true if the write `dot` may have arrived as an op ahead of a sync. The sync may then
-    /// still have to bring older records of the same client key.
+    /// Returns true if the write `dot` may have arrived as an op, while earlier writes of its
+    /// origin are still missing. A sync may then still have to bring older records of the same
+    /// client key.
     pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
         dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
     }
@@ -733,9 +764,11 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Turns the merge with `peer` into a size estimate, if `chunk` or the rest of the response
-    /// does not fit into `memory`. If an earlier estimate has admitted the merge (`is_admitted`),
-    /// only the chunk must fit.
+    /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
+    /// does not fit, the sync stops merging, and only measures how much memory the response needs.
+    ///
+    /// `is_admitted` is true if such a measurement has already allowed this merge. Then only the
+    /// chunk must fit.
     ///
     /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
     /// merge.
@@ -749,9 +782,9 @@ impl<S: Store> Table<S> {
         self.syncs.check_memory(&self.content, (peer, session), chunk, memory, is_admitted)
     }
 
-    /// Returns true if the merge with `peer` does not fit into `memory`, and a size estimate would
-    /// find hardly anything to prune. The merge must then evict keys, so call this only for a table
-    /// that can evict.
+    /// Returns true if the merge with `peer` does not fit into `memory`, and removing the dead
+    /// records first would free hardly anything. The merge then goes on without measuring the
+    /// response, and must evict keys. So call this only for a table with an eviction policy.
     pub(crate) fn skip_estimate(
         &mut self,
         (peer, session): (Incarnation, u64),
@@ -761,14 +794,15 @@ impl<S: Store> Table<S> {
         self.syncs.skip_estimate(&mut self.content, (peer, session), chunk, memory)
     }
 
-    /// Makes the steps after [`FinishStep::Estimated`] remove the records that are dead on `peer`,
-    /// except for keys for which the peer has new versions.
+    /// Frees memory for a merge. After [`FinishStep::Estimated`], this makes the next calls of
+    /// [`Table::finish_step`] remove the records that are dead on `peer`. Keys for which the peer
+    /// has new versions stay, so that readers do not find them missing.
     pub fn prune(&mut self, peer: Incarnation) {
         self.syncs.prune(&mut self.content, peer);
     }
 
-    /// Handles a chunk of a sync response. Returns the exclusive writes in the chunk, if the goal
-    /// is [`SyncGoal::Override`].
+    /// Handles a chunk of a sync response. If the goal is [`SyncGoal::Override`], returns the
+    /// chunk's writes that only the peer's side of a partition has.
     pub fn on_chunk(
         &mut self,
         peer: Incarnation,
@@ -800,8 +834,11 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the peers must be offered a sync, because this table has kept or restored a
-    /// reclaimed record since the last call (rule "Expired collections").
+    /// Returns true if the caller must send the peers a [`SyncBody::Offer`], which invites them to
+    /// request a sync. That is the case if, since the last call, this table has restored a record,
+    /// or has kept a record that another node reclaimed (rule "Expired collections").
+    ///
+    /// If this node may itself need records back, this also schedules a sync from every peer.
     pub(crate) fn take_restore_syncs(&mut self) -> bool {
         let kept = self.content.take_restore_syncs();
         if kept == RestoreSyncs::OfferAndRequest {
@@ -810,8 +847,9 @@ impl<S: Store> Table<S> {
         kept != RestoreSyncs::Nothing
     }
 
-    /// Records that `peer` offers a sync. Even a table without reclaimed dots accepts the offer,
-    /// because a sync with a third node may soon add reclaimed dots.
+    /// Records that `peer` invites this node to request a sync, because it has records that another
+    /// node has reclaimed. This node accepts even if it has reclaimed nothing so far, because a
+    /// sync with a third node may soon add reclaimed dots.
     pub(crate) fn on_offer(&mut self, peer: Incarnation) {
         if self.is_attached(peer) {
             self.syncs.on_offer(peer);
@@ -823,8 +861,9 @@ impl<S: Store> Table<S> {
         self.syncs.has_offer(peer)
     }
 
-    /// Drops the offer of `peer`, which is in another site. The leader syncs with that peer, and
-    /// then offers what it has restored.
+    /// Ignores the invitation of `peer` to request a sync, because `peer` is in another site. This
+    /// site's leader syncs with that peer instead, and this node then restores the records from the
+    /// leader.
     pub(crate) fn decline_offer(&mut self, peer: Incarnation) {
         self.syncs.decline_offer(peer);
     }
@@ -837,8 +876,8 @@ impl<S: Store> Table<S> {
     /// Begins the response to a request of `peer`: copies `seen` and the live dots in one step, and
     /// returns the first message. An older response to the same peer is abandoned.
     ///
-    /// If the digest of the omitted origins differs here, returns [`SyncBody::NeedOrigins`]
-    /// instead.
+    /// A request may replace old origins by checksums. If those checksums differ from this node's,
+    /// returns [`SyncBody::NeedOrigins`] instead.
     pub fn begin_response(
         &mut self,
         peer: Incarnation,

@@ -21,7 +21,8 @@ use alloc::vec::Vec;
 /// The bits of a timestamp that count the writes of one millisecond.
 const TIMESTAMP_COUNTER: u64 = 0xffff;
 
-/// The writes of the log that a snapshot has brought so far.
+/// The dots of the versions that were installed from a Raft snapshot so far. All other records are
+/// removed at the end.
 #[derive(Default, Debug)]
 pub struct InstalledDots(DotSet);
 
@@ -47,8 +48,9 @@ impl<S: Store> Table<S> {
         }
         for (key, change) in changes {
             let dot = Dot { origin: Incarnation::LOG, seq: self.last_log_seq() + 1 };
-            // A TTL record decides by their timestamps which elements have expired, so the counter
-            // must not overflow into the next millisecond.
+            // An element's timestamp decides whether it was written before its collection expired.
+            // So the timestamp must stay within the millisecond `now`: its counter must not
+            // overflow into the next one.
             let timestamp = Timestamp(
                 (self.last_timestamp().0 + 1).clamp(now.0 << 16, now.0 << 16 | TIMESTAMP_COUNTER),
             );
@@ -59,16 +61,18 @@ impl<S: Store> Table<S> {
                 Change::UpdateTtl { expires, .. } => {
                     self.store()
                         .entries(key, &mut |stored| meta.original = Some(stored.original()));
-                    // If the counter is at its maximum, many writes may share this timestamp. It
-                    // then does not identify the original write.
+                    // A TTL update names the write that created its value by that write's
+                    // timestamp. If the timestamp's counter is at its maximum, many writes may
+                    // share the timestamp, so name no write at all.
                     meta.original.take_if(|original| {
                         original.timestamp.0 & TIMESTAMP_COUNTER == TIMESTAMP_COUNTER
                     });
                     expires
                 }
                 Change::Delete | Change::DeleteOwned { .. } | Change::WeakDelete => None,
-                // No other node can have extended the TTL concurrently, so the dot need not stay
-                // restorable.
+                // In other tables, a sync can restore a reclaimed element, because another node may
+                // have extended its TTL concurrently. That cannot happen here, so simply delete the
+                // element.
                 Change::Reclaim { deadline } => {
                     self.content.prepare_reclaim(key, deadline);
                     None
@@ -101,7 +105,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Skips `count` sequence numbers of the log.
+    /// Advances the number of the last write by `count`, without writing anything. A recovery uses
+    /// this so that no number of a lost write is used again.
     pub fn skip_log_seqs(&mut self, count: u64) {
         let seq = self.last_log_seq() + count;
         self.content.replica_mut().advance(Incarnation::LOG, seq);

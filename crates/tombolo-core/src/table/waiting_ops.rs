@@ -11,6 +11,8 @@
 //!
 //! Invariant: the ops of one link leave in the order of their arrival, and the ops of one
 //! transaction leave together.
+//!
+//! The unit that waits is a *frame*: a single op, or all ops of one transaction.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::Entry;
@@ -49,7 +51,8 @@ pub struct OpFrame {
     bytes: usize,
     /// The time of the first tick after the arrival.
     since: Option<Millis>,
-    /// True once a sync was repeated on behalf of these ops.
+    /// True once a sync was requested again because these ops were still waiting when the previous
+    /// sync ended. That is done only once for them.
     has_repeated: bool,
 }
 
@@ -89,8 +92,8 @@ impl WaitingOps {
         self.senders.contains(&peer)
     }
 
-    /// Makes the `ops` of one frame wait. Returns false, and keeps none of them, if all waiting ops
-    /// would take more than `max_bytes` bytes.
+    /// Makes `ops` wait, which are one op or one transaction. Returns false, and keeps none of
+    /// them, if all waiting ops would take more than `max_bytes` bytes.
     pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], max_bytes: usize) -> bool {
         let bytes = ops.iter().map(OwnedOp::size).sum::<usize>();
         if self.bytes + bytes > max_bytes {
@@ -103,15 +106,16 @@ impl WaitingOps {
         true
     }
 
-    /// Returns true if the latest waiting ops from `peer` have not caused a repeated sync yet, and
-    /// records that they now have.
+    /// Returns true if the sync with `peer` should be requested again, because ops from that peer
+    /// are still waiting. Returns true only once, unless further ops of the peer begin to wait.
     pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
         let last = self.frames.iter_mut().rfind(|frame| frame.from == peer);
         last.is_some_and(|frame| !mem::replace(&mut frame.has_repeated, true))
     }
 
-    /// Finds the frames that could be applied one after the other, starting from `seen`, and raises
-    /// `seen` over them. Returns their positions in that order. The frames of one link keep their
+    /// Plans which waiting transactions could be applied, if the table had all writes that `seen`
+    /// covers. Each of them may unblock others. Returns their positions in `frames`, in the order
+    /// in which to apply them, and raises `seen` over their dots. The ops of one link keep their
     /// order.
     pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
         let mut order = Vec::new();
@@ -140,7 +144,8 @@ impl WaitingOps {
         }
     }
 
-    /// Takes the frames that can be applied after `seen`, in an order in which each is in turn.
+    /// Takes the waiting transactions that a table with this `seen` can apply, ordered so that each
+    /// follows the writes that it depends on.
     pub fn take_in_turn(&mut self, mut seen: VersionVector) -> Vec<OpFrame> {
         let order = self.follow(&mut seen);
         self.take(order)
@@ -196,7 +201,8 @@ impl WaitingOps {
         self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
     }
 
-    /// Returns true if [`WaitingOps::take_dropped`] has something for `peer`.
+    /// Returns true if a pause of the table has dropped ops of `peer` that
+    /// [`WaitingOps::take_dropped`] has not returned yet.
     #[inline]
     pub fn has_dropped(&self, peer: Incarnation) -> bool {
         self.dropped.contains_key(&peer)
