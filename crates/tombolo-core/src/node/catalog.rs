@@ -12,6 +12,12 @@
 //!
 //! Invariant: the id of each table in the catalog is that of its name's current generation.
 //!
+//! # Configs
+//!
+//! A node *declares* a table by sending a peer the table's name and config. A config is *in use*,
+//! or *settled*, once the table has opened under it on some node. A config in use wins over one
+//! that is not.
+//!
 //! Strict tables are not in the catalog, because the Raft log owns them. [`StrictNames`] only keeps
 //! other tables from taking their names.
 
@@ -32,8 +38,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Index;
 
-/// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
-/// exhausting the range.
+/// The highest generation (number of drops of a table name) that a node accepts from a peer.
+/// Without a limit, a bogus number could leave no higher number for the next drop.
 const LAST_GENERATION: u32 = FIRST_STRICT_GENERATION - 1;
 
 /// A table in the catalog. Only the [`Catalog`] changes these fields.
@@ -56,8 +62,8 @@ pub(super) struct CatalogEntry {
 #[derive(Clone, Debug)]
 pub(super) struct Mismatch {
     pub(super) theirs: TableConfig,
-    /// True if the peer's config is in use. Otherwise the peer is about to adopt this node's
-    /// config.
+    /// True if the peer's config is *in use*: the table has opened under it on some node. Otherwise
+    /// the peer is about to switch to this node's config.
     pub(super) is_in_use: bool,
 }
 
@@ -69,7 +75,7 @@ impl CatalogEntry {
         self.is_late && self.config.is_zonal()
     }
 
-    /// The message that declares this table to a peer.
+    /// The message that tells a peer the name and the config of this table.
     pub(super) fn declare(&self) -> Message {
         Message::Declare {
             name: full_name(&self.name, self.generation),
@@ -140,7 +146,8 @@ impl<T: TableHost> Catalog<T> {
         self.tables.contains_key(&id)
     }
 
-    /// The id of the current generation of `name`, whether or not the table exists.
+    /// The id of the table `name`, whether or not the table exists. The id changes each time that
+    /// the name is dropped.
     pub(super) fn id_of(&self, name: &str) -> TableId {
         TableId::of_generation(name, self.generation(name))
     }
@@ -216,7 +223,8 @@ impl<T: TableHost> Catalog<T> {
         entry.history.clone_from(history);
     }
 
-    /// Records that the config of a table is in use, here or elsewhere.
+    /// Records that the table has opened under its config, here or on another node. Such a config
+    /// wins over one that was never used.
     pub(super) fn settle(&mut self, id: TableId) {
         self.of(id).history.settle();
     }
@@ -256,7 +264,8 @@ impl<T: TableHost> Catalog<T> {
         true
     }
 
-    /// Gives the tables the roster of the cluster, if it has changed.
+    /// Gives the tables the [`Roster`], if it has changed. The roster says which processes may
+    /// still be running, which a table must know to compact counter shards.
     pub(super) fn set_roster(&mut self, roster: Roster) {
         if roster != *self.roster {
             self.roster = Arc::new(roster);
@@ -264,7 +273,8 @@ impl<T: TableHost> Catalog<T> {
         }
     }
 
-    /// Passes to a table with `owner_down=hide` which owners are up, and which are superseded.
+    /// If the table has `owner_down=hide`, tells it which processes are up, and which were replaced
+    /// by a newer process of the same name. The table hides the records of owners that are not up.
     pub(super) fn show_owners(&self, id: TableId, nodes: &MembershipList, liveness: &Liveness) {
         let hides = self[id].config.owner_down == OwnerDown::Hide;
         let up = hides.then(|| liveness.up());
@@ -286,7 +296,7 @@ impl<T: TableHost> Catalog<T> {
         dropped.map(|(name, count)| Dropped { name: name.clone(), generations: *count }).collect()
     }
 
-    /// Returns true if a drop of `name` can be remembered.
+    /// Returns true if a drop of `name` can be remembered. The number of dropped names is limited.
     pub(super) fn can_remember_drop(&self, name: &str) -> bool {
         self.dropped.contains_key(name) || self.dropped.len() < MAX_DROPPED_NAMES
     }
@@ -294,8 +304,8 @@ impl<T: TableHost> Catalog<T> {
     /// Remembers a drop. Returns the id that the table had before the drop, or `None` if the drop
     /// is ignored.
     pub(super) fn note_drop(&mut self, Dropped { name, generations }: &Dropped) -> Option<TableId> {
-        // Ignore known drops. Also ignore implausibly high generations, which would leave no number
-        // for the next drop.
+        // Ignore known drops. Also ignore an implausibly high count of drops, which would leave no
+        // higher number for the next drop.
         let is_new = *generations > self.generation(name) && *generations <= LAST_GENERATION;
         if !is_new || !self.can_remember_drop(name) {
             return None;
@@ -334,11 +344,11 @@ pub trait TableHost {
         0
     }
 
-    /// Returns the tables for which [`Table::take_dirty`] was true since the last call. The host
-    /// must call that method after every step on a table.
+    /// Returns the tables that have changed since the last call. To find them, the host must call
+    /// [`Table::take_dirty`] after every step on a table.
     fn take_dirty(&mut self) -> Vec<TableId>;
 
-    /// Runs a short step on a table that was created.
+    /// Locks the table `id`, which must exist, and runs the short function `step` on it.
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
 }
 
@@ -357,11 +367,14 @@ pub struct NewTable<'a> {
     pub history: &'a ConfigHistory,
 }
 
-/// The latest postponed config of each table, by the peer that sent it and the table's full name.
+/// The configs that peers have sent under the name of a strict table, keyed by the peer and the
+/// table's full name. Only the latest config of each is kept.
 type PostponedConfigs = BTreeMap<(Incarnation, String), (TableConfig, ConfigHistory)>;
 
-/// The names of the strict tables, and the configs of peers that were postponed because they use
-/// such a name (rule "Strict tables").
+/// The names of the strict tables, which ordinary tables must not take (rule "Strict tables").
+///
+/// If a peer announces an ordinary table with such a name, its config is *postponed*: it is kept
+/// here, in case the strict table is dropped later.
 #[derive(Default, Debug)]
 pub(super) struct StrictNames {
     names: BTreeSet<String>,

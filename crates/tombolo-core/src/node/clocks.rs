@@ -1,8 +1,9 @@
 //! Measures the clocks of the peers, and reports those that are wrong.
 //!
-//! The node regularly requests the wall clock of each linked peer. As in NTP, the reply is assumed
-//! to take half of the round trip. [`ClusterClock`] derives the cluster time from these
-//! measurements. The probes are also the heartbeats of a link.
+//! The node regularly sends each linked peer a *probe*, a request for the peer's wall clock. As in
+//! NTP, the reply is assumed to take half of the round trip. [`ClusterClock`] derives from these
+//! measurements the *cluster time*, on which most clocks agree. The probes are also the heartbeats
+//! of a link.
 //!
 //! With 80 nodes, one heartbeat a second between all pairs would cost each idle node 79 probes a
 //! second. So an idle node with many peers probes them in turn, four in each interval. It returns
@@ -19,8 +20,9 @@ use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// The number of peers that an idle node probes in one interval, if it probes them in turn. The
-/// node receives about as many probes from others, and each probe tests both directions.
+/// The number of peers that an idle node of a large cluster probes in one interval. The peers take
+/// turns. The node receives about as many probes from others, and each probe tests both directions
+/// of a link.
 const IDLE_PROBES_PER_INTERVAL: u64 = 4;
 
 /// A node with at most this many peers probes all of them in every interval, even when it is idle.
@@ -44,8 +46,8 @@ pub(super) struct ClockMonitor {
     /// Invariant: there is one entry for each link.
     probes: BTreeMap<Incarnation, ClockProbe>,
     last_checked: Millis,
-    /// The number of the last time slot in which a peer was probed in turn. An interval has
-    /// [`IDLE_PROBES_PER_INTERVAL`] slots.
+    /// An idle node with many peers divides each interval into [`IDLE_PROBES_PER_INTERVAL`] time
+    /// slots, and probes one peer in each slot. This is the number of the last such slot.
     last_turn: u64,
     /// The nodes whose clocks were reported as wrong.
     wrong: BTreeSet<NodeId>,
@@ -93,7 +95,8 @@ impl ClockMonitor {
     }
 
     /// Handles the process at `address`, which refused to link because its time is `ahead`
-    /// milliseconds ahead. `offset` is this node's clock offset when the attempt began.
+    /// milliseconds ahead of this node's. `offset` is the value that [`ClusterClock::ahead`] had
+    /// when the attempt to link began.
     pub(super) fn on_refused(
         &mut self,
         now: Millis,
@@ -102,12 +105,14 @@ impl ClockMonitor {
         offset: i64,
         has_joined: bool,
     ) {
-        // After a correction, `ahead` refers to a time that is no longer in use.
+        // If this node's cluster time has changed since the attempt began, `ahead` is relative to
+        // an outdated time, and is ignored.
         if offset != self.time.ahead() || self.time.refused(ahead) {
             return;
         }
-        // A node that has joined counts the other process's time as a vote. Otherwise a node that
-        // bootstrapped a cluster alone, with a wrong clock, would keep the others from joining.
+        // A node that has joined counts the other process's time among the clocks whose majority
+        // decides the cluster time. Otherwise a node that started a cluster alone, with a wrong
+        // clock, would keep the others from joining.
         if has_joined {
             self.time.count_refusal(address, ahead, now);
         }
@@ -151,7 +156,8 @@ impl ClockMonitor {
         next.map(|(peer, _)| *peer).into_iter().collect()
     }
 
-    /// Returns true if the node has many peers, no wrong clock, and no late reply.
+    /// Returns true if the node may save probes by probing its peers in turn: it has many peers, no
+    /// clock is wrong, and no reply is late.
     fn trusts_many_peers(&self, now: Millis) -> bool {
         let is_late = |sent: Millis| 2 * now.since(sent) >= self.interval;
         self.probes.len() > MAX_PEERS_PROBED_ALL

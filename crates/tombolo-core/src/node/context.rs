@@ -70,8 +70,9 @@ impl<T: TableHost> Context<T> {
         self.settings.id.incarnation()
     }
 
-    /// Returns true if this node may sync from `peer`: at least one of the two has joined. Two new
-    /// nodes must not take each other's empty tables for the cluster's.
+    /// Returns true if this node may sync from `peer`: at least one of the two has joined a
+    /// cluster. Otherwise two new nodes could sync each other's empty tables, and wrongly conclude
+    /// that they have the cluster's data.
     pub(super) fn may_sync_from(&self, peer: Incarnation) -> bool {
         self.join.has_joined() || self.links.get(peer).is_some_and(Link::has_joined)
     }
@@ -81,7 +82,7 @@ impl<T: TableHost> Context<T> {
         self.catalog[table].config.is_zonal() && self.links.is_remote(peer)
     }
 
-    /// The linked nodes that have joined, and have not left.
+    /// The linked peers that have joined the cluster, and have not announced that they leave.
     pub(super) fn joined_peers(&self) -> impl Iterator<Item = &NodeId> {
         let stays = |peer: &&NodeId| {
             let entry = self.nodes.named(&peer.name).filter(|entry| entry.node.id == **peer);
@@ -91,14 +92,14 @@ impl<T: TableHost> Context<T> {
         joined.map(|(_, link)| &link.peer).filter(stays)
     }
 
-    /// Wakes a table, because an event concerns it.
+    /// Makes ticks visit a table again, because the current event may have given the table work.
     pub(super) fn wake(&mut self, id: TableId) {
         if self.catalog.has(id) {
             self.active_tables.wake(id);
         }
     }
 
-    /// Wakes all tables.
+    /// Makes ticks visit all tables again.
     pub(super) fn wake_all(&mut self) {
         self.active_tables.wake_all(self.catalog.ids());
     }
@@ -154,7 +155,8 @@ impl<T: TableHost> Context<T> {
         if skipped != self.liveness.skipped_by_writers() {
             self.publish_skipped_peers();
         }
-        // Elections may skip an unresponsive peer, and must wait again for one that replies.
+        // An election may go on without an unresponsive peer, and must wait again for a peer that
+        // has resumed replying. So wake the tables, to rerun their elections.
         if unresponsive != self.liveness.unresponsive() {
             self.wake_all();
         }
@@ -165,12 +167,14 @@ impl<T: TableHost> Context<T> {
         self.nodes.forget(name, |node| self.liveness.report(node).state == NodeState::Up)
     }
 
-    /// Passes to a table with `owner_down=hide` which owners are up, and which are superseded.
+    /// If the table has `owner_down=hide`, tells it which processes are up, and which were replaced
+    /// by a newer process of the same name. The table hides the records of owners that are not up.
     pub(super) fn show_owners(&self, id: TableId) {
         self.catalog.show_owners(id, &self.nodes, &self.liveness);
     }
 
-    /// Passes to all tables which peers writers do not wait for.
+    /// Tells all tables the peers whose acknowledgements writers do not wait for: the unresponsive
+    /// peers, and those whose links keep breaking.
     pub(super) fn publish_skipped_peers(&self) {
         let skipped = self.liveness.skipped_by_writers();
         self.catalog.ids().for_each(|id| self.update_skipped_peers(id, skipped.clone()));
@@ -200,9 +204,9 @@ impl<T: TableHost> Context<T> {
         id
     }
 
-    /// Gives a table a new config. Every peer gets the config before the first write of the new
-    /// config version. That includes the peer from which the config came, because that peer must
-    /// learn that both nodes now agree.
+    /// Gives a table a new config, and sends that config to every peer before the first write under
+    /// it. Even the peer from which the config came gets it, because that peer must learn that both
+    /// nodes now agree.
     pub(super) fn adopt(&mut self, table: TableId, config: &TableConfig, history: &ConfigHistory) {
         self.wake(table);
         self.catalog.alter(table, config, history);
@@ -226,7 +230,7 @@ impl<T: TableHost> Context<T> {
         self.catalog.with(id, |table| table.is_paused())
     }
 
-    /// Requests a sync, unless the table is paused or has an open sync with this peer.
+    /// Requests a sync, unless the table is paused or a sync with this peer is already running.
     pub(super) fn start_sync(
         &mut self,
         now: Millis,
@@ -249,8 +253,8 @@ impl<T: TableHost> Context<T> {
 pub(super) enum Agreement {
     /// The winning config was adopted here, or will be adopted by the peer.
     Reached,
-    /// The table was never in use here, and the peer's winning config is incompatible. The table
-    /// must be created again, which loses nothing.
+    /// The peer's config wins, and this node's config cannot be altered into it. The table must be
+    /// removed and created again. That loses nothing, because the table has never opened here.
     Replace,
     /// The configs are incompatible.
     Mismatch,
@@ -274,8 +278,9 @@ pub(super) fn agree(
     if !history.wins_over(config, &entry.history, &entry.config) {
         let may_be_replaced = fits || !history.is_settled();
         if entry.history.is_settled() && entry.config != *config && may_be_replaced {
-            // Declare the table again. The peer may have received this node's config before the
-            // config was in use, and so believe that its own config wins.
+            // Send this node's config again. A config under which a table has opened beats one that
+            // was never used. The peer may have received this node's config before the table
+            // opened, and so believe that its own config wins.
             cx.effects.send(from, entry.declare());
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
@@ -285,7 +290,8 @@ pub(super) fn agree(
         return Agreement::Mismatch;
     }
     if entry.config == *config && entry.history.past() == history.past() {
-        // The configs are equal. The only new fact is that the config is in use.
+        // The configs are equal. The only new fact is that the table has opened under this config
+        // on some node.
         cx.catalog.settle(id);
         return Agreement::Reached;
     }
@@ -299,12 +305,14 @@ pub(super) fn agree(
     Agreement::Reached
 }
 
-/// The tables that need work from ticks or from the current event.
+/// The tables that are *awake*, which means that ticks visit them, and the tables that the current
+/// event has touched. All other tables sleep, and cost no time.
 #[derive(Debug)]
 pub(super) struct ActiveTables {
     /// The tables that ticks visit.
     awake: BTreeSet<TableId>,
-    /// The tables that an event has concerned since [`ActiveTables::take_concerned`].
+    /// The tables that an event or a tick has touched since the last call of
+    /// [`ActiveTables::take_concerned`].
     concerned: BTreeSet<TableId>,
     /// The id at which the next tick begins, if more tables are awake than one tick visits.
     turn: u64,
@@ -322,7 +330,7 @@ impl ActiveTables {
         }
     }
 
-    /// Wakes a table, because an event concerns it.
+    /// Makes ticks visit a table again, and marks the table as touched by the current event.
     pub(super) fn wake(&mut self, id: TableId) {
         self.awake.insert(id);
         self.concerned.insert(id);
@@ -352,12 +360,13 @@ impl ActiveTables {
         visited
     }
 
-    /// Takes the tables that an event has concerned since the last call.
+    /// Returns the tables that an event or a tick has touched since the last call.
     pub(super) fn take_concerned(&mut self) -> Vec<TableId> {
         core::mem::take(&mut self.concerned).into_iter().collect()
     }
 
-    /// Begins a round if the last one is `interval` milliseconds old. Returns true if it did.
+    /// Returns true, and notes the time, if this tick is a *round*: a tick that also sends reports
+    /// and lets idle tables sleep. Rounds are at least `interval` milliseconds apart.
     pub(super) fn begin_round(&mut self, now: Millis, interval: u64) -> bool {
         let is_due = now.since(self.last_round) >= interval;
         if is_due {

@@ -4,6 +4,16 @@
 //! The node performs no I/O. For example, it returns [`Effect::Dial`], and the driver later reports
 //! the result with [`Event::Dialled`]. The driver must carry out the effects of one step in their
 //! order.
+//!
+//! # Terms
+//!
+//! - A node has *joined* once it has synced all tables from a running cluster, or has
+//!   *bootstrapped* (started) a new cluster.
+//! - *Discovery* looks up the addresses of other nodes, in one or more *back-ends* such as DNS.
+//! - A *side* is a group of nodes that stayed connected during a network partition.
+//! - A merge is *blocked* while two linked nodes do not exchange a table's writes, because a
+//!   decision or free memory is missing.
+//! - The *cluster time* is the time on which the majority of the nodes' clocks agree.
 
 use crate::causality::VersionVector;
 use crate::config::{ConfigHistory, TableConfig, TableConfigError};
@@ -47,7 +57,7 @@ pub enum Event {
         message: Message,
     },
     /// The messages of a peer are late but not lost, because a large message is in transit or one
-    /// of the two nodes is busy. Open syncs with the peer must not time out.
+    /// of the two nodes is busy. The running syncs with the peer must not time out.
     Arriving {
         /// The peer.
         from: Incarnation,
@@ -67,12 +77,13 @@ pub enum Event {
         /// The table.
         table: TableId,
     },
-    /// Discovery found these addresses, which replace the earlier ones.
+    /// Discovery, which looks up other nodes in back-ends such as DNS, has found these addresses.
+    /// They replace the addresses that it found earlier.
     Discovered {
         /// The addresses of other nodes.
         addresses: Vec<String>,
-        /// True once every back-end has replied. A back-end's old reply still counts if the
-        /// back-end fails later.
+        /// True once every discovery back-end has replied at least once, even if a back-end has
+        /// failed since.
         complete: bool,
     },
     /// An attempt to dial has ended, with or without a link.
@@ -82,21 +93,24 @@ pub enum Event {
         /// What the dial has found at the address.
         met: DialResult,
     },
-    /// A table's ops are sent to a peer again, after the link's full queue has dropped some.
+    /// The send queue to a peer has overflowed and dropped ops of a table. Now the table's ops are
+    /// sent to that peer again.
     Resumed {
         /// The peer.
         peer: Incarnation,
         /// The table, whose requests may have been dropped too.
         table: TableId,
     },
-    /// This node, as the leader of the table, has executed or refused one of its own requests, or a
-    /// forwarded one.
+    /// The driver has finished an [`Effect::Serve`] whose reply goes to this node. So this node, as
+    /// the leader, has executed or refused one of its own requests, or a request that reached it
+    /// through other nodes.
     Replied {
         /// The table.
         table: TableId,
         /// The id of the request.
         id: RequestId,
-        /// The number of the attempt that the reply is for.
+        /// A request may be sent several times. This number says which of those attempts the reply
+        /// is for.
         attempt: u32,
         /// The leader's reply.
         reply: Reply,
@@ -112,7 +126,9 @@ pub enum Event {
         address: String,
         /// Milliseconds by which the other node's time is ahead.
         ahead: i64,
-        /// This node's [offset](crate::ClusterClock::ahead) when the attempt began.
+        /// The [offset](crate::ClusterClock::ahead) of this node's cluster time from its monotonic
+        /// clock when the attempt to link began. If the offset has changed since, `ahead` is
+        /// outdated.
         offset: i64,
     },
     /// A timer tick. The driver sends one every [`TICK`](crate::TICK), and less often while the
@@ -136,7 +152,7 @@ impl Event {
         }
     }
 
-    /// Returns true if the event is only an atomic request or its reply.
+    /// Returns true if the event only carries a request to a table's leader, or the reply to one.
     pub(super) fn is_request_or_reply(&self) -> bool {
         let body = match self {
             Event::Replied { .. } => return true,
@@ -177,8 +193,9 @@ pub enum Effect {
         /// The message to send.
         message: Message,
     },
-    /// Under the table's lock: call [`Table::attach`](crate::Table::attach) for the peer `to`, send
-    /// [`Message::Attach`] with the returned number, and from then on send every op of the table.
+    /// Start sending the table's ops to the peer `to`. Under the table's lock, call
+    /// [`Table::attach`](crate::Table::attach) for the peer, and send [`Message::Attach`] with the
+    /// returned sequence number. From then on, send the peer every op of the table.
     Attach {
         /// The table.
         table: TableId,
@@ -197,7 +214,8 @@ pub enum Effect {
         /// The reason for closing the link.
         failure: LinkFailure,
     },
-    /// The [paths](crate::Liveness::paths) to the peers have changed.
+    /// The shortest chains of links from this node to the other nodes, the
+    /// [paths](crate::Liveness::paths), have changed. Published messages follow these paths.
     PathsChanged,
     /// The table accepts writes from now on.
     Writable {
@@ -205,8 +223,8 @@ pub enum Effect {
         table: TableId,
     },
     /// The table has a new config: call [`Table::adopt`](crate::Table::adopt) before any further
-    /// write. The preceding effects send the config to the peers, so they know the config version
-    /// of those writes.
+    /// write. The preceding effects send the config to the peers. So each peer has the config
+    /// before it gets a write that was made under that config.
     Adopt {
         /// The table.
         table: TableId,
@@ -215,19 +233,24 @@ pub enum Effect {
         /// The earlier configs of the table.
         history: ConfigHistory,
     },
-    /// Some keys of the table have siblings. Apply the conflict policy to those that are ready
-    /// ([`Table::resolvable`](crate::Table::resolvable)). The node of rank 0 writes the resolution
+    /// Some keys of the table have siblings. Apply the conflict policy to the keys whose siblings
+    /// are ready to be resolved ([`Table::resolvable`](crate::Table::resolvable)).
+    ///
+    /// The node whose `rank` is 0 writes the *resolution*, a new write that replaces the siblings
     /// ([`Table::resolve`](crate::Table::resolve)). Where the policy does not decide, every node
     /// raises an alarm ([`Table::alarm`](crate::Table::alarm)).
     ResolveConflicts {
         /// The table.
         table: TableId,
-        /// The number of joined peers with a lower id. They take precedence over this node as the
-        /// writer of resolutions. `None` if this node must write no resolutions.
+        /// The number of linked peers that have joined the cluster, and have a lower id than this
+        /// node. They come before this node in replacing the siblings. `None` if this node must not
+        /// replace siblings at all.
         rank: Option<usize>,
     },
-    /// This side has won a blocked merge. Override the writes that only the other side made to
-    /// these keys ([`Table::override_writes`](crate::Table::override_writes)).
+    /// Both sides of a partition have written the table, and an operator or the policy has chosen
+    /// this node's side. Override the writes that only the other side made to these keys
+    /// ([`Table::override_writes`](crate::Table::override_writes)), so that they do not survive the
+    /// merge.
     Override {
         /// The table.
         table: TableId,
@@ -248,7 +271,8 @@ pub enum Effect {
     Serve {
         /// The table.
         table: TableId,
-        /// The process to reply to: the requester, or this node if the request was relayed.
+        /// The process to reply to. That is the requester, unless the request came through other
+        /// nodes. Then it is this node, whose state machine sends the reply back the same way.
         to: Incarnation,
         /// The atomic request to execute.
         request: Request,
@@ -308,8 +332,9 @@ pub enum Notice {
         /// True if the node has bootstrapped the cluster, because it found none.
         bootstrapped: bool,
     },
-    /// The node has reached no running node of its cluster for the bootstrap timeout, and has
-    /// restarted its site from its snapshots. It now counts as joined, and its tables open.
+    /// The node has joined by restarting its site from snapshots, and its tables open. It has
+    /// reached no running node of its cluster for the bootstrap timeout (30 s by default). This
+    /// lets a site serve its zonal tables even if it restarts during a network partition.
     SiteRestarted,
     /// This node's cluster and the peer's had no node in common, both have data, and they are
     /// merging. That may be a mistake in the set-up.
@@ -344,7 +369,8 @@ pub enum Notice {
     /// A peer created or altered a table differently, without knowing this node's config. The
     /// peer's config has won, and applies from now on.
     Overruled(TableConfigMismatch),
-    /// A peer has reported far more nodes than a cluster can have. Its link must end.
+    /// A peer has gossiped far more nodes than a cluster can have, so the peer is faulty or
+    /// hostile. The driver must close the link to that peer.
     Flood {
         /// The peer that reported the nodes.
         peer: NodeId,
@@ -354,24 +380,27 @@ pub enum Notice {
         /// The newer process.
         by: NodeId,
     },
-    /// A table has seen the same writes as the peer's copy, but their fingerprints have differed
-    /// for some time. A sync now compares them. This can happen after a process dies that only some
-    /// nodes were linked with.
+    /// A table has seen the same writes as the peer's replica, but their fingerprints (checksums of
+    /// the live values) have differed for some time. A sync now compares the two replicas. This can
+    /// happen after the death of a process that only some nodes were linked with.
     Differs {
         /// The table.
         table: TableId,
         /// The peer.
         peer: Incarnation,
     },
-    /// A table has stopped catching up without some writes, because no running process has them. It
-    /// may show parts of their transactions.
+    /// A table has given up waiting for some writes, because no running process has them. The table
+    /// no longer counts as catching up, but readers may see parts of the transactions that those
+    /// writes belonged to.
     Lost {
         /// The table.
         table: TableId,
-        /// For each origin, the last write that the table may reflect.
+        /// For each origin whose writes are missing, the latest write whose effects the table's
+        /// records may already include.
         missing: VersionVector,
     },
-    /// A wall clock has moved out of, or back into, the tolerated drift from the cluster time.
+    /// A node's wall clock has become wrong, or is right again. A clock is wrong if it differs by
+    /// more than `max_drift` from the cluster time, on which most nodes agree.
     Clock {
         /// The node that the clock belongs to, which may be this node.
         node: NodeId,
@@ -387,7 +416,8 @@ pub enum Notice {
         /// The peer.
         peer: Incarnation,
     },
-    /// A peer has sent its part of an initial sync.
+    /// A peer has sent its part of an initial sync. An empty table with several peers fetches a
+    /// different part of the keys from each of them.
     PartReceived {
         /// The table.
         table: TableId,
@@ -432,8 +462,9 @@ pub enum Notice {
         /// The new config.
         config: TableConfig,
     },
-    /// Both this node's side and the peer's side have written to the table. The merge is blocked
-    /// until an operator or the policy decides.
+    /// Both sides of a network partition, this node's and the peer's, have written to the table,
+    /// and the table must not merge automatically. The merge is blocked until an operator or the
+    /// policy decides.
     MergeBlocked {
         /// The table.
         table: TableId,
@@ -481,8 +512,8 @@ pub struct TableView {
     pub writable: bool,
     /// The linked peers with which the table is not synced yet. Empty if the table is complete.
     pub missing: Vec<Incarnation>,
-    /// The linked peers with an open copy that do not take part in the choice of the table's leader
-    /// yet, because one end of the link has not caught up.
+    /// The linked peers that serve the table, but do not elect a common leader with this node yet,
+    /// because one of the two nodes still has to catch up with the other's writes.
     pub merging: Vec<Incarnation>,
     /// The linked peers that have an incompatible config, each with that config.
     pub mismatches: Vec<(Incarnation, TableConfig)>,
@@ -503,8 +534,8 @@ pub struct BlockedMergeView {
     pub peer: Incarnation,
     /// The time at which the merge was blocked.
     pub since: Millis,
-    /// True if the two nodes are known to be on different sides. False while they may still turn
-    /// out to have the same writes.
+    /// True if the two nodes are known to have been on different sides of a partition. False just
+    /// after they have linked, while they still compare their writes.
     pub is_diverged: bool,
     /// The last preview of what the merge would change here, with its time.
     pub preview: Option<(Preview, Millis)>,
@@ -528,7 +559,8 @@ pub enum UnreadyReason {
     NameTaken,
     /// A discovery back-end has not replied since the node started.
     Discovery,
-    /// A known address that is not linked, where a process may be.
+    /// A known address to which this node has no link. A node of a running cluster may be there, so
+    /// this node must not start a new cluster yet.
     Address {
         /// The address, as `HOST:PORT`.
         address: String,
@@ -537,15 +569,16 @@ pub enum UnreadyReason {
     },
     /// A linked peer that is joining too, or has not said yet if it has joined.
     Peer(NodeId),
-    /// Fewer nodes are linked than the bootstrap expects.
+    /// Fewer nodes are linked than the setting `expect` demands for starting a new cluster.
     Expected {
         /// Number of linked nodes, this one included.
         here: usize,
         /// Number of nodes that are expected to bootstrap the cluster.
         expected: usize,
     },
-    /// The node will restart its site from its snapshots, whatever the other reasons say, once it
-    /// has reached no running node of its cluster for `timeout`.
+    /// The node is waiting to restart its site from its snapshots. Once it has reached no running
+    /// node of its cluster for `timeout`, it counts as joined, even if other reasons are still
+    /// listed.
     SiteRestart {
         /// The bootstrap timeout, in milliseconds.
         timeout: u64,
@@ -558,6 +591,6 @@ pub enum UnreadyReason {
     Mismatch(TableId),
 }
 
-/// The `seen` of each table when the node began to leave, for the tables that no peer is known to
-/// have caught up with.
+/// The writes that may be lost when this node leaves, because no peer is known to have them all.
+/// Maps each such table to its `seen` at the moment when the node began to leave.
 pub type UnsharedWrites = BTreeMap<TableId, VersionVector>;

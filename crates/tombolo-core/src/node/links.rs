@@ -16,11 +16,14 @@ pub(super) struct Link {
     pub(super) since: Millis,
     /// True if the peer is in another site.
     pub(super) is_remote: bool,
-    /// The peer's progress in joining a cluster. `None` until the peer has declared all its tables.
+    /// The peer's progress in joining a cluster. The peer sends it after the configs of all its
+    /// tables, so `None` means that more configs may follow.
     pub(super) join: Option<JoinState>,
-    /// The time at which `join` was first set.
+    /// The time at which `join` was first set. By then, the peer had sent the configs of all tables
+    /// that it had.
     pub(super) declared_all: Option<Millis>,
-    /// True from the peer's announcement that it leaves, until this node has sent it `Released`.
+    /// True if the peer has announced that it leaves, and still waits for this node's message
+    /// `Released`, which says that no request depends on the peer any more.
     is_leaving: bool,
     /// True once the peer has confirmed that it no longer needs this node, which is leaving.
     has_released: bool,
@@ -79,7 +82,8 @@ impl Links {
         self.up.entry(peer).and_modify(|link| link.is_leaving = true);
     }
 
-    /// Returns the leaving peers for which `is_free` is true, each only once.
+    /// Returns the leaving peers that must now be sent `Released`, each only once. `is_free` is
+    /// true for a peer on which no request of this node depends.
     pub(super) fn take_leaving(
         &mut self,
         is_free: impl Fn(Incarnation) -> bool,
@@ -98,7 +102,8 @@ impl Links {
         self.up.entry(peer).and_modify(|link| link.has_released = true);
     }
 
-    /// Returns true if every peer has released this node.
+    /// Returns true if every peer has confirmed that it no longer needs this node, which is
+    /// leaving.
     pub(super) fn have_released(&self) -> bool {
         self.up.values().all(|link| link.has_released)
     }

@@ -21,6 +21,16 @@
 //!    `Writable`.
 //! 4. A and B elect a leader for each table that needs a leader.
 //!
+//! # Terms
+//!
+//! - A node *declares* a table by sending a peer the table's name and config.
+//! - A config is *in use* once the table has opened under it on some node. Two configs are
+//!   *incompatible*, a *mismatch*, if neither can be altered into the other.
+//! - A *side* is a group of nodes that stayed connected during a network partition.
+//! - The merge of a table with a peer is *blocked* while the two nodes are linked but do not
+//!   exchange the table's writes, because a decision or free memory is missing.
+//! - A node *bootstraps* a cluster if it finds no cluster to join.
+//!
 //! # Tables that sleep
 //!
 //! A node may have thousands of idle tables, so a tick visits only the tables that are *awake*. An
@@ -87,12 +97,15 @@ use leadership::Leaders;
 use links::Link;
 use membership::{ClusterEncounters, Membership};
 
-/// The number of admitted merges in a row that may make no progress. After that, a merge that is
-/// estimated to fit runs without memory checks. A limit of 1 would be too low, because a concurrent
-/// write on either node can make an estimate disagree with the preceding merge.
+/// Limits the retries of a merge that is estimated to fit into memory, but then runs short of
+/// memory before it has merged anything. After this many such attempts in a row, the merge runs
+/// without memory checks (rule "Memory for a sync").
+///
+/// A limit of 1 would be too low, because one concurrent write on either node can make an attempt
+/// fail although the estimate was right.
 const MAX_STALLS: u8 = 3;
 
-/// The number of tables up to which this node creates the tables that its peers declare.
+/// Once this node has this many tables, it refuses to create further tables that peers announce.
 const MAX_PEER_TABLES: usize = 32_768;
 
 /// The state machine of one node. `T` gives it access to the tables.
@@ -174,7 +187,8 @@ impl<T: TableHost> Node<T> {
             Event::Dialled { address, met } => {
                 membership.on_dialled(cx, replication, now, &address, met);
             }
-            // A table with an open sync is always awake, so the sleeping tables need no visit.
+            // Keep the running syncs with the peer from timing out. A table with a running sync is
+            // always awake, so the sleeping tables need no visit.
             Event::Arriving { from } => {
                 for id in cx.active_tables.awake() {
                     cx.catalog.with(*id, |table| table.note_activity(from, now));
@@ -184,9 +198,10 @@ impl<T: TableHost> Node<T> {
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer, table } => {
                 leaders.resend_requests(now, peer, table);
-                // The peer acknowledges nothing until a sync has brought it the dropped ops. If the
-                // peer is still merging with this side, that sync has to wait for the entire merge,
-                // so writers must not wait for the peer.
+                // The peer acknowledges no op until a sync has brought it the dropped ops. If the
+                // peer is still catching up with this node after a partition, that sync can only
+                // follow the entire merge. That may take long, so writers must not wait for the
+                // peer.
                 if leaders.merging_peers(table).any(|merging| merging == peer) {
                     cx.catalog.with(table, |it| it.skip_until_caught_up(peer));
                 }
@@ -243,16 +258,18 @@ impl<T: TableHost> Node<T> {
             Message::Declare { name, config, history } => {
                 self.on_declare(now, from, &name, &config, &history);
             }
-            // The peer may have another generation of the table, and then uses an id that is
-            // unknown here.
+            // Ignore messages about unknown tables. A table that is dropped and created again gets
+            // a new id, and one of the two nodes may not have learned of the drop yet.
             _ if message.table().is_some_and(|table| !cx.catalog.has(table)) => {}
             Message::Dropped(all) => all.iter().for_each(|one| self.learn_drop(Some(from), one)),
             Message::Attach { table, seq } => self.on_attach(now, from, table, seq),
             Message::Ack { table, seq } => cx.catalog.with(table, |it| it.on_ack(from, seq)),
             Message::Sync { table, session, body } => self.on_sync(now, from, table, session, body),
             Message::Report { table, about, seen, fingerprint } => {
-                // The report shows writes whose origin sends no ops here. Only a sync with the
-                // sender can bring them.
+                // `on_report` is true if the report shows writes whose origin sends no ops to this
+                // node. Only a sync with the sender can bring those writes. Do not sync with a
+                // *rival*, a peer that has the writes of a side whose merge with this side is
+                // blocked.
                 if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
                     && !self.merge_control(now).is_rival(from, table)
                 {
@@ -298,8 +315,8 @@ impl<T: TableHost> Node<T> {
         self.membership.advance(&mut self.cx, &mut self.replication, now);
         self.end_flapping(now);
         self.encounters.tick(&self.cx, &self.replication, now);
-        // Wake the written tables before `clocks.tick`, because a node with recent writes sends its
-        // heartbeats to every peer.
+        // Wake the recently written tables before `clocks.tick`. A node with awake tables sends
+        // heartbeats to every peer, whereas an idle node may ping only a few peers.
         self.cx.wake_dirty();
         let is_at_rest = self.is_at_rest();
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
@@ -316,7 +333,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Makes writers wait again for the flapping peers that have caught up.
+    /// Makes writers wait again for the flapping peers (whose links kept breaking) once their
+    /// penalty time is over and they have caught up in every table.
     fn end_flapping(&mut self, now: Millis) {
         let Context { liveness, catalog, .. } = &mut self.cx;
         let has_caught_up = |peer| {
@@ -342,8 +360,8 @@ impl<T: TableHost> Node<T> {
         let has_siblings = cx.catalog.with(table, |table_state| table_state.has_siblings());
         if has_siblings {
             let rank = cx.joined_peers().filter(|peer| **peer < cx.settings.id).count();
-            // A table with `owner_down=hide` writes no resolutions: siblings may have several
-            // owners, and a resolution has only one.
+            // A table with `owner_down=hide` never replaces siblings by one new write. The siblings
+            // may have different owners, and the new write could have only one owner.
             let keeps = entry.config.owner_down == OwnerDown::Keep;
             cx.effects.push(Effect::ResolveConflicts {
                 table,
@@ -359,7 +377,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
-/// Joining the cluster, and opening tables (rule "Joining a cluster").
+/// Joining the cluster, and opening tables for reads and writes (rule "Joining a cluster").
 impl<T: TableHost> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
@@ -382,8 +400,8 @@ impl<T: TableHost> Node<T> {
         missing
     }
 
-    /// Lists the reasons why this node may not bootstrap a cluster. Empty if it may, or has found a
-    /// cluster.
+    /// Lists the reasons why this node may not bootstrap (start) a new cluster. The list is empty
+    /// if the node may bootstrap, has joined already, or is linked with a peer that has joined.
     pub fn obstacles(&self, now: Millis) -> Vec<UnreadyReason> {
         if self.cx.join.has_joined() || self.cx.links.any_joined() {
             return Vec::new();
@@ -399,23 +417,27 @@ impl<T: TableHost> Node<T> {
         obstacles
     }
 
-    /// Returns true if a table of a node that has joined is not open yet, or may be electing a
-    /// leader. The driver must then probe the peers, because both steps can go on without a peer
-    /// that is [unresponsive](crate::PeerState::Unresponsive).
+    /// Returns true if this node has joined, and may be waiting for a peer in order to open a table
+    /// or to elect a leader.
+    ///
+    /// The driver must then send the peers extra pings. These reveal quickly whether a peer is
+    /// [unresponsive](crate::PeerState::Unresponsive), and both steps can go on without such a
+    /// peer.
     pub fn awaits_peers(&self, now: Millis) -> bool {
         let is_waiting = |id: &TableId| {
             self.cx.catalog.get(*id).is_some_and(|it| !it.writable)
                 || self.leaders.is_electing(&self.cx, *id)
         };
-        // Also probe after a link has ended. If it was the link to the leader, the stale route of a
-        // suspended peer may take its place.
+        // Also probe for a while after a link has ended. Suppose that the leader A has died, and
+        // that C is suspended. C's last announcement still offers a route to A, so this node may
+        // use that route instead of starting an election.
         let has_lost_link = self.cx.links.has_lost_any_within(now, PROBE_AFTER_LINK_LOSS);
         self.cx.join.has_joined()
             && (has_lost_link || self.cx.active_tables.awake().iter().any(is_waiting))
     }
 
-    /// Completes the join if that is possible now, and sends the join state to the peers that do
-    /// not know it.
+    /// Marks this node as joined if that is possible now. Then sends its `JoinState` (searching,
+    /// joining or joined) to each peer that does not know the current state.
     fn drive_join(&mut self, now: Millis) {
         if self.cx.join.is_pending()
             && let Some(notice) = self.join_notice(now)
@@ -427,8 +449,12 @@ impl<T: TableHost> Node<T> {
         self.cx.join.announce(&self.cx.links, &mut self.cx.effects);
     }
 
-    /// Returns the notice for the way in which the node may join now, if any: all tables are synced
-    /// with a joined peer, the node may bootstrap a cluster, or it may restart its site.
+    /// Decides whether this node may count as joined now, and returns the notice that says how.
+    /// There are three ways:
+    ///
+    /// - A linked peer has joined, and all tables have completed their initial sync.
+    /// - No cluster was found, and the node may bootstrap a new one.
+    /// - The node is cut off, but may restart its site from snapshots (see `bootstrap/mod.rs`).
     fn join_notice(&mut self, now: Millis) -> Option<Notice> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
@@ -450,10 +476,12 @@ impl<T: TableHost> Node<T> {
         lacking.inspect(|id| self.cx.join.wait_for(*id)).is_none()
     }
 
-    /// Begins the initial sync of the empty tables among `concerned`.
+    /// Begins the initial sync of the empty tables among `concerned`, which are the tables that the
+    /// current event has touched.
     fn begin_initial_syncs(&mut self, now: Millis, concerned: &[TableId]) {
-        // Wait for the tables that came from snapshots. Their syncs may free the memory that the
-        // empty tables need (rule "Memory for a sync").
+        // With a memory limit, first let the tables that were loaded from snapshots sync. Their
+        // syncs may remove outdated records, and so free the memory that the empty tables need
+        // (rule "Memory for a sync").
         let waits =
             || self.replication.is_restoring(&self.cx) && self.cx.catalog.host().memory().is_some();
         if !self.cx.join.has_started() || waits() {
@@ -473,8 +501,9 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Opens the tables among `concerned` whose initial sync is over, if the node has joined. Each
-    /// peer first gets time to say whether it has the table.
+    /// Opens those tables for reads and writes whose initial sync is over, if the node has joined.
+    /// Looks only at `concerned`, the tables that the current event has touched. Each peer first
+    /// gets time to say whether it has the table too.
     fn open_tables(&mut self, now: Millis, concerned: &[TableId]) {
         if !self.cx.join.has_joined() {
             return;
@@ -494,12 +523,14 @@ impl<T: TableHost> Node<T> {
         // incompatible config, or the link broke during the first sync and no peer came back.
         let nobody = !state.has_peers()
             && !self.cx.links.were_lost_within(now, self.cx.settings.startup_timeout);
-        // A peer whose merge is blocked for lack of memory may have the only open copy
-        // (rule "Memory for a sync").
+        // A peer whose merge is blocked for lack of memory may be the only node with the table's
+        // records. So in that case the table opens only after a sync with a peer that already
+        // serves the table (rule "Memory for a sync").
         let lacks_memory =
             self.blocked_merges.peers(id).any(|peer| self.blocked_merges.lacks_memory(peer, id));
-        // The table has only a part of one side's records, and the blocked peers may belong to
-        // another side. It must not open with that partial content (rule "Siblings").
+        // The table has begun to copy the records of one side of a partition, and has only a part
+        // of them. The peers whose merge is blocked may belong to another side, and then cannot
+        // send the rest. The table must not open with that partial content (rule "Siblings").
         let is_torn =
             self.blocked_merges.has_any(id) && self.blocked_merges.lacks_adopted(&self.cx, id);
         let is_complete =
@@ -507,30 +538,33 @@ impl<T: TableHost> Node<T> {
         !awaits && if lacks_memory { state.has_synced_with_open() } else { is_complete }
     }
 
-    /// Returns true if the table needs only the peers of this site, and is synced with them.
+    /// Returns true for a newly created zonal table that is synced with all peers of this node's
+    /// site. Such a table may open without waiting for other sites.
     fn is_synced_in_site(&self, id: TableId) -> bool {
         let state = &self.replication[id];
         let mut near = state.peers().filter(|peer| !self.cx.is_remote(id, *peer));
         self.cx.catalog[id].opens_in_its_site() && near.all(|peer| state.is_synced_with(peer))
     }
 
-    /// Returns true if some linked peer has not declared the table yet, and may still do so.
+    /// Returns true if the table must wait for a linked peer, because that peer has not yet said
+    /// that it has the table too, and may still do so. Such a peer may have records for the table.
     fn awaits_config(&self, now: Millis, id: TableId) -> bool {
         let entry = &self.cx.catalog[id];
         let state = &self.replication[id];
         let counts = |link: &Link| !(link.is_remote && entry.opens_in_its_site());
         self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
-            // A blocked peer counts as having declared the table only once it is known to be on
-            // another side, or the table has another source. Until then, the peer may turn out to
-            // be the source of the initial sync.
+            // A peer whose merge is blocked may still turn out to be the source of the initial
+            // sync. So keep waiting for that peer, unless it is known to be on another side of a
+            // partition, or the table has another peer to sync from.
             let has_declared = state.has_peer(peer)
                 // If the peer has an incompatible config that was never in use, the peer is about
                 // to adopt this node's config, so the first write must wait for the peer.
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.is_in_use)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
-            // A peer sends its join state after it has declared all its tables, so until then it
-            // may still have this one. A peer that sends nothing at all loses its link.
+            // A peer sends its join state after the configs of all its tables. So until `link.join`
+            // is set, the config of this table may still come. That wait needs no timeout, because
+            // a peer that sends nothing at all loses its link.
             let since = link.since.max(entry.created);
             let may_declare = now.since(since) < self.cx.settings.startup_timeout
                 && !self.cx.liveness.is_unresponsive(peer);
@@ -557,9 +591,9 @@ impl<T: TableHost> Node<T> {
         self.respond_step_within(to, SyncWindow::UNLIMITED, |_| true)
     }
 
-    /// Does the same as [`Node::respond_step`], but only for a response that the link's `window`
-    /// admits, and for whose table `has_queue_space` is true. Returns [`ResponseProgress::Idle`] if
-    /// there is no such response.
+    /// Does the same as [`Node::respond_step`], but respects the link's flow control. It chooses
+    /// only a response that `window` allows, and for whose table `has_queue_space` is true. Returns
+    /// [`ResponseProgress::Idle`] if there is no such response.
     pub fn respond_step_within(
         &mut self,
         to: Incarnation,
@@ -569,7 +603,8 @@ impl<T: TableHost> Node<T> {
         self.replication.response_step(&self.cx, to, window, has_queue_space)
     }
 
-    /// Does a bounded step of the syncs whose responses are complete. `None` when no work is left.
+    /// Does a bounded step of the last phase of a sync whose response has arrived completely. That
+    /// phase removes the dead versions, and advances `seen`. Returns `None` when no work is left.
     pub fn finish_sync_step(&mut self, now: Millis) -> Option<Vec<Effect>> {
         let (peer, table, finished) = self.replication.finish_step(&self.cx)?;
         anti_entropy::release_ops(&mut self.cx, table);
@@ -608,7 +643,8 @@ impl<T: TableHost> Node<T> {
             self.merge_control(now).on_first_sync(table);
         }
         self.cx.effects.notify(Notice::Synced { table, peer, report });
-        // Acknowledge again: the sync may have filled a gap before ops that arrived from the peer.
+        // Acknowledge the peer's ops again. An acknowledgement never extends past missing ops, and
+        // the sync may have brought the missing ones.
         if let Some(seq) = self.cx.catalog.with(table, |table_state| table_state.ack_for(peer)) {
             self.cx.effects.send(peer, Message::Ack { table, seq });
         }
@@ -619,17 +655,20 @@ impl<T: TableHost> Node<T> {
 
     fn on_attach(&mut self, now: Millis, from: Incarnation, id: TableId, seq: u64) {
         self.merge_control(now).on_attach(from, id);
-        // The peer also attaches after dropping a full queue, which may have contained replies to
-        // this node's requests.
+        // The peer sends `Attach` ("my ops follow from here") also after its send queue has
+        // overflowed. The dropped messages may have included replies to this node's requests.
         self.leaders.resend_requests(now, from, id);
         if self.cx.catalog.with(id, |table| table.on_attach(from, seq)) == OpArrival::Gap {
             self.replication.request_sync(&mut self.cx, now, from, id);
         }
     }
 
-    /// Handles a `MergeBlocked` message from a peer with which this node still replicates the
-    /// table. If this node blocks the merge too, its writers and its initial sync no longer wait
-    /// for the peer.
+    /// Handles the message that the peer `from` has blocked the merge of a table, while this node
+    /// still replicates the table with that peer.
+    ///
+    /// This node blocks the merge too if the peer demands that (`must_block`), or if the peer has
+    /// the writes of an opposing side (see `blocked_merge/adoption.rs`). This node's writers and
+    /// its initial sync then no longer wait for the peer.
     fn on_merge_blocked(&mut self, now: Millis, from: Incarnation, id: TableId, must_block: bool) {
         if !self.replication[id].has_peer(from) {
             return;
@@ -658,7 +697,8 @@ impl<T: TableHost> Node<T> {
         if let SyncBody::OutOfMemory { missing } = body {
             return self.on_out_of_memory(now, from, table, missing);
         }
-        // A preview changes nothing, so even a blocked peer may request a preview.
+        // A preview only shows what a merge would do, and changes nothing. So even a peer whose
+        // merge is blocked may request a preview.
         if matches!(&body, SyncBody::Request(request) if request.purpose != SyncPurpose::Preview) {
             self.merge_control(now).on_sync_request(from, table);
             if self.blocked_merges.withholds_content(from, table) {
@@ -681,8 +721,8 @@ impl<T: TableHost> Node<T> {
         }
         let is_begin = matches!(body, SyncBody::Begin(_));
         self.replication.on_sync(&mut self.cx, now, sync, body, is_open);
-        // Check a `Begin` after handling it: the message changes no record, and the check needs the
-        // report that it carries.
+        // Check a `Begin` only after handling it. The check needs the peer's `seen`, which the
+        // message carries. The late check is safe, because a `Begin` changes no record.
         if is_begin {
             self.merge_control(now).check_response(sync, core::iter::empty());
         }
@@ -691,9 +731,13 @@ impl<T: TableHost> Node<T> {
 
 /// Syncs that do not fit into memory (rule "Memory for a sync").
 impl<T: TableHost> Node<T> {
-    /// Decides what happens to the merge with `peer`, now that its memory `need` is known
-    /// (rule "Memory for a sync"). The node evicts keys, prunes and merges again, or blocks the
-    /// merge.
+    /// Decides what happens to the merge with `peer`, now that a size estimate has measured the
+    /// memory that it will `need` (rule "Memory for a sync"). There are three outcomes:
+    ///
+    /// - The node merges, and evicts keys to make space.
+    /// - The merge fits if the node first *prunes*: it removes the records that the peer has
+    ///   deleted before the merge, instead of at its end.
+    /// - The node blocks the merge until there is enough memory.
     fn on_estimated(&mut self, now: Millis, peer: Incarnation, id: TableId, need: MemoryNeed) {
         let memory = self.replication.memory_for(&self.cx, id);
         let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
@@ -703,8 +747,9 @@ impl<T: TableHost> Node<T> {
             Some(_) => 1,
             None => 0,
         };
-        // Evict only if this node has records that the peer lacks. Otherwise the peer has already
-        // evicted what was necessary, or the two have different limits.
+        // Evict only if this node has records that the peer lacks. Otherwise the merged table is
+        // the peer's table, which fits on the peer. So the peer has already evicted what was
+        // necessary, or the two nodes have different memory limits.
         let must_evict = need.has_own_records && !has_free_memory;
         let cache = must_evict.then(|| self.cache_for(id, missing)).flatten();
         let is_open = |cache: &TableId| self.cx.catalog[*cache].writable;
@@ -719,8 +764,8 @@ impl<T: TableHost> Node<T> {
             return self.replication.admit(&self.cx, peer, id, admission, need.bytes);
         }
         self.cx.catalog.with(id, |table| table.abandon(peer));
-        // A node that is starting evicts nothing. It requests the sync again, while the peer merges
-        // this node's records and evicts.
+        // A table that is not open yet, as on a starting node, evicts nothing. This node requests
+        // the sync again later. Meanwhile the peer merges this node's records, and evicts keys.
         let peer_evicts = cache.is_some_and(|cache| !self.cx.catalog[cache].writable);
         if is_blocked && (admission.is_some() || peer_evicts) {
             self.merge_control(now).on_enough_memory(peer, id);
@@ -746,8 +791,12 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Returns a table that can evict `missing` bytes for a merge of the table `id`. If the table
-    /// `id` can evict at all, it is chosen, because it can also evict the keys that arrive.
+    /// Returns the table that should evict keys to free `missing` bytes for a merge of the table
+    /// `id`.
+    ///
+    /// The table `id` itself is chosen if it can evict anything, because it can also evict the keys
+    /// that the merge brings. Otherwise the table with the most evictable bytes is chosen, if they
+    /// are enough.
     fn cache_for(&self, id: TableId, missing: u64) -> Option<TableId> {
         let catalog = &self.cx.catalog;
         let largest = || catalog.iter().map(|(id, _)| (catalog.host().evictable(id), id)).max();
@@ -758,8 +807,8 @@ impl<T: TableHost> Node<T> {
 
 /// Creating, restoring, altering and dropping tables, on this node or for a peer.
 impl<T: TableHost> Node<T> {
-    /// Creates a table on this node, and so in the cluster. If the table exists with this config,
-    /// or had it before an alteration, nothing changes.
+    /// Creates a table on this node, and announces it to the cluster. Nothing changes if the table
+    /// already exists, and `config` is its current config or one of its earlier configs.
     ///
     /// # Errors
     ///
@@ -803,13 +852,14 @@ impl<T: TableHost> Node<T> {
         }))
     }
 
-    /// Creates a table as an earlier process had it. Its snapshot must be [replayed] before the
-    /// node handles any event. The table syncs only the difference from each peer, and opens for
-    /// writes after the first sync, or when no peer is found (rule "Joining a cluster").
+    /// Creates a table with the config that an earlier process of this node has saved in a
+    /// snapshot. The snapshot must be [replayed] before the node handles any event. The table then
+    /// fetches only the difference from each peer. It opens for writes after the first sync, or
+    /// when no peer is found (rule "Joining a cluster").
     ///
-    /// `nodes` are the nodes that the earlier process knew, itself included. They are treated like
-    /// a peer's gossip: processes that have been replaced since are superseded, and stability waits
-    /// for the others.
+    /// `nodes` is the membership list of the earlier process, including that process itself. It is
+    /// merged like a peer's gossip. So a write becomes stable only once these nodes have it too,
+    /// except for the processes that a newer process of the same name has replaced.
     ///
     /// [replayed]: crate::Table::replay
     pub fn restore(
@@ -827,7 +877,8 @@ impl<T: TableHost> Node<T> {
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
-        // A config that was never in use is replaced, as it would be by that of a peer.
+        // Replace an existing table whose config is incompatible with the snapshot's, if that table
+        // has never opened on any node. A peer's config would replace such a table too.
         let is_unused =
             |entry: &CatalogEntry| !entry.config.can_become(&config) && !entry.history.is_settled();
         if self.cx.catalog.get(id).is_some_and(is_unused) {
@@ -843,8 +894,8 @@ impl<T: TableHost> Node<T> {
             }
             return Ok((id, self.cx.effects.take()));
         }
-        // Learn the nodes first: a table with `owner_down=hide` must refuse the records of
-        // superseded processes.
+        // Learn the nodes before creating the table. A table with `owner_down=hide` must refuse the
+        // snapshot's records whose owner has been replaced by a newer process of the same name.
         self.learn_nodes(now, nodes);
         self.add_table(now, base, &config, &history);
         self.cx.catalog.settle(id);
@@ -873,10 +924,12 @@ impl<T: TableHost> Node<T> {
         membership.learn(cx, replication, now, Incarnation::NOBODY, nodes);
     }
 
-    /// Sets the names of the strict tables, which the Raft log owns (rule "Strict tables").
+    /// Sets the names of the strict tables, which the Raft log creates and drops
+    /// (rule "Strict tables").
     ///
-    /// An ordinary table with such a name is removed if it was never in use, and is not created for
-    /// a peer. An ordinary table that was in use stays, and is replicated as before.
+    /// If an ordinary table has such a name, and has never opened on any node, it is removed. It is
+    /// not created for a peer either. An ordinary table that has opened somewhere stays, and is
+    /// replicated as before.
     pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.strict_names.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
@@ -884,8 +937,8 @@ impl<T: TableHost> Node<T> {
                 self.remove_table(id);
                 continue;
             }
-            // Declare the table again. The peers may have postponed creating it, because it was not
-            // in use when they learned of it.
+            // Send the peers the table's config again. When they first got the config, the table
+            // may not have opened yet. They would then have left the name to the strict table.
             self.cx.declare_to_all(id);
         }
         for ((from, name), (config, history)) in self.strict_names.take_postponed() {
@@ -896,9 +949,10 @@ impl<T: TableHost> Node<T> {
 
     /// Alters a table on this node, and announces the change to the cluster.
     ///
-    /// A node's writes get the new config version once that node has learned of the alteration.
-    /// Earlier writes follow the old policy, wherever and whenever they arrive. If two sides of a
-    /// partition alter one table differently, the same config wins on both when they merge.
+    /// Each write carries the version of the config that its node knew when it made the write. So a
+    /// write from before the alteration follows the old conflict policy, wherever and whenever it
+    /// arrives. If two sides of a partition alter one table differently, the same config wins on
+    /// both when they merge.
     ///
     /// # Errors
     ///
@@ -939,14 +993,16 @@ impl<T: TableHost> Node<T> {
         Ok(self.cx.effects.take())
     }
 
-    /// Restores the drops that an earlier process of this node saved with its snapshots.
+    /// Restores the names of dropped tables, which an earlier process of this node saved with its
+    /// snapshots. They keep a peer from bringing a dropped table back.
     pub fn restore_dropped(&mut self, dropped: Vec<Dropped>) -> Vec<Effect> {
         dropped.iter().for_each(|dropped| self.learn_drop(None, dropped));
         self.cx.effects.take()
     }
 
-    /// Removes the dropped generations of a table, and forwards the news, because not every node is
-    /// linked with the one that dropped the table.
+    /// Records that a table name was dropped, and removes the table if the drop is new to this
+    /// node. Passes a new drop on to all peers but `from`, because not every node is linked with
+    /// the node that dropped the table.
     fn learn_drop(&mut self, from: Option<Incarnation>, dropped: &Dropped) {
         let Some(id) = self.cx.catalog.note_drop(dropped) else { return };
         for to in self.cx.links.peers().filter(|to| Some(*to) != from) {
@@ -1034,7 +1090,8 @@ impl<T: TableHost> Node<T> {
                 return self.on_mismatch(from, id, &found);
             }
         }
-        // The ids differ if the generation was too high to be accepted.
+        // The ids differ if this node has ignored the peer's generation (the number of drops of
+        // this name) as implausibly high. The two nodes then do not share the table.
         if id == TableId::of(name) && !self.shares(from, id) {
             self.cx.catalog.set_mismatch(id, from, None);
             self.merge_control(now).meet(from, id);
@@ -1053,8 +1110,8 @@ impl<T: TableHost> Node<T> {
             self.stop_sharing(from, id);
         }
         self.cx.catalog.set_mismatch(id, from, Some(found));
-        // Report only a config that is in use. An unused config is soon replaced by this node's
-        // config.
+        // Notify the operator only if the peer's table has opened under its config. Otherwise the
+        // peer will soon replace its config by this node's.
         if found.is_in_use {
             let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
@@ -1066,8 +1123,9 @@ impl<T: TableHost> Node<T> {
 impl<T: TableHost> Node<T> {
     /// Submits an operation to the leader of `table`.
     ///
-    /// Exactly one [`Effect::Replied`] follows, unless [`Node::cancel_request`] is called. By then,
-    /// this node has applied the write that the reply names.
+    /// Exactly one [`Effect::Replied`] follows, unless [`Node::cancel_request`] is called. If the
+    /// reply reports a write, this node has applied that write by then. So the caller can read its
+    /// own write.
     pub fn request(
         &mut self,
         now: Millis,
@@ -1103,8 +1161,8 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Starts the election of a leader for `table`. Without this call, an `eventual` table elects
-    /// one only at its first request.
+    /// Starts the election of a leader for `table`. Without this call, an `eventual` table elects a
+    /// leader only when the first request needs one.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {
         if self.cx.catalog.has(table) {
             self.leaders.want(&mut self.cx, &self.replication, now, table);
@@ -1119,24 +1177,27 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Gives this node priority as a leader over all nodes that have not called this, whatever
-    /// their names.
+    /// Gives this node priority in leader elections. Normally the node with the lowest name leads.
+    /// A node that has called this method comes before all nodes that have not, whatever their
+    /// names.
     pub fn prefer_as_leader(&mut self, now: Millis) -> Vec<Effect> {
         self.leaders.prefer();
         self.rerun_elections(now)
     }
 
-    /// Sets whether this node has overdue work on `table`. If so, it leads the table only while no
-    /// other node can.
+    /// Sets whether a request that this node executes as the leader of `table` hangs. If so, this
+    /// node leads the table only while no other node can, so that another node executes the waiting
+    /// requests.
     pub fn set_overdue(&mut self, now: Millis, table: TableId, is_overdue: bool) -> Vec<Effect> {
         self.leaders.set_overdue(table, is_overdue);
         self.rerun_elections(now)
     }
 
-    /// Sets whether this node has stalled. If so, it leads only while no other node can. The next
-    /// event applies the change.
+    /// Sets whether this node has *stalled*: its process was paused for so long that its peers may
+    /// have closed their links. A stalled node leads only while no other node can. The next event
+    /// applies the change.
     ///
-    /// After a long pause, the driver executes no request until all former peers have replied. If
+    /// After such a pause, the driver executes no request until all former peers have replied. If
     /// one of them has died, that takes a node timeout, during which another node should lead.
     pub fn set_stalled(&mut self, is_stalled: bool) {
         if self.leaders.set_stalled(is_stalled) {
@@ -1144,8 +1205,10 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Reruns the elections of all tables, and returns the effects. After a merge, the leader of
-    /// one side must not lead both, even briefly, before it has the leases of the other side.
+    /// Reruns the elections of all tables at once, and returns the effects.
+    ///
+    /// This must not wait for the next tick. When a blocked merge is released, the leader of one
+    /// side must not lead both sides, even briefly, before it has the other side's leader leases.
     fn rerun_elections(&mut self, now: Millis) -> Vec<Effect> {
         self.cx.wake_all();
         let concerned = self.cx.active_tables.take_concerned();
@@ -1153,8 +1216,9 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Approves the blocked merges of a table, for an operator. The conflict policy decides the
-    /// keys that both sides wrote.
+    /// Carries out an operator's approval to merge a table that both sides of a partition have
+    /// written, and whose merge is blocked. The conflict policy decides the keys that both sides
+    /// wrote.
     ///
     /// # Errors
     ///
@@ -1164,8 +1228,8 @@ impl<T: TableHost> Node<T> {
         Ok(self.rerun_elections(now))
     }
 
-    /// Chooses this node's side in the blocked merges of a table, for an operator. This side's
-    /// content replaces that of every blocked peer.
+    /// Carries out an operator's choice of this node's side of a partition, for a table whose merge
+    /// is blocked. This side's content replaces that of every peer with which the merge is blocked.
     ///
     /// # Errors
     ///
@@ -1175,16 +1239,16 @@ impl<T: TableHost> Node<T> {
         Ok(self.cx.effects.take())
     }
 
-    /// Starts or ends a rehearsal. During a rehearsal, every table blocks its merge with a
-    /// returning side, whatever its config, so that operators can preview the merge. At the end,
-    /// the tables with `merge=auto` merge.
+    /// Starts or ends a *rehearsal*, in which operators can preview a merge before it happens.
+    /// During a rehearsal, no table merges automatically when a partition heals, whatever its
+    /// config. When the rehearsal ends, the tables with `merge=auto` merge.
     pub fn rehearse(&mut self, now: Millis, on: bool) -> Vec<Effect> {
         self.merge_control(now).rehearse(on);
         self.rerun_elections(now)
     }
 
-    /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as
-    /// synced any more.
+    /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). A paused table drops
+    /// the ops of its peers, so it needs a new sync with every peer afterwards.
     pub fn pause(&mut self, id: TableId) {
         if self.cx.catalog.has(id) {
             self.replication.pause(&self.cx, id);
@@ -1201,7 +1265,8 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Forgets the node `name` in the entire cluster. The node must be down.
+    /// Forgets the node `name` in the entire cluster, so that writes can become stable without it.
+    /// The node must be down.
     ///
     /// # Errors
     ///
@@ -1209,8 +1274,9 @@ impl<T: TableHost> Node<T> {
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
         let was_node = self.cx.nodes.knows_name(name);
         match self.membership.forget(&mut self.cx, &mut self.replication, name) {
-            // A node that waits for its cluster may be waiting for a node that has already left or
-            // was forgotten.
+            // A node that has not joined yet may be waiting for `name` in order to bootstrap,
+            // although `name` has already left or was forgotten. Succeed, so that the wait ends
+            // below.
             Err(AdminError::UnknownNode { .. }) if was_node && self.cx.join.is_pending() => {}
             forgotten => forgotten?,
         }
@@ -1229,8 +1295,8 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Returns true if every linked peer has confirmed that its requests no longer depend on this
-    /// leaving node.
+    /// Returns true if this node, which has announced that it leaves, may stop. That is the case
+    /// once every linked peer has confirmed that none of its requests still depends on this node.
     pub fn is_released(&self) -> bool {
         self.cx.links.have_released()
     }

@@ -1,5 +1,5 @@
 //! The settings of a node: its identity, the intervals of its background work, and the conditions
-//! for a bootstrap.
+//! under which it *bootstraps*, which means that it starts a new cluster.
 
 use crate::id::NodeId;
 use crate::timeouts::LivenessTimeouts;
@@ -16,9 +16,11 @@ pub struct Settings {
     pub site: String,
     /// The interval at which changes of `seen` are reported to the peers. Default: 100 ms.
     pub report_interval: u64,
-    /// The time for which a peer may have a write that this node lacks, before the node requests a
-    /// sync even without a gap. Tables whose fingerprints differ are synced after five times that.
-    /// Default: 1 s.
+    /// If a peer's reports show for this long that it has a write which this node lacks, the node
+    /// requests a sync. Default: 1 s.
+    ///
+    /// Two replicas that have seen the same writes, but whose checksums keep differing, sync after
+    /// five times this interval.
     pub sync_interval: u64,
     /// The time without a message after which a sync is requested again. Default: 5 s.
     pub sync_timeout: u64,
@@ -31,10 +33,11 @@ pub struct Settings {
     pub reconnect: Option<u64>,
     /// The time for which a starting node tries its known addresses, before it begins its initial
     /// syncs with the peers that are linked by then. A new table waits equally long for each linked
-    /// peer to declare the table. Default: 1.5 s.
+    /// peer to say that it has the table too. Default: 1.5 s.
     pub startup_timeout: u64,
-    /// The longest time for which writers skip a flapping peer that has caught up. A link that
-    /// lasts this long resets the count of breaks. Default: 1 min.
+    /// Limits the penalty of a *flapping* peer, whose links keep breaking. Writers do not wait for
+    /// such a peer during a penalty time, which doubles with each break, up to this limit. A link
+    /// that lasts this long resets the count of breaks. Default: 1 min.
     pub flap_reset_after: u64,
     /// The conditions under which the node bootstraps a cluster if it finds none.
     pub bootstrap: BootstrapRule,
@@ -69,21 +72,22 @@ impl Settings {
     }
 }
 
-/// The conditions under which a node that finds no cluster bootstraps one. Times are in
-/// milliseconds.
+/// The conditions under which a node that finds no cluster *bootstraps*, which means that it starts
+/// a new cluster. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct BootstrapRule {
     /// If true, bootstraps as soon as every known address was tried once, even without a response,
     /// unless an address leads to a node that has joined. Default: false.
     pub at_once: bool,
-    /// Bootstraps only when this many nodes that have not joined are linked, this node included. It
-    /// does not delay a site that restarts from its snapshots. Default: none.
+    /// If set, the node bootstraps only when this many new nodes are linked, itself included. A
+    /// site that restarts from its snapshots does not wait for this number. Default: none.
     pub expect: Option<usize>,
-    /// The *bootstrap timeout*: bootstraps after no process was found at any known address for this
-    /// long. `None` means never. It also applies to a site that restarts from its snapshots.
-    /// Default: 30 s.
+    /// The *bootstrap timeout*: the node bootstraps once it has found no process at any known
+    /// address for this long. `None` means never. A site that restarts from its snapshots during a
+    /// partition waits equally long. Default: 30 s.
     pub after: Option<u64>,
-    /// The shorter timeout for an address whose port is closed. Default: 3 s.
+    /// A shorter timeout that replaces `after` for an address whose port is closed, because that
+    /// shows that no node runs there. Default: 3 s.
     pub after_closed: u64,
 }
 

@@ -4,6 +4,11 @@
 //! example, [`Node::join_state`] says how far the node has come in joining its cluster, and
 //! [`Node::unsynced_peers`] names the peers with which a table is not synced yet.
 //!
+//! A *side* is a group of nodes that stayed connected during a network partition. After the
+//! partition, each side may keep its own leader until the two have merged. Load balancers and
+//! Sentinels send clients to the nodes that have a *majority*, so several queries say which peers
+//! count for it.
+//!
 //! Invariant: no query changes anything.
 
 use super::Node;
@@ -45,8 +50,8 @@ impl<T: TableHost> Node<T> {
         self.cx.join.has_joined() || self.cx.join.has_started()
     }
 
-    /// Returns true if ticks may come at longer intervals: all tables are asleep, and each other
-    /// node is linked or known to be gone.
+    /// Returns true if ticks may come at longer intervals: no table has pending work, and each
+    /// other node is linked or known to be gone.
     pub fn is_at_rest(&self) -> bool {
         self.cx.join.has_joined()
             && self.cx.active_tables.awake().is_empty()
@@ -59,7 +64,8 @@ impl<T: TableHost> Node<T> {
         self.membership.dials().may_miss_nodes()
     }
 
-    /// Returns true during a rehearsal, in which every table blocks its merge with returning sides.
+    /// Returns true during a [rehearsal](Node::rehearse), in which no table merges automatically
+    /// after a partition, so that operators can preview the merge.
     pub fn is_rehearsing(&self) -> bool {
         self.blocked_merges.is_rehearsal()
     }
@@ -69,31 +75,36 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.iter().any(|(_, entry)| entry.config.is_zonal())
     }
 
-    /// Returns true if the linked `peer` belongs to another side of a network partition, and the
-    /// merge of the two sides has not ended. The peer must not count for a majority, because each
-    /// side may have a leader of its own.
+    /// Returns true if the linked `peer` was on another side of a network partition, and the two
+    /// sides have not finished merging. Each side may still have a leader of its own. So this node
+    /// must not count the peer when it checks whether it has a majority of the nodes.
     pub fn is_on_other_side(&self, peer: Incarnation) -> bool {
         self.leaders.is_on_other_side(&self.cx, peer)
     }
 
-    /// Returns true if the linked `peer` is in another site, while two sides of this node's site
-    /// are merging a zonal table. The peer takes no part in that merge, so it belongs to neither
-    /// side, and only one of them may count it for a majority.
+    /// Returns true if the linked `peer` is in another site, while this node's own site is still
+    /// merging a zonal table after a partition.
+    ///
+    /// For example, `eu1` and `eu2` were cut off from each other, and both are linked with `us1`.
+    /// `us1` takes no part in their merge. If both counted `us1`, both would have a majority, so
+    /// only one of them may count it.
     pub fn is_between_sides(&self, peer: Incarnation) -> bool {
         self.leaders.is_between_sides(&self.cx, peer)
     }
 
-    /// Returns true if this node executes no requests of some table until it has merged with a side
-    /// that does execute them. Clients should use that side, which counts this node for its
-    /// majority.
+    /// Returns true if this node executes no requests of some table until it has caught up with
+    /// another side of a partition, which does execute them. Clients should use that other side,
+    /// which counts this node for its majority.
     ///
-    /// `in_site` is true if clients stay in their site, so that other sites are of no use to them.
+    /// Pass `in_site` as true if clients stay in their site. A side in another site is then of no
+    /// use to them, and does not count.
     pub fn defers_to_other_side(&self, in_site: bool) -> bool {
         self.leaders.defers(&self.cx, in_site)
     }
 
-    /// Returns true if this node's copy of `table` was not open when it met `peer`, and the node
-    /// has not merged with any side since. Such a node has never executed a request of the table.
+    /// Returns true if this node's replica of `table` was not open yet when it linked with `peer`,
+    /// and the node has not yet caught up with any nodes that serve the table. Such a node has
+    /// never executed a request of the table.
     pub fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
         self.cx.catalog.has(table) && self.leaders.awaits_first_merge(table, peer)
     }
@@ -104,8 +115,9 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.has(table) && self.leaders.merging_peers(table).any(|it| it == peer)
     }
 
-    /// The lowest name among this node and the joined peers of its side. With zonal tables, only
-    /// the peers of its own site count.
+    /// The name of the node that usually leads: the lowest name among this node and its linked
+    /// peers that have joined. Peers that are still merging with this node after a partition do not
+    /// count. With zonal tables, only the peers of this node's site count.
     pub fn leader_name(&self) -> &str {
         let is_zonal = self.has_zonal_tables();
         let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_remote(peer.incarnation()));
@@ -119,8 +131,9 @@ impl<T: TableHost> Node<T> {
             .name
     }
 
-    /// The milliseconds for which this node has had a write that `node` has not reported, in any
-    /// table that is not strict. Only a node with a site tracks this lag.
+    /// Returns how far `node` lags behind this node, in milliseconds: the age of the oldest write
+    /// here that the reports of `node` do not cover. Strict tables do not count. The lag is tracked
+    /// only if this node has a site.
     pub fn lag_of(&self, node: Incarnation, now: Millis) -> u64 {
         let lag = |id| self.replication[id].lag_of(&self.cx, id, node, now);
         self.cx.catalog.ids().map(lag).max().unwrap_or(0)
@@ -155,12 +168,13 @@ impl<T: TableHost> Node<T> {
             return SweepScope::Nothing;
         }
         // If the entire cluster was shut down cleanly, the nodes that left may be about to start
-        // again.
+        // again. Until their clocks can be compared, this node removes only its own expired values.
         let may_return = self.cx.join.age(now) < self.cx.settings.forget_after;
         if self.cx.nodes.had_others() && may_return { SweepScope::Own } else { SweepScope::All }
     }
 
-    /// The id of the current generation of the table `name`, whether or not the table exists.
+    /// The id of the table `name`, whether or not the table exists. The id changes each time that
+    /// the name is dropped.
     pub fn id_of(&self, name: &str) -> TableId {
         self.cx.catalog.id_of(name)
     }
@@ -246,19 +260,24 @@ impl<T: TableHost> Node<T> {
         self.cx.links.peers().filter(|peer| !is_synced(*peer)).collect()
     }
 
-    /// Returns true if every open table has the writes that the linked `peer` made before its
-    /// latest message. Tables that accept nothing from the peer do not count, nor do zonal tables
-    /// for a peer in another site.
+    /// Returns true if this node has all writes that the linked `peer` made before its latest
+    /// message, in every open table.
+    ///
+    /// Tables that accept no writes from the peer, such as paused tables, do not count. Nor do
+    /// zonal tables if the peer is in another site.
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
         let mut near = self.cx.catalog.iter().filter(|(id, _)| !self.cx.is_remote(*id, peer));
         near.all(|(id, _)| self.has_writes_of(id, peer, &mut None))
     }
 
-    /// Returns the same as [`Node::is_current_with`] for one table, but for a peer in any site.
+    /// Returns true if the table `id` has the writes that the linked `peer` made before its latest
+    /// message. Unlike [`Node::is_current_with`], this also checks a zonal table for a peer in
+    /// another site.
     ///
-    /// The zonal writes of another site may come through the leader, so a message of the peer
-    /// proves nothing about them. The table must have the writes of the peer's report instead. The
-    /// first call stores that report in `awaited`, so that later writes do not prolong a wait.
+    /// The writes of such a peer may come through this site's leader, so a message from the peer
+    /// does not prove that they have arrived. Instead, the table must have the writes that the peer
+    /// has reported. The first call stores that report in `awaited`. Pass the same variable again,
+    /// so that later writes do not prolong the wait.
     pub fn has_writes_of(
         &self,
         id: TableId,
@@ -285,11 +304,12 @@ impl<T: TableHost> Node<T> {
         has_report && self.replication[id].has_content_of(&self.cx, id, peer)
     }
 
-    /// Returns the `seen` of every open table, for [`Node::drop_shared`]. A node that leaves after
-    /// a partition may have writes that no other node has.
+    /// Returns the `seen` of every open table, as the writes that a leaving node must hand to a
+    /// peer before it stops. After a partition, no other node may have them. [`Node::drop_shared`]
+    /// removes the tables whose writes a peer has received.
     ///
-    /// Call this only once: while other nodes write, no peer's report ever covers the latest
-    /// `seen`.
+    /// Call this only once. While other nodes write, `seen` keeps growing, and no peer's report
+    /// would ever cover its latest value.
     pub fn unshared(&self) -> UnsharedWrites {
         let open = self.cx.catalog.iter().filter(|(_, it)| it.writable);
         open.map(|(id, _)| (id, self.cx.catalog.with(id, |table| table.seen()))).collect()

@@ -10,8 +10,9 @@
 //!    missed, and advances `seen`.
 //! 3. D syncs with the other peers, which by then have little to send.
 //!
-//! With a single source, step 1 is skipped. Peers with an open copy are preferred, and so are those
-//! of the node's own site. A table that was restored from a snapshot starts at step 2.
+//! A *source* is a peer that D may copy the table from. With a single source, step 1 is skipped.
+//! Sources whose replica is open are preferred, and so are those of D's own site. A table that was
+//! restored from a snapshot starts at step 2.
 
 use super::Replication;
 use crate::id::{Incarnation, TableId};
@@ -29,20 +30,21 @@ use alloc::vec::Vec;
 pub(crate) struct InitialSync {
     /// True once the initial sync has begun, or the table was restored from a snapshot.
     begun: bool,
-    /// The peers that are still sending their part.
+    /// The peers that are still sending their part of the keys.
     parts: BTreeSet<Incarnation>,
     /// True if a sync was ever completed.
     synced: bool,
     /// The peers whose copy was open when their current sync response began.
     open_at_begin: BTreeSet<Incarnation>,
-    /// True if the table was synced with an open copy.
+    /// True if a sync has completed with a peer whose replica was open when its response began.
     synced_with_open: bool,
     /// The unresponsive peers that the table does not wait for.
     skipped: BTreeSet<Incarnation>,
 }
 
 impl InitialSync {
-    /// Begins the initial sync, with a part from each peer in `parts`, if there are any.
+    /// Begins the initial sync. Each peer in `parts` will send one part of the keys. `parts` is
+    /// empty if an ordinary sync brings all keys.
     pub(crate) fn begin(&mut self, parts: &[Incarnation]) {
         assert!(!self.begun && !self.synced, "a table is filled once");
         self.begun = true;
@@ -57,7 +59,7 @@ impl InitialSync {
         !self.parts.is_empty()
     }
 
-    /// Records that the part of `peer` has arrived, or will not.
+    /// Records that the part of the keys that `peer` was to send has arrived, or never will.
     pub(crate) fn end_part(&mut self, peer: Incarnation) {
         self.parts.remove(&peer);
     }
@@ -76,8 +78,9 @@ impl InitialSync {
         self.parts.clear();
     }
 
-    /// Records that the response of a peer with an open copy has begun. A copy that opens later may
-    /// have been incomplete at that moment.
+    /// Records that the replica of `peer` is open as its sync response begins. Only such a response
+    /// is sure to be complete. A replica that opens later may still have lacked records at this
+    /// moment.
     pub(crate) fn on_open_response(&mut self, peer: Incarnation) {
         self.open_at_begin.insert(peer);
     }
@@ -92,8 +95,8 @@ impl InitialSync {
         self.synced
     }
 
-    /// Returns true if the table was synced with an open copy, which has the content of the entire
-    /// cluster.
+    /// Returns true if the table was synced with a peer whose replica was open. Such a replica has
+    /// finished its own initial sync, so it has the content of the entire cluster.
     pub(crate) fn has_synced_with_open(&self) -> bool {
         self.synced_with_open
     }
@@ -111,8 +114,8 @@ impl Replication {
         self[id].initial_sync.has_synced() || cx.catalog[id].writable
     }
 
-    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. Two
-    /// nodes that both have not joined are no sources for each other.
+    /// Returns true if the table has a peer to sync from, but has neither completed a sync nor
+    /// opened yet. A peer does not count if neither it nor this node has joined a cluster.
     pub(crate) fn is_in_initial_sync(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         !self.is_past_initial_sync(cx, id) && self[id].peers().any(|peer| cx.may_sync_from(peer))
     }
@@ -122,8 +125,8 @@ impl Replication {
         !self.is_past_initial_sync(cx, id) && !self[id].initial_sync.has_begun()
     }
 
-    /// Records that the table has the content of a snapshot, so that it needs no parts from its
-    /// peers.
+    /// Records that the table was loaded from a snapshot. It fetches only the difference, by an
+    /// ordinary sync, and not one part of the keys from each peer.
     pub(crate) fn on_restored(&mut self, id: TableId) {
         self.of(id).initial_sync.begin(&[]);
         self.restored.insert(id);
@@ -169,8 +172,8 @@ impl Replication {
         state.initial_sync.skip(skipped);
     }
 
-    /// Begins the initial sync of an empty table, if there are sources: the peers whose copy is
-    /// open, or all peers if no copy is open.
+    /// Begins the initial sync of an empty table, if there are peers to copy it from. It uses the
+    /// peers whose replica is open, or all peers if no replica is open.
     pub(crate) fn begin_initial_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -181,8 +184,8 @@ impl Replication {
         let (open, closed) = self.initial_sources(cx, id, &is_open);
         let is_new = |link: &Link| now.since(link.since) < cx.settings.startup_timeout;
         let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
-        // Wait a little for more open copies. Otherwise a new node would copy everything from one
-        // peer, which takes longer.
+        // The replicas of newly linked peers may open in a moment, so wait a little for them.
+        // Otherwise a new node would copy everything from one peer, which takes longer.
         if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
             return;
         }
@@ -190,9 +193,10 @@ impl Replication {
             return;
         }
         let mut sources = if open.is_empty() { closed } else { open };
-        // Only an ordinary sync is checked against the memory limit, and parts are not. The table
-        // fits on each peer, so it fits here too, unless other tables already use much memory. In
-        // that case, use a single source and so an ordinary sync (rule "Memory for a sync").
+        // Fetching one part of the keys from each peer is not checked against the memory limit. The
+        // table fits on each peer, so it fits here too, unless other tables already use much
+        // memory. In that case, use an ordinary sync from a single peer, which is checked
+        // (rule "Memory for a sync").
         let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
         if sources.len() > 1
             && self.has_content(cx, id)
@@ -242,8 +246,9 @@ impl Replication {
         (nearest(open), nearest(closed))
     }
 
-    /// Requests the ordinary sync that completes the initial sync from one peer, unless a sync is
-    /// under way already.
+    /// Requests an ordinary sync from one peer, unless a sync is under way already. This sync
+    /// completes the initial sync: it brings the records that are still missing, and advances
+    /// `seen`.
     pub(crate) fn request_first_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -273,8 +278,8 @@ impl Replication {
 fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
     let goes_first = |link: &Link| match link.join {
         Some(JoinState::Joining) => true,
-        // Limit the wait for a peer that is still searching, because this node may be its only way
-        // into the cluster.
+        // The neighbour is not linked with the cluster yet. Limit the wait, because this node may
+        // be the neighbour's only way into the cluster.
         Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.startup_timeout,
         Some(JoinState::Joined) | None => false,
     };

@@ -8,7 +8,8 @@
 //! - the peer's ops have a gap;
 //! - the peer's reports have been ahead for `sync_interval`;
 //! - the peer offers to restore reclaimed records; or
-//! - both have seen the same writes, but their fingerprints have differed for five intervals.
+//! - both have seen the same writes, but their *fingerprints*, which are checksums of their live
+//!   values, have differed for five times `sync_interval`.
 //!
 //! A sync whose response stalls is requested again. `initial_sync.rs` has the first copy of an
 //! empty table, `reports.rs` the reports of `seen`, and `turns.rs` the order of concurrent syncs.
@@ -23,6 +24,11 @@
 //! count them as used (rule "Memory for a sync"). Here `a` is merged completely, and the merge of
 //! `b` is blocked before it has changed anything. The merges of one table do not count each other's
 //! bytes, because they mostly bring the same records.
+//!
+//! A merge that does not fit turns into a *size estimate*, which reads the response and merges
+//! nothing. The node then blocks the merge, or *admits* it ([`Admission`]). Before an admitted
+//! merge, the node *prunes*: it removes the records that are dead on the peer, which a sync
+//! normally removes last.
 //!
 //! # Duplicate syncs
 //!
@@ -70,13 +76,16 @@ use initial_sync::InitialSync;
 use reports::Reports;
 use turns::SyncTurns;
 
-/// A response counts as small until its chunks have had this many bytes.
+/// A sync response counts as small until it has sent this many bytes. A small response may continue
+/// even while the link's [`SyncWindow`] is full.
 const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
 
-/// Estimate of the bytes of an executed request in a chunk.
+/// Besides records, a sync response carries the ids of the requests that leaders have executed.
+/// This is the estimated size of one such entry, in bytes.
 const EXECUTED_REQUEST_BYTES: usize = 32;
 
-/// A sync is worth cancelling only if about this number of chunks is still to come.
+/// A sync that duplicates another sync is cancelled only if about this number of chunks (messages
+/// of the response) is still to come. A shorter sync is not worth cancelling.
 const MIN_CHUNKS_LEFT: u64 = 4;
 
 /// The anti-entropy state of all tables.
@@ -85,7 +94,8 @@ pub(super) struct Replication {
     tables: BTreeMap<TableId, TableReplication>,
     /// The responses that are being sent.
     responding: BTreeSet<(Incarnation, TableId)>,
-    /// The small responses, each with the bytes that it has sent.
+    /// The responses that still count as small, each with the bytes that it has sent. They may
+    /// continue while the link's [`SyncWindow`] is full.
     ///
     /// Invariant: each is in `responding`, and has sent less than [`SMALL_RESPONSE_BYTES`].
     small_responses: BTreeMap<(Incarnation, TableId), usize>,
@@ -109,16 +119,19 @@ pub(super) struct TableReplication {
     /// The linked peers that replicate the table. The value is true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
-    /// The peers that began to replicate the table while this copy was open.
+    /// The peers that began to replicate the table with this node when this node's replica was
+    /// already open.
     met_open: BTreeSet<Incarnation>,
     admitted: BTreeMap<Incarnation, Admission>,
-    /// The peers whose first sync was cancelled, each with the peer that sends the same writes.
+    /// The peers whose first sync was cancelled as a duplicate. Each maps to the other peer whose
+    /// sync brings the same writes.
     sources: BTreeMap<Incarnation, Incarnation>,
     initial_sync: InitialSync,
     reports: Reports,
-    /// The peers that have seen the same writes, but have another fingerprint. Each has the time at
-    /// which that was noticed, the difference of the fingerprints, and the number of values that
-    /// had expired here.
+    /// The peers that have seen the same writes as this node, but report another fingerprint
+    /// (checksum of the live values). For each peer: the time since which the difference has been
+    /// unchanged, the difference of the fingerprints, and the number of values that had expired
+    /// here.
     differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
     /// Tracks whether this node has caught up with each peer in another site. The peer's first
     /// report sets the target: the entry is `Some` with the reported writes until this node has
@@ -132,8 +145,8 @@ pub(super) struct TableReplication {
 /// (rule "Memory for a sync").
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
-    /// The merge fits once the dead records are pruned. The last `stalls` admitted merges have made
-    /// no progress.
+    /// The merge fits once the records that are dead on the peer are removed in advance. `stalls`
+    /// counts the preceding attempts in a row that ran short of memory before they merged anything.
     Pruned { stalls: u8 },
     /// The given table evicts keys to free memory for the merge.
     Evicting(TableId),
@@ -152,10 +165,12 @@ pub enum ResponseProgress {
     Send(Message),
 }
 
-/// The state of a link's flow control, which limits the chunks that are in flight to a peer.
+/// The state of a link's flow control, which limits the chunks (messages with the records of a sync
+/// response) that are in flight to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncWindow {
-    /// True if only small responses may take a step.
+    /// True if the limit is reached. Only the responses that have sent just a few KiB so far may
+    /// then continue.
     ///
     /// Suppose that the sync of `cache` keeps the window full, while the new leader of `locks`
     /// fetches three keys. If that response waited for the window too, each step of its scan would
@@ -198,7 +213,8 @@ impl Replication {
         self.finishing.retain(|(_, table)| *table != id);
     }
 
-    /// Starts replicating a table with `peer`: attaches the peer, and requests a sync.
+    /// Starts replicating a table with `peer`: makes the driver send the peer every new op, and
+    /// requests a sync for the peer's earlier writes.
     pub(super) fn add_and_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -214,7 +230,8 @@ impl Replication {
         }
     }
 
-    /// Adds `peer` to those that replicate the table, without attaching it.
+    /// Adds `peer` to those that replicate the table, but does not start sending it ops. The caller
+    /// does that with [`Effect::Attach`].
     pub(super) fn add_peer(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -301,7 +318,7 @@ impl Replication {
     /// Requests a sync of a table from `peer`, unless one is under way.
     ///
     /// Does nothing before the initial sync has begun, or while several peers are each sending a
-    /// part of it. A full sync would then transfer the other peers' parts again.
+    /// part of the keys. An ordinary sync would then transfer the other peers' parts again.
     pub(super) fn request_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -325,8 +342,8 @@ impl Replication {
         cx.start_sync(now, peer, id, SyncGoal::Merge);
     }
 
-    /// Abandons the sync with `peer`, and lets a later tick request the sync again, because a
-    /// leader lease may depend on it.
+    /// Abandons the sync with `peer`, and lets a later tick request it again. The sync must not be
+    /// dropped for good, because the peer's leader lease may count only after that sync.
     pub(super) fn postpone(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -337,9 +354,11 @@ impl Replication {
         self.of(id).peers.entry(peer).and_modify(|synced| *synced = false);
     }
 
-    /// Repeats the syncs whose response has stalled, and requests a sync from the peers that have
-    /// been ahead for too long. `rivals` are left out: they have the writes of another side, whose
-    /// merge with this side is blocked (see `blocked_merge/adoption.rs`).
+    /// Repeats the syncs whose response has stalled, and requests a sync from the peers whose
+    /// reports have been ahead of this node for too long.
+    ///
+    /// No new sync is requested from `rivals`. These peers have the writes of another side of a
+    /// partition, whose merge with this side is blocked (see `blocked_merge/adoption.rs`).
     pub(super) fn tick(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -352,7 +371,8 @@ impl Replication {
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
             tick(cx, now, id, |peer| lacks_memory(peer, id));
-            // The writes that a complete response waits for may have arrived.
+            // A response that has arrived completely may be waiting for writes that its records
+            // depend on. Those writes may have arrived by now, so try again to finish the sync.
             cx.catalog.with(id, |table| {
                 let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
                 self.finishing.extend(complete.map(|peer| (peer, id)));
@@ -391,7 +411,9 @@ impl Replication {
                 }
                 cx.effects.send(from, Message::Sync { table, session, body });
             }
-            // The response has not begun. Request the sync again, and name the origins that differ.
+            // The request had only checksums for the origins that have ended, and some checksums
+            // differ on the peer. Request the sync again, and list the origins behind those
+            // checksums.
             SyncBody::NeedOrigins { parts } => {
                 let request = cx.catalog.with(table, |table_state| {
                     table_state
@@ -487,7 +509,8 @@ impl Replication {
         }
     }
 
-    /// Does a bounded step of a sync whose response is complete, if there is one.
+    /// Does a bounded step of the last phase of a sync whose response has arrived completely. That
+    /// phase removes the dead versions, and advances `seen`. `None` if no sync is in that phase.
     pub(super) fn finish_step(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -517,7 +540,8 @@ impl Replication {
         state.initial_sync.on_synced(peer)
     }
 
-    /// Cancels the sync whose `chunk` has just been merged, if another merge makes it redundant.
+    /// Cancels the sync whose `chunk` has just been merged, if a sync with another peer brings
+    /// nearly the same writes. See "Duplicate syncs" in the module overview.
     fn cancel_duplicate(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -541,8 +565,8 @@ impl Replication {
         cx.effects.send(from, Message::Sync { table, session, body: SyncBody::Cancel });
     }
 
-    /// Handles a report of `peer` about itself. The first one on a link has the peer's complete
-    /// `seen`.
+    /// Handles a report of `peer` about itself. If the peer is in another site, its first report on
+    /// a link says which writes this node needs in order to count as caught up with that peer.
     pub(super) fn on_own_report(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -559,9 +583,10 @@ impl Replication {
 
 /// The memory for syncs.
 impl Replication {
-    /// Returns false during the initial sync of a node that started empty. That sync is not checked
-    /// against the memory: the node has nothing to prune or to lose, and stops if the tables do not
-    /// fit.
+    /// Returns true if the syncs of the table must be checked against the memory limit.
+    ///
+    /// That is false only during the initial sync of a node that started without snapshots. Such a
+    /// node has no old records to remove or to lose, and stops if the tables do not fit.
     fn has_content(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         self.has_restored || cx.join.has_joined() || self.is_past_initial_sync(cx, id)
     }
@@ -584,8 +609,9 @@ impl Replication {
         Some(MemoryUse { used, ..memory })
     }
 
-    /// Sets the bytes that the merge with `peer` is expected to add. A merge that evicts frees its
-    /// own memory, and reserves nothing.
+    /// Reserves the `bytes` that the merge with `peer` is expected to add, so that the merges of
+    /// other tables count them as used. A merge that evicts keys frees its own memory, and reserves
+    /// nothing.
     fn reserve(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
         if bytes == 0 || matches!(self[id].admission(peer), Some(Admission::Evicting(_))) {
             self.reserved.remove(&(peer, id));
@@ -611,8 +637,8 @@ impl Replication {
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
-        // An admitted merge ignores the reservations of other tables, because its admission has
-        // taken them into account already.
+        // If a size estimate has allowed this merge, ignore the memory that other tables have
+        // reserved. That decision has taken their reservations into account already.
         let available = memory.and_then(|memory| match admission {
             Some(_) => Some(memory),
             None => self.memory_for(cx, table),
@@ -635,9 +661,12 @@ impl Replication {
         }
     }
 
-    /// Skips the size estimate if the merge does not fit and there is hardly anything to prune. The
-    /// merge is admitted at once, and evicts keys from `chunk` on. This applies only to an open
-    /// table that can evict.
+    /// Lets a merge that does not fit into memory evict keys at once, from `chunk` on, if hardly
+    /// any record here can be dead on the peer.
+    ///
+    /// Normally the node would first read the entire response as a size estimate, and remove the
+    /// dead records. That would transfer the response twice, and free almost nothing. This applies
+    /// only to an open table that can evict.
     fn admit_without_estimate(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -653,8 +682,9 @@ impl Replication {
         }
     }
 
-    /// Makes the size estimate of `peer` prune the dead records, and admits the next merge on the
-    /// terms `admission`. The estimate has found that the merge adds `bytes`.
+    /// Allows the merge with `peer`, after a size estimate has found that it adds `bytes`. The
+    /// table first removes the records that are dead on the peer. The next sync then merges in the
+    /// way that `admission` says.
     pub(super) fn admit(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -672,9 +702,10 @@ impl Replication {
 
 /// Reports.
 impl Replication {
-    /// Sends this node's complete `seen` to a peer that requests no sync, because its merge is
-    /// blocked or it is in another site. Does nothing during the initial sync, when the table has
-    /// only a part of its side's content.
+    /// Sends this node's complete `seen` to a peer. A peer normally gets it in a sync response, but
+    /// may request no sync if its merge is blocked or it is in another site.
+    ///
+    /// Does nothing during the initial sync, because the table's content is still incomplete.
     pub(super) fn send_full_report(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -713,8 +744,8 @@ impl Replication {
             let is_in_initial_sync = self.is_in_initial_sync(cx, id);
             let TableReplication { peers, reports, .. } = self.of(id);
             if is_in_initial_sync {
-                // A blocked peer gets a full report again once this table has the content of its
-                // side.
+                // Stop reporting to the peers that do not replicate the table, because their merge
+                // is blocked. They get a full report again once the initial sync is over.
                 reports.retain_peers(|peer| peers.contains_key(&peer));
             }
             reports.send_news(cx, now, id, peers.keys().copied());
@@ -740,7 +771,8 @@ impl Replication {
         }
     }
 
-    /// Forgets the reports that were relayed about processes which are not `awaited`.
+    /// Forgets which reports were forwarded about processes that are no longer in `awaited`, the
+    /// nodes that a write must reach to become stable.
     pub(super) fn keep_nodes(&mut self, awaited: &BTreeSet<Incarnation>) {
         self.tables.values_mut().for_each(|state| state.reports.keep_nodes(awaited));
     }
@@ -783,9 +815,10 @@ impl TableReplication {
         self.reports.has_sent_full_report(peer)
     }
 
-    /// Returns true if the table has the content of the entire cluster: it was synced with an open
-    /// copy, or with every possible source. When nodes bootstrap a cluster together, none has an
-    /// open copy, and each may have records that the others lack.
+    /// Returns true if the table has the content of the entire cluster: it was synced with a peer
+    /// whose replica is open, or with every peer that it may sync from. The second case is for
+    /// nodes that start a cluster together. None of their replicas is open, and each may have
+    /// records that the others lack.
     pub(super) fn has_all_records(&self, cx: &Context<impl TableHost>) -> bool {
         let sources = self.peers.iter().filter(|(peer, _)| self.is_source(cx, **peer));
         let mut sources = sources.peekable();
@@ -821,7 +854,9 @@ impl TableReplication {
         let TableReplication { peers, initial_sync, differs, .. } = self;
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
-            // Each pending removal takes memory until `seen` covers it (rule "Slow peers").
+            // If an op replaces a write that has not arrived yet, the table remembers that write's
+            // dot as a *pending removal*. That takes memory until `seen` covers the dot
+            // (rule "Slow peers").
             let has_many_pending =
                 table.origins().pending_removals_len() > table.limits().pending_removals;
             let is_first = !initial_sync.has_synced();
@@ -838,8 +873,8 @@ impl TableReplication {
                     differs.remove(&peer);
                 }
                 let lag = table.behind(peer, now);
-                // Too many pending removals trigger a sync only if the peer is ahead. No peer can
-                // close the gaps of an origin that died before sending its ops.
+                // A sync reduces the pending removals only if the peer is ahead. If an origin died
+                // before it sent its ops, no peer has those writes, and syncs would repeat in vain.
                 let behind = lag >= sync_interval || has_many_pending && lag > 0;
                 // During its initial sync, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !has_begun || !due.is_empty());
@@ -852,8 +887,8 @@ impl TableReplication {
         due
     }
 
-    /// Returns the peers whose fingerprint has differed for long, although both nodes have seen the
-    /// same writes.
+    /// Returns the peers that have seen the same writes as this node, but whose fingerprint (a
+    /// checksum of the live values) has differed from this node's for long.
     ///
     /// A brief difference is normal, because one node removes expired values before the other. A
     /// lasting one means that a node lacks dots of a process that died before it had linked with
@@ -890,7 +925,8 @@ impl TableReplication {
         self.sources.contains_key(&peer)
     }
 
-    /// Returns true if the sync with `peer` was cancelled, and its source is still delivering.
+    /// Returns true if the sync with `peer` was cancelled as a duplicate, and the other sync, which
+    /// brings the same writes, is still delivering them.
     fn awaits_source(&self, cx: &Context<impl TableHost>, id: TableId, peer: Incarnation) -> bool {
         self.sources.get(&peer).is_some_and(|source| {
             !cx.liveness.is_unresponsive(*source)
@@ -939,8 +975,11 @@ impl TableReplication {
         cx.catalog.with(id, |table| self.reports.lag.of(table, node, now))
     }
 
-    /// Returns true if a sync with `peer` may begin now. A sync with another site waits while
-    /// another running sync may bring the same writes. A follower leaves such syncs to its leader.
+    /// Returns true if a sync with `peer` may begin now. That is always so for a peer in this site.
+    ///
+    /// The writes of another site should cross the network only once. So a sync with another site
+    /// waits while another running sync may bring the same writes. And in a zonal table, a follower
+    /// leaves such syncs to its leader.
     fn may_request(
         &self,
         cx: &Context<impl TableHost>,
@@ -974,8 +1013,9 @@ impl TableReplication {
         cx.catalog.with(id, |table| others.all(|other| table.sync_activity(other).is_none()))
     }
 
-    /// Leaves the syncs with other sites to the leader. Their peers stay marked as not synced, so
-    /// that this node syncs with each if it ever leads.
+    /// In a zonal table, notes that this node's leader fetches the writes of the peers in other
+    /// sites. Those peers stay marked as not synced, so that this node syncs with each of them if
+    /// it ever leads.
     fn leave_to_leader(&mut self, cx: &Context<impl TableHost>, id: TableId) {
         if !cx.catalog[id].config.is_zonal() {
             return;
@@ -1004,7 +1044,8 @@ impl TableReplication {
     }
 }
 
-/// Applies the waiting ops of a table that are in turn now, and acknowledges them.
+/// Applies the buffered ops of a table that no longer have to wait, and acknowledges them. An op
+/// waits in the buffer if it arrives before a write that it depends on.
 pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
     cx.catalog.with(table, |table_state| {
         for peer in table_state.release_ops() {
@@ -1015,9 +1056,12 @@ pub(super) fn release_ops(cx: &mut Context<impl TableHost>, table: TableId) {
     });
 }
 
-/// Applies the ops and syncs that have waited too long, and ends catching up if no missing write
-/// can arrive (rule "Catching up"). `lacks_memory` is true for a peer whose merge is blocked for
-/// lack of memory. No write can arrive from such a peer.
+/// Does the periodic work of rule "Catching up" for one table. Ops and sync responses wait in a
+/// buffer while they depend on missing writes. This function applies those that have waited too
+/// long. It also ends the state "catching up" if no missing write can arrive.
+///
+/// `lacks_memory` is true for a peer whose merge is blocked for lack of memory. No write can arrive
+/// from such a peer.
 pub(super) fn tick(
     cx: &mut Context<impl TableHost>,
     now: Millis,
@@ -1026,9 +1070,9 @@ pub(super) fn tick(
 ) {
     let idle_timeout = cx.settings.sync_interval;
     let missing = cx.catalog.with(table, |table_state| {
-        // Writers wait for the acknowledgements of waiting ops, so the wait is short. It is longer
-        // at the leader of a site: its syncs with other sites take longer, and no writer waits for
-        // those ops.
+        // A buffered op is not acknowledged, so its writer is held up, and the wait must be short.
+        // The leader of a site waits longer: its syncs with other sites take longer, and no writer
+        // waits for an acknowledgement from another site.
         let is_gateway = table_state.leads() && table_state.has_remote_peers();
         table_state.end_waits(now, if is_gateway { idle_timeout } else { idle_timeout / 4 });
         table_state.end_catching_up(now, idle_timeout, |table_state, dot| {

@@ -5,6 +5,8 @@
 //! the changes, about ten times a second. For example, after the writes A.8 and A.9, the report is
 //! just `{A: 9}`.
 //!
+//! A report also has the replica's *fingerprint*, a checksum of its live values.
+//!
 //! If node B is linked with A and C, but those two have no link, B also forwards their reports to
 //! each other.
 //!
@@ -23,11 +25,12 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::mem;
 
-/// The number of samples that a [`LagHistory`] keeps. A lag of an hour is then accurate to about 20
-/// %.
+/// The number of groups of writes that a [`LagHistory`] keeps. With this number, a lag of an hour
+/// is accurate to about a fifth.
 const MAX_LAG_SAMPLES: usize = 64;
 
-/// The reports of one table that were sent.
+/// What this node has reported to each peer about one table, so that later reports can carry only
+/// the changes.
 #[derive(Default, Debug)]
 pub(crate) struct Reports {
     /// The peers that were sent this node's complete `seen`. Only these peers can use a report that
@@ -44,15 +47,17 @@ struct SentReport {
     /// The last fingerprint sent.
     fingerprint: u64,
     /// The components of `seen` that were sent in a sync response, and that the next report must
-    /// repeat. The report may overtake the response. Without these components, the peer would count
-    /// the report for stability although the peer lacks those writes.
+    /// repeat, because the report may overtake the response.
+    ///
+    /// A peer counts a report for stability only once it has all writes in that report. Without
+    /// these components, the peer would count the report too early.
     repeated: VersionVector,
 }
 
 impl Reports {
     /// Records that `peer` is sent this node's complete `seen`, so that later reports only carry
-    /// its changes. `in_sync` has the components that are sent in a sync response, and that the
-    /// peer may lack.
+    /// its changes. If a sync response sends that `seen`, then `in_sync` has the components that
+    /// the peer may lack. The next report repeats them.
     pub(crate) fn note_full_report(
         &mut self,
         peer: Incarnation,
@@ -72,8 +77,10 @@ impl Reports {
         self.sent.retain(|peer, _| stays(*peer));
     }
 
-    /// Reports the changes of this node's `seen` since the last call. If the table has kept or
-    /// restored reclaimed records, first offers a sync to the `peers`.
+    /// Reports the changes of this node's `seen` since the last call.
+    ///
+    /// If the table has kept or restored records that some node has reclaimed as expired, this
+    /// first offers a sync to the `peers`, so that they can fetch those records again.
     pub(crate) fn send_news(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -89,14 +96,14 @@ impl Reports {
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
-        // Send the offer before the report. Once the report counts, the node that reclaimed the
-        // records assumes that none of them will come back.
+        // Send the offer before the report. A node that has reclaimed the records concludes from
+        // the report that none of them will come back, so it must know of the offer by then.
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
         for (to, sent) in &mut self.sent {
-            // The fingerprint can change without `seen`: when values expire, or arrive beyond a
-            // gap.
+            // The fingerprint (the checksum of the live values) can change although `seen` does
+            // not: values expire, or an op is applied while earlier ops of its origin are missing.
             if !news.is_empty() || sent.fingerprint != fingerprint {
                 sent.fingerprint = fingerprint;
                 let mut seen = mem::take(&mut sent.repeated);
@@ -159,8 +166,8 @@ impl LagHistory {
         if self.0.len() <= MAX_LAG_SAMPLES {
             return;
         }
-        // Merge one group into its predecessor, which makes its writes seem older. Choose the group
-        // for which the relative error is smallest.
+        // There are too many groups. Merge one group into its predecessor, which makes its writes
+        // seem older. Choose the group for which the relative error is smallest.
         let error = |at: &usize| {
             let [earlier, later] = [at - 1, at + 1].map(|at| now.since(self.0[at].0));
             (earlier << 10) / (later + 1)

@@ -20,12 +20,14 @@ type SyncId = (Incarnation, TableId);
 pub(super) struct SyncTurns {
     /// The sync that had the last turn of the round.
     last: Option<SyncId>,
-    /// True if the last step went to the first sync, outside of the round.
+    /// True if the last step was one of the extra steps, which go to the first sync and alternate
+    /// with the steps of the round robin.
     has_served_first: bool,
 }
 
 impl SyncTurns {
-    /// Returns the sync whose step is next, among those with one of `peers` whose table `is_ready`.
+    /// Returns the sync that gets the next step. A sync is eligible if its peer is in the range
+    /// `peers`, and `is_ready` is true for its table.
     pub(super) fn next(
         &mut self,
         syncs: &BTreeSet<SyncId>,

@@ -1,5 +1,5 @@
-//! Keeps a node without writes of its own from connecting two sides whose merge is blocked
-//! (rule "Siblings").
+//! Keeps a node without writes of its own from connecting two sides of a partition whose merge is
+//! blocked (rule "Siblings").
 //!
 //! Suppose that nodes A and B have both written, and block their merge. Node C has no writes that
 //! either lacks, so it could sync with both. It would then pass A's writes to B, and so merge the
@@ -10,9 +10,12 @@
 //! of another side, C *adopts* those writes: it commits itself to having them. From then on, C
 //! unblocks only peers that have the adopted writes. If C has adopted A's writes, B stays blocked.
 //!
-//! A peer that already replicates the table is a *rival* if it lacks adopted writes, and has other
-//! writes from outside this side. No sync is accepted from a rival. Two nodes that are rivals of
-//! each other block their merge.
+//! A write is *foreign* if this node has neither applied nor adopted it, and its origin is not
+//! among the peers that replicate the table with this node.
+//!
+//! A peer that already replicates the table is a *rival* if it has taken another side: it lacks
+//! writes that this node has adopted, and has foreign writes. No sync is accepted from a rival. Two
+//! nodes that are rivals of each other block their merge.
 
 use super::{BlockStage, BlockedMerges, MergeControl, PeerEnd};
 use crate::causality::VersionVector;
@@ -24,7 +27,8 @@ use alloc::vec::Vec;
 use core::mem;
 
 impl BlockedMerges {
-    /// Returns true if a table lacks writes that it has adopted.
+    /// Returns true if a table has taken one side of a blocked merge, and has not yet received all
+    /// writes that it has *adopted* (committed itself to having) from that side.
     pub(crate) fn lacks_adopted(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let has = |writes| cx.catalog.with(id, |table| table.origins().covers_all(writes));
         !self.adopted.get(&id).is_none_or(has)
@@ -32,7 +36,8 @@ impl BlockedMerges {
 }
 
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Adopts those `writes` of `peer` that this copy lacks.
+    /// Takes the side of `peer`: *adopts* those of its `writes` that this copy lacks. From now on,
+    /// this node unblocks only peers that have these writes too.
     pub(super) fn adopt(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let news = self.unseen(id, writes);
         if news.is_empty() || !self.blocks_merges(id) {
@@ -43,7 +48,7 @@ impl<T: TableHost> MergeControl<'_, T> {
             self.blocked_merges.sources.retain(|(table, source)| *table != id || *source == peer);
         }
         // A blocked merge has a preview, which shows the operator what the merge would do. The
-        // previews were computed without the adopted writes, and lack their conflicts, so discard
+        // existing previews do not show the conflicts with the newly adopted writes, so discard
         // them.
         for ((table, other), blocked) in &mut self.blocked_merges.blocked {
             if *table == id
@@ -56,9 +61,11 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Adopts the `writes` that `peer` has got from origins outside of this side. Each origin is
-    /// adopted only once. Otherwise the adopted writes would grow while clients keep writing, and a
-    /// peer that merely lags would never have all of them.
+    /// Adopts (commits this copy to having) those `writes` of `peer` whose origins do not replicate
+    /// the table with this node.
+    ///
+    /// Each origin is adopted only once. Otherwise the adopted writes would grow while clients keep
+    /// writing, and a peer that merely lags would never have all of them.
     fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
         let is_new =
             |origin| self.blocked_merges.adopted.get(&id).is_none_or(|it| it.seq_of(origin) == 0);
@@ -66,8 +73,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.adopt(peer, id, &news);
     }
 
-    /// Adopts the writes from outside that peers of this side have reported, and that no sync has
-    /// brought here yet.
+    /// Follows the side that this node's own peers have taken. If they report writes whose origins
+    /// do not replicate the table with this node, adopts those writes before any sync has brought
+    /// them.
     pub(super) fn adopt_from_side(&mut self, id: TableId) {
         for peer in self.replication[id].peers().collect::<Vec<_>>() {
             if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
@@ -76,13 +84,16 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if `writes` include all that this copy has adopted.
+    /// Returns true if `writes` include all writes that this copy has adopted, which means
+    /// committed itself to having when it took a side.
     pub(super) fn includes_adopted(&self, id: TableId, writes: &VersionVector) -> bool {
         self.blocked_merges.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
     }
 
-    /// Returns true if the table cannot represent a side yet, because it lacks adopted writes. An
-    /// open table waits only for adopted writes that a peer can send.
+    /// Returns true if the table has taken a side, but has not received all writes that it has
+    /// adopted from that side. Until then, it cannot preview or decide a merge for the side.
+    ///
+    /// For an open table, this is true only while a peer has some of the missing writes.
     pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
         let is_coming = || {
             let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return false };
@@ -106,14 +117,17 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.unseen(id, writes).iter().filter(is_foreign).collect()
     }
 
-    /// Returns true if `peer` is a rival, given that its copy of the table has `writes`.
+    /// Returns true if `peer`, whose copy has `writes`, is a *rival*: it has taken another side
+    /// than this node. Such a peer lacks writes that this node has adopted, and has writes of other
+    /// origins that this node must not get.
     fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
         !self.blocked_merges.sources.contains(&(id, peer))
             && !self.includes_adopted(id, writes)
             && !self.foreign(id, writes).is_empty()
     }
 
-    /// Returns true if `peer` is a rival, by its reports.
+    /// Returns true if the reports of `peer` show that it is a *rival*: it has taken another side
+    /// of a blocked merge than this node. A sync with it would merge the two sides.
     pub(crate) fn is_rival(&self, peer: Incarnation, id: TableId) -> bool {
         self.has_adopted(id)
             && self.reported(peer, id).is_some_and(|seen| self.is_rival_with(peer, id, &seen))
@@ -123,9 +137,12 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.blocks_merges(id) && self.blocked_merges.adopted.contains_key(&id)
     }
 
-    /// Abandons the sync with `peer` if its response shows that the peer is a rival. Otherwise
-    /// adopts the response's writes from outside. `high_water_mark` has the writes that the
-    /// response may reflect beyond the peer's reports.
+    /// Checks that a sync response of `peer` does not bring the writes of an opposing side, and
+    /// abandons the sync if it does. Otherwise this node takes the peer's side: it adopts the
+    /// response's writes whose origins do not replicate the table with this node.
+    ///
+    /// `high_water_mark` has the writes that the response may include beyond those that the peer
+    /// has reported.
     pub(crate) fn check_response(
         &mut self,
         (peer, id, session): (Incarnation, TableId, u64),
@@ -144,8 +161,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Sends each rival in the `awake` tables the message that its merge is blocked. Returns the
-    /// rivals with their tables.
+    /// Finds the *rivals* in the `awake` tables: peers that still replicate a table with this node,
+    /// but have taken another side of a blocked merge. Sends each the message `MergeBlocked`, and
+    /// returns them with their tables.
     pub(crate) fn notify_rivals(&mut self, awake: &[TableId]) -> BTreeSet<(Incarnation, TableId)> {
         awake.iter().for_each(|id| self.trim_adopted(*id));
         let mut sources = mem::take(&mut self.blocked_merges.sources);
@@ -177,9 +195,10 @@ impl<T: TableHost> MergeControl<'_, T> {
         nodes.all(|node| has_reported(node) || cx.liveness.has_ended(node))
     }
 
-    /// Returns true if a table that is not open yet has lost the source of its initial sync, and no
-    /// blocked peer can continue that sync. A node without a link might still continue the sync:
-    /// see `has_all_reports`.
+    /// Returns true if a table that is not open yet cannot complete its initial sync. It has lost
+    /// the peer that it was copying from, and no blocked peer has all writes that the table already
+    /// has or has adopted. A node without a link might still continue the sync: see
+    /// `has_all_reports`.
     fn is_stranded(&self, id: TableId) -> bool {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();
@@ -195,12 +214,13 @@ impl<T: TableHost> MergeControl<'_, T> {
             && !self.blocked_merges.peers(id).any(fits)
     }
 
-    /// Returns the part of the table's high-water mark that may still arrive.
+    /// Returns the part of the table's *high-water mark* that may still arrive. The mark has the
+    /// writes that a table which is catching up is still waiting for.
     ///
-    /// Adoption cannot simply wait until catching up drops the mark, because catching up may wait
-    /// for a peer that the adopted writes exclude. For example, node B adopts A.1 to A.4 from a
-    /// sync that breaks off, and A crashes. Node C has only A.1 to A.3, and writes of another
-    /// origin. B keeps catching up because C has A.1, but refuses C's syncs because C lacks A.4.
+    /// The table drops the mark by itself when no missing write can arrive, but this module cannot
+    /// wait for that. For example, node B adopts A.1 to A.4 from a sync that breaks off, and A
+    /// crashes. Node C has only A.1 to A.3, and writes of another origin. B keeps the mark because
+    /// C has A.1, but refuses C's syncs because C lacks A.4. So B would wait for ever.
     ///
     /// So once all nodes have reported, a write counts only if a linked peer has it. Here B keeps
     /// A.1 to A.3, and C is no longer a rival.
@@ -218,8 +238,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         mark.iter().map(|(origin, seq)| (origin, seq.min(available.seq_of(origin)))).collect()
     }
 
-    /// Forgets the adopted writes that will never arrive, and all adopted writes once every linked
-    /// peer has them.
+    /// Ends this node's commitment to a side as far as it is no longer useful. Forgets the adopted
+    /// writes that will never arrive, and all adopted writes once every linked peer has them.
     fn trim_adopted(&mut self, id: TableId) {
         let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return };
         let sources = || self.replication[id].peers();
@@ -242,7 +262,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Blocks a rival that used to replicate the table, and tells it to do the same.
+    /// Blocks the merge with a peer that used to replicate the table, but has taken another side
+    /// than this node. Tells the peer to block the merge too.
     pub(crate) fn block_rival(&mut self, peer: Incarnation, id: TableId) {
         self.send_blocked(peer, id, true);
         self.block_again(peer, id);

@@ -1,4 +1,5 @@
-//! Blocked merges: two sides of a partition are linked again, but do not exchange a table.
+//! Blocked merges: two *sides* of a partition, the groups of nodes that it has separated, are
+//! linked again, but do not exchange a table.
 //!
 //! A table's config may forbid an automatic merge after both sides have written. With
 //! `merge=manual` an operator approves it, with `ignore` an operator chooses a side, and with
@@ -16,6 +17,9 @@
 //!    sides. Each previews the merge, and waits for a decision.
 //! 3. **Overriding.** If A's side wins, A overrides the writes that only C's side made, and then
 //!    merges. If the merge is approved instead, the nodes merge at once.
+//!
+//! A *preview* is a sync that only shows what a merge would change. In a *rehearsal*, all tables
+//! block their merges, so that operators can look at the previews.
 //!
 //! Invariant: a blocked peer is not among the peers that replicate the table.
 //!
@@ -38,18 +42,20 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The number of differing keys up to which the preview of a merge is repeated.
+/// The preview of a blocked merge, which shows what the merge would change, is refreshed regularly
+/// only if at most this many keys differ. A larger preview is too expensive.
 const MAX_KEYS_FOR_REPEATED_PREVIEW: u64 = 10_000;
 
-/// The blocked peers of all tables.
+/// For each table, the linked peers with which its merge is blocked.
 #[derive(Default, Debug)]
 pub(super) struct BlockedMerges {
     blocked: BTreeMap<(TableId, Incarnation), BlockedPeer>,
-    /// The writes that each table has adopted (see `adoption.rs`), until every linked peer has
-    /// them.
+    /// For each table that has taken a side, the writes of that side which the table has committed
+    /// itself to having (see `adoption.rs`). They are kept until every linked peer has them.
     adopted: BTreeMap<TableId, VersionVector>,
-    /// The peers that cannot be rivals (see `adoption.rs`), by table: the last peer whose writes
-    /// were adopted, and the peers for which a merge was decided since.
+    /// The peers that count as being on this node's side whatever their writes, by table: the last
+    /// peer whose writes were adopted (see `adoption.rs`), and the peers for which a merge was
+    /// decided since.
     sources: BTreeSet<(TableId, Incarnation)>,
     /// True during a rehearsal: every table blocks its merges, so that operators can preview them.
     is_rehearsal: bool,
@@ -97,8 +103,8 @@ enum BlockStage {
 enum PeerEnd {
     /// The peer blocks the merge, until it requests a sync.
     Blocks,
-    /// The peer was told to block the merge. Until it attaches again, its requests for a sync may
-    /// be older than that message.
+    /// This node has told the peer to block the merge. A sync request of the peer may have been
+    /// sent before that message arrived, so it does not count until the peer sends `Attach` again.
     Notified,
     /// The peer has unblocked the merge, and waits for this node to finish its initial sync.
     Waits,
@@ -204,8 +210,9 @@ impl BlockedMerges {
         self.get(peer, id).and_then(BlockedPeer::shortfall).is_some()
     }
 
-    /// Returns true if `peer` is blocked, and gets none of the table's content. A peer that is
-    /// being overridden does get it.
+    /// Returns true if this node must not answer the sync requests of `peer`, because their merge
+    /// is blocked. Once this side has won and is overriding the peer's writes, the peer does get
+    /// the table's content.
     pub(super) fn withholds_content(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(|blocked| blocked.stage != BlockStage::Overriding)
     }
@@ -260,7 +267,8 @@ impl BlockedMerges {
     }
 }
 
-/// Changes blocked merges during one step of the node. It borrows all parts that this needs.
+/// Changes blocked merges during one step of the node. It borrows the other parts of the node that
+/// blocking and unblocking a peer must update.
 pub(super) struct MergeControl<'a, T> {
     blocked_merges: &'a mut BlockedMerges,
     cx: &'a mut Context<T>,
@@ -299,8 +307,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.replication.send_full_report(self.cx, peer, id);
     }
 
-    /// Blocks a peer with which the table was shared before. The peer's report may have overtaken
-    /// its `MergeBlocked` message, so use the last known report rather than wait for another.
+    /// Blocks the merge with a peer that has replicated the table with this node before. Takes the
+    /// peer's `seen` from its last report, instead of waiting for a new one. The peer's new report
+    /// may already have arrived, ahead of its `MergeBlocked` message.
     pub(super) fn block_again(&mut self, peer: Incarnation, id: TableId) {
         self.block(peer, id);
         let theirs = self.reported(peer, id);
@@ -308,13 +317,15 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     fn update_table(&self, id: TableId) {
-        // No side can be chosen in a merge that is blocked for lack of memory.
+        // The table only needs to know whether the other side may still be chosen to replace its
+        // content. That cannot happen in a merge that is blocked for lack of memory.
         let is_merge_blocked =
             self.blocked_merges.of(id).any(|(_, blocked)| blocked.shortfall().is_none());
         self.cx.catalog.with(id, |table| table.set_merge_blocked(is_merge_blocked));
     }
 
-    /// Unblocks a peer on this node's initiative, and so adopts the peer's writes.
+    /// Unblocks a peer on this node's initiative. This node thereby takes the peer's side, so it
+    /// adopts the peer's writes (see `adoption.rs`).
     fn release(&mut self, peer: Incarnation, id: TableId) {
         self.adopt(peer, id, &self.reported(peer, id).unwrap_or_default());
         self.unblock(peer, id);
@@ -326,9 +337,10 @@ impl<T: TableHost> MergeControl<'_, T> {
         // A preview may be under way, and a table has only one sync with a peer at a time.
         self.cx.catalog.with(id, |table| table.abandon(peer));
         for ((table, _), other) in &mut self.blocked_merges.blocked {
-            // Record the peer as a newcomer. Once one node of another side has merged, the other
-            // nodes of that side may be unblocked before they count as diverged, and are newcomers
-            // too.
+            // A peer that comes from another side must not count for the size of this side in the
+            // merges that stay blocked. Once one node of another side has merged, the other nodes
+            // of that side may be unblocked while they are still being compared. So record those in
+            // `newcomers` too.
             if *table == id && (blocked.is_diverged() || !other.newcomers.is_empty()) {
                 other.newcomers.insert(peer);
             }
@@ -338,7 +350,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
         self.update_table(id);
         if blocked.stage == BlockStage::Overriding {
-            // `begin_override` has attached the peer already, so only the sync remains.
+            // `begin_override` has already started sending ops to the peer, so only the sync
+            // remains.
             self.replication.add_peer(self.cx, peer, id);
             self.replication.request_sync(self.cx, self.now, peer, id);
         } else {
@@ -361,15 +374,15 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.catalog.with(id, |table| writes.beyond(&table.seen()))
     }
 
-    /// Handles the `Attach` of a peer, which shows that the peer does not block the merge.
+    /// Handles the message `Attach`, with which a peer starts sending its ops. It shows that the
+    /// peer does not block the merge.
     pub(super) fn on_attach(&mut self, from: Incarnation, id: TableId) {
         self.blocked_merges.set_peer_end(from, id, PeerEnd::Blocks);
         self.on_merge_request(from, id);
     }
 
-    /// Handles the peer's request for a sync. Like an `Attach`, the request shows that the peer
-    /// does not block the merge, unless the peer sent it before receiving this node's
-    /// `MergeBlocked`.
+    /// Handles the peer's request for a sync. The request shows that the peer does not block the
+    /// merge, unless the peer sent it before receiving this node's `MergeBlocked`.
     pub(super) fn on_sync_request(&mut self, from: Incarnation, id: TableId) {
         let counts = |blocked: &BlockedPeer| {
             blocked.peer_end != PeerEnd::Notified && blocked.shortfall().is_none()
@@ -379,11 +392,12 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Handles a blocked peer that wants to merge, either after a decision, or because this node
-    /// has all writes of the peer.
+    /// Handles a blocked peer that has unblocked the merge at its end, after a decision or after
+    /// comparing the two nodes' writes. Normally this node then unblocks the peer too.
     ///
-    /// During its initial sync from one side, this node refuses peers that may bring other records.
-    /// Accepting them would connect two sides.
+    /// But while this node copies the table from one side in its initial sync, it lets peers wait
+    /// that may bring other records. Otherwise it would get the writes of two sides, and merge them
+    /// without a decision.
     fn on_merge_request(&mut self, from: Incarnation, id: TableId) {
         if !self.blocked_merges.withholds_content(from, id) {
             return;
@@ -393,7 +407,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         if self.blocked_merges.lacks_memory(from, id) {
             self.unblock(from, id);
         } else if is_rehearsed && !self.has_initial_writes(from, id) {
-            // The peer is not in the rehearsal, but must block the merge too.
+            // Only a rehearsal on this node blocks the merge. The peer knows nothing of the
+            // rehearsal, so tell it to block the merge too.
             self.send_blocked(from, id, true);
             self.blocked_merges.set_peer_end(from, id, PeerEnd::Notified);
         } else if !self.is_in_initial_sync(id)
@@ -417,8 +432,11 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.reported(peer, id).is_some_and(|seen| self.unseen(id, &seen).is_empty())
     }
 
-    /// Returns true if this copy has all writes that `peer`, and the peers that replicate the
-    /// table, have reported. Without this case, restored copies that request syncs from each other
+    /// Returns true if this copy has all writes that `peer` has reported, and all that the peers
+    /// which replicate the table have reported.
+    ///
+    /// Unblocking `peer` then brings nothing new, so it is safe even during the initial sync.
+    /// Without this exception, nodes that restart from snapshots and request syncs from each other
     /// in a ring would wait for ever.
     fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
         let mut peers = self.replication[id].peers().chain([peer]);
@@ -456,11 +474,12 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.compare(from, id);
     }
 
-    /// Unblocks `peer` if it has all writes that this copy had when the merge was blocked, and all
-    /// that this copy has adopted.
+    /// Unblocks `peer` if this node is merely behind it. That is the case if the peer has all
+    /// writes that this copy had when the merge was blocked, and all that this copy has adopted
+    /// from a side (see `adoption.rs`).
     ///
-    /// Only the node that is behind unblocks first, because only that node knows which side it
-    /// takes. A table in its initial sync unblocks nobody, because it must not connect two sides.
+    /// The node that is behind unblocks first, because only that node knows which side it takes. A
+    /// table in its initial sync unblocks nobody, because it could get the writes of two sides.
     fn compare(&mut self, peer: Incarnation, id: TableId) {
         // Two nodes that have not joined belong to no side. If they unblocked each other, each
         // would count as being in its initial sync, and would keep blocking the nodes that have the
@@ -482,8 +501,9 @@ impl<T: TableHost> MergeControl<'_, T> {
 
 /// The periodic work for merges that stay blocked.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Rechecks the blocked peers of the `awake` tables. A peer that stays blocked is on another
-    /// side.
+    /// Rechecks the blocked peers of the `awake` tables. A peer that has stayed blocked for long
+    /// enough counts as being on another side of a partition. The merge with such a peer is
+    /// previewed, and is decided here if the policy is `larger_side_wins`.
     pub(super) fn tick(&mut self, awake: &[TableId]) {
         for (peer, id) in self.blocked_merges.within(awake) {
             // No report could be sent during the initial sync.
@@ -510,7 +530,8 @@ impl<T: TableHost> MergeControl<'_, T> {
                 blocked.stage = BlockStage::Diverged;
                 self.cx.effects.notify(Notice::MergeBlocked { table: id, peer });
             }
-            // A preview would miss the conflicts with the adopted writes that are still in flight.
+            // Wait if this node has just taken a side, and has not received all its writes. A
+            // preview would miss the conflicts with those writes.
             if self.blocked_merges.withholds_content(peer, id) && self.is_changing_sides(id) {
                 continue;
             }
@@ -520,9 +541,11 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if the two nodes are on different sides: the merge has been blocked for so long
-    /// that no message in flight could still unblock it. A peer that has no writes which this node
-    /// lacks counts only if the peer has itself reported a blocked merge.
+    /// Returns true if the two nodes were on different sides of a partition: the merge has been
+    /// blocked for so long that no report in flight could still unblock it.
+    ///
+    /// If this node has all of the peer's writes, the peer may merely be behind. Such a peer counts
+    /// only once it has itself said that the merge is blocked.
     fn has_diverged(&self, peer: Incarnation, id: TableId) -> bool {
         // Three intervals leave time for the reports that may unblock the merge.
         let long = 3 * self.cx.settings.sync_interval;
@@ -552,8 +575,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.effects.send(to, Message::MergeBlocked { table, nodes, lowest, must_block });
     }
 
-    /// Sends a blocked peer the size of this side whenever it changes. With a stale size, each side
-    /// might expect the other to override it.
+    /// Sends a blocked peer the number of nodes on this side whenever it changes. With
+    /// `larger_side_wins`, an outdated number could make each side wait for the other side to win.
     fn send_side(&mut self, to: Incarnation, id: TableId) {
         let side = self.side(to, id);
         let blocked = self
@@ -596,7 +619,8 @@ impl<T: TableHost> MergeControl<'_, T> {
 
 /// Deciding a blocked merge, by the policy `larger_side_wins` or for an operator.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Unblocks a peer by decision, whatever its side has written.
+    /// Unblocks a peer because an operator or the policy has decided to merge, whatever the peer's
+    /// side has written.
     pub(super) fn merge(&mut self, peer: Incarnation, id: TableId) {
         self.blocked_merges.sources.insert((id, peer));
         self.release(peer, id);
@@ -634,8 +658,8 @@ impl<T: TableHost> MergeControl<'_, T> {
     /// Makes this side win. The peer gets all writes that are made here from now on. Before any of
     /// the peer's data is applied, the writes that only its side made are found and overridden.
     fn begin_override(&mut self, peer: Incarnation, id: TableId) {
-        // Attach only once: a second attachment would move `acked` past ops that the peer never
-        // acknowledged.
+        // Start sending ops only once. A second `Effect::Attach` would make the table count ops as
+        // acknowledged that the peer has never acknowledged.
         let blocked = self
             .blocked_merges
             .get_mut(peer, id)
@@ -673,7 +697,8 @@ impl<T: TableHost> MergeControl<'_, T> {
         if blocked.is_empty() { Err(AdminError::NoBlockedMerge(name.into())) } else { Ok(blocked) }
     }
 
-    /// Starts or ends a rehearsal. At its end, the tables with `merge=auto` merge.
+    /// Starts or ends a rehearsal, in which every table blocks its merges so that operators can
+    /// preview them. At its end, the tables with `merge=auto` merge.
     pub(super) fn rehearse(&mut self, on: bool) {
         self.blocked_merges.is_rehearsal = on;
         let blocked: Vec<_> = self.blocked_merges.blocked.keys().copied().collect();
@@ -690,12 +715,13 @@ impl<T: TableHost> MergeControl<'_, T> {
 
 /// Merges that are blocked for lack of memory (rule "Memory for a sync").
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Blocks `peer`, because a merge would make the table grow by `bytes`, and informs the peer.
+    /// Blocks the merge with `peer`, because this node lacks the memory for the `bytes` by which
+    /// the table would grow. Informs the peer.
     pub(super) fn on_need(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
         let missing = self.missing(id, bytes).max(1);
         let earlier = self.blocked_merges.get(peer, id).and_then(|blocked| blocked.need);
-        // An estimate transfers the entire difference. So wait ten times as long as the last
-        // estimate took before the next estimate.
+        // Measuring the merge's size again transfers the entire difference. So pause for ten times
+        // as long as the last measurement took.
         let took = earlier.map_or(0, |need| self.now.since(need.due));
         let due = self.now.plus(10 * took.max(self.cx.settings.sync_interval));
         self.note_shortfall(peer, id, |blocked| {

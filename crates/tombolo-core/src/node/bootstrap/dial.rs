@@ -3,6 +3,10 @@
 //! Addresses come from discovery, and from the nodes that advertise them in gossip. An address that
 //! is not linked is dialled again with exponential backoff, by default from 100 ms up to 3 s.
 //!
+//! The *owner* of an address is the node that advertises the address, or that a dial has found
+//! there. A node is *forgotten* after it has been down for long, or by an operator. An address that
+//! only a forgotten node has is *abandoned*.
+//!
 //! The results also decide whether a new node may bootstrap a cluster. For example, a closed port
 //! shows that no node runs there, and stops being an obstacle after 3 s. An address that does not
 //! respond at all may hide a running cluster, and is an obstacle for the entire bootstrap timeout.
@@ -18,14 +22,15 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Number of addresses of forgotten nodes that are still dialled.
+/// The maximum number of addresses that are still dialled although their nodes were forgotten
+/// (removed from the membership list).
 const MAX_FORGOTTEN_ADDRESSES: usize = 16;
 
 /// Maximum number of concurrent dial attempts. Nodes may advertise addresses where nobody listens.
 const MAX_CONCURRENT_DIALS: usize = 64;
 
-/// The longest pause between dials is multiplied by this factor for the address of a forgotten
-/// node.
+/// The address of a node that was forgotten (removed from the membership list) is dialled less
+/// often: the longest pause between two dials is multiplied by this factor.
 const FORGOTTEN_BACKOFF_FACTOR: u64 = 20;
 
 /// The addresses that this node wants to link to.
@@ -53,7 +58,7 @@ struct AddressState {
     owner: Option<NodeId>,
     /// True if `owner` advertises this address, and has not left.
     advertised: bool,
-    /// True if `owner` was forgotten.
+    /// True if `owner` was forgotten, because it was down for long or an operator said so.
     forgotten: bool,
     linked: bool,
     /// The fixed pause between dials that replaces the backoff, because the link to this address
@@ -97,14 +102,15 @@ impl AddressState {
         self.discovered || self.advertised
     }
 
-    /// True if only a forgotten node has this address.
+    /// True if the node at this address was forgotten, and discovery does not list the address
+    /// either.
     fn is_abandoned(&self) -> bool {
         self.forgotten && !self.discovered
     }
 
-    /// Returns true if a link to `peer` counts as a link to this address. The address's owner may
-    /// be an earlier process of the peer. If the owner is a later process, the address still has to
-    /// be dialled.
+    /// Returns true if a link to `peer` makes a dial of this address unnecessary. That is the case
+    /// if the process known at the address is `peer`, or an earlier process of the same name. If it
+    /// is a later process, the address still has to be dialled.
     fn leads_to(&self, peer: &NodeId) -> bool {
         self.owner.as_ref().is_some_and(|owner| owner.name == peer.name && !owner.supersedes(peer))
     }
@@ -144,7 +150,8 @@ impl Dials {
         Dials { reconnect, ..self }
     }
 
-    /// Ends the fixed pauses. Their addresses are dialled like new ones, until they are linked.
+    /// Dials the lost peers now, instead of after the fixed pause of `Settings::reconnect`. Their
+    /// addresses use the usual backoff until they are linked.
     pub(crate) fn reconnect(&mut self, now: Millis) {
         for dial in self.addresses.values_mut().filter(|dial| dial.reconnect.is_some()) {
             dial.reconnect = None;
@@ -177,7 +184,8 @@ impl Dials {
         if !node.left && self.addresses.get(&node.address).is_some_and(is_current) {
             return;
         }
-        // The address of a superseded process no longer counts as advertised.
+        // If `node` is a restart of an earlier process, the address of that earlier process no
+        // longer counts as advertised.
         for dial in self.addresses.values_mut() {
             if dial.owner.as_ref().is_some_and(|owner| node.id.supersedes(owner)) {
                 dial.advertised = false;
@@ -186,8 +194,8 @@ impl Dials {
         self.addresses.retain(|_, dial| dial.is_wanted() || dial.dialling);
         let entry = self.addresses.entry(node.address.clone());
         let dial = entry.or_insert_with(|| AddressState::new(self.pause.0, now));
-        // A report about an older process may arrive late, and must not replace the address's newer
-        // owner.
+        // Gossip about an older process of a node may arrive late. It must not replace the newer
+        // process as the one that is known at the address.
         let newer = dial
             .owner
             .as_ref()
@@ -244,8 +252,8 @@ impl Dials {
         }
     }
 
-    /// Records the result of a dial. A node that replied becomes the owner of the address, even if
-    /// it is linked under another address, or is this node itself.
+    /// Records the result of a dial. If a node has replied, the address counts as that node's from
+    /// now on, even if the node is linked under another address, or is this node itself.
     pub(crate) fn ended(&mut self, address: &str, met: DialResult, linked: bool, now: Millis) {
         let Some(dial) = self.addresses.get_mut(address) else {
             return;
@@ -293,8 +301,8 @@ impl Dials {
         .collect()
     }
 
-    /// True if every wanted address is linked, or has failed so often that its backoff is at the
-    /// maximum.
+    /// True if every address that should be dialled is linked, or has failed so often that its
+    /// backoff is at the maximum.
     pub(crate) fn is_backed_off(&self) -> bool {
         let is_wanted = |dial: &&AddressState| dial.is_wanted() && !dial.linked;
         let is_slow = |dial: &AddressState| dial.reconnect.unwrap_or(dial.pause) >= self.pause.1;
@@ -322,8 +330,9 @@ impl Dials {
         self.unlinked_dials().any(|dial| dial.met == Some(DialResult::Refusal))
     }
 
-    /// Returns true if the addresses that are not linked look as they do in a network partition:
-    /// the last dial of each reached no other node, and none was refused within `timeout`.
+    /// Returns true if the addresses that are not linked look as they do in a network partition.
+    /// Each was dialled, its last dial reached no other Tombolo node, and no node there has refused
+    /// a link within the last `timeout` milliseconds.
     pub(crate) fn are_unreachable(&self, timeout: u64, now: Millis) -> bool {
         self.unlinked_dials().all(|dial| match &dial.met {
             _ if dial.refused_at.is_some_and(|at| now.since(at) < timeout) => false,
@@ -345,9 +354,9 @@ impl Dials {
     }
 
     /// Returns true if a node may be running that this node has no link with. That is the case
-    /// while the discovery is incomplete, and while an address without a link may lead to another
-    /// node. An address is ruled out if its port is closed, if it leads back to this node, or if it
-    /// was abandoned.
+    /// while a discovery back-end has not replied, and while an address without a link may lead to
+    /// another node. An address is ruled out if its port is closed, if it leads back to this node,
+    /// or if only a forgotten node had it.
     pub(crate) fn may_miss_nodes(&self) -> bool {
         let may_run = |dial: &AddressState| match &dial.met {
             _ if dial.is_abandoned() => false,

@@ -1,4 +1,5 @@
-//! Joining a cluster, or bootstrapping a new one (rule "Joining a cluster").
+//! Joining a cluster, or *bootstrapping*, which means starting a new cluster
+//! (rule "Joining a cluster").
 //!
 //! A process starts with empty tables, or with the content of its snapshots. Until it has *joined*,
 //! its tables are closed, it cannot lead, and no other new process syncs from it. It joins by
@@ -15,8 +16,9 @@
 //!
 //! This caution would keep a site down for as long as a network partition lasts. Suppose that the
 //! nodes `eu1` and `eu2` lose their power, and return while the site `us` is still unreachable. The
-//! setting `expect` counts the nodes of `us`, and a proxy in front of `us` accepts connections, so
-//! neither node may bootstrap. Yet a zonal table must accept writes whatever the other sites do.
+//! setting `expect`, the number of nodes that a bootstrap needs, includes the nodes of `us`. And a
+//! proxy in front of `us` may accept connections. So neither node may bootstrap. Yet a zonal table
+//! must accept writes whatever the other sites do.
 //!
 //! `eu1` does not need to bootstrap a cluster, because its snapshots prove that it already has one.
 //! So a node with a site and the snapshot of a zonal table *restarts its site*: it counts as joined
@@ -61,9 +63,9 @@ pub(super) struct JoinProgress {
     lacking: TableId,
     /// The join state that was last sent to each linked peer.
     last_sent: BTreeMap<Incarnation, JoinState>,
-    /// The names that an operator has forgotten on this node before it joined, so that the
-    /// bootstrap no longer expects them. Nodes that are forgotten after a timeout do not count,
-    /// because they may be running behind a partition.
+    /// The nodes that an operator has told this node to forget before it joined. Each lowers by one
+    /// the number of nodes that a bootstrap waits for. Nodes that are forgotten after a timeout are
+    /// not listed, because they may be running behind a partition.
     not_expected: BTreeSet<String>,
     /// True if a zonal table was restored from a snapshot.
     has_zonal_snapshot: bool,
@@ -115,8 +117,9 @@ impl JoinProgress {
         }
     }
 
-    /// Allows initial syncs once all addresses were tried, so that several peers can each send a
-    /// part. Returns true if this call allows them.
+    /// Allows initial syncs once all known addresses were tried, or the startup timeout has passed.
+    /// The wait lets several peers link, so that each can send a part of the keys. Returns true
+    /// only for the call that ends the wait.
     pub(super) fn start(&mut self, now: Millis, settings: &Settings, dials: &Dials) -> bool {
         let waited = self.age(now) >= settings.startup_timeout;
         let starts = !self.started && !self.name_taken && (waited || dials.all_tried());
@@ -129,7 +132,7 @@ impl JoinProgress {
         !self.joined && !self.name_taken
     }
 
-    /// Stops expecting the node `name` for the bootstrap, as long as it is not linked.
+    /// Makes the bootstrap wait for one node less, as long as the node `name` is not linked.
     pub(super) fn stop_expecting(&mut self, name: &str) {
         if self.is_pending() {
             self.not_expected.insert(name.into());
@@ -141,8 +144,9 @@ impl JoinProgress {
         self.joined = true;
     }
 
-    /// The table at which the search for an unsynced table resumes. Tables are synced in the order
-    /// of their ids, so a search from the start after every event would take quadratic time.
+    /// The table that last kept the node from joining. The next search for an unsynced table
+    /// resumes there. Tables are synced in the order of their ids, so a search from the start after
+    /// every event would take quadratic time.
     pub(super) fn lacking(&self) -> TableId {
         self.lacking
     }
@@ -151,8 +155,9 @@ impl JoinProgress {
         self.lacking = table;
     }
 
-    /// Sends the join state to the peers that do not know it. Only a node that has joined is a
-    /// source of initial syncs, and writes conflict resolutions.
+    /// Sends this node's [`JoinState`] to the peers that do not know its current value. The peers
+    /// need it, because only a node that has joined may be the source of an initial sync, or
+    /// resolve conflicts.
     pub(super) fn announce(&mut self, links: &Links, effects: &mut Effects) {
         let state = self.state(links);
         for to in links.peers() {
@@ -172,13 +177,15 @@ impl JoinProgress {
         self.has_zonal_snapshot = true;
     }
 
-    /// Records that a joined peer is linked. If that link breaks during the initial sync, the node
-    /// waits for the entire bootstrap timeout again before it restarts its site.
+    /// Records that a linked peer has joined, so the cluster is reachable. If that link breaks
+    /// during the initial sync, the node waits for the entire bootstrap timeout again before it
+    /// restarts its site from snapshots.
     pub(super) fn on_cluster_reached(&mut self, now: Millis) {
         self.cluster_reached = Some(now);
     }
 
-    /// Returns the bootstrap timeout, if this node could restart its site after waiting that long.
+    /// Returns how long this node must be cut off from its cluster before it may restart its site
+    /// from snapshots (see the module overview). `None` if the node cannot restart its site.
     pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
         let may_restart_site = self.has_zonal_snapshot && !settings.site.is_empty();
         settings
@@ -187,8 +194,9 @@ impl JoinProgress {
             .filter(|_| may_restart_site && self.is_pending() && !dials.is_refused())
     }
 
-    /// Returns true if the node may restart its site now. Discovery need not have replied, because
-    /// its server may be in another site.
+    /// Returns true if the node may now restart its site: count as joined, with only the data of
+    /// its snapshots, because its cluster is unreachable. Discovery need not have replied, because
+    /// the discovery server may be in another site.
     pub(super) fn may_restart_site(
         &self,
         now: Millis,

@@ -8,6 +8,10 @@
 //! itself. The best leader has the highest priority, and then the lowest id. So all connected nodes
 //! form one tree, whose root is the leader.
 //!
+//! The next node on a route towards the leader is the node's *parent*, and the node is that
+//! parent's *child*. A node's *serial* counts the changes of its route. A *term* is one period in
+//! which a node leads.
+//!
 //! # Leases
 //!
 //! Knowing the leader is not enough: the previous leader may still be executing, and may have
@@ -26,8 +30,9 @@
 //! once for each new route.
 //!
 //! Invariant: when a leader executes, every earlier leader in its tree has stopped, and that
-//! leader's writes have arrived. The exceptions are a flapping peer, for which a leader waits only
-//! [`FLAPPING_PEER_TIMEOUT`], and the unresponsive peers that the election skips.
+//! leader's writes have arrived. There are two exceptions. For a *flapping* peer, whose links keep
+//! breaking, a leader waits only [`FLAPPING_PEER_TIMEOUT`]. And the election may skip unresponsive
+//! peers (see `mod.rs`).
 
 use crate::id::{Incarnation, NodeId};
 use crate::message::{Following, LeaderPriority, Route};
@@ -38,7 +43,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// The cost of a flapping link. It exceeds that of any detour over healthy links.
+/// The cost that a link adds to a route if the link keeps breaking. A healthy link costs 1, so any
+/// detour over healthy links is cheaper.
 const FLAPPING_LINK_COST: u32 = 1 << 16;
 
 /// The facts about this node and its peers on which its choice of a route depends.
@@ -47,19 +53,20 @@ pub(crate) struct ElectionInput<'a> {
     /// This node's priority. `None` while its copy of the table is not open, so that it cannot
     /// lead.
     pub(crate) priority: Option<LeaderPriority>,
-    /// The linked peers that replicate the table, are in this site, and have merged.
+    /// The linked peers that take part in the election. They replicate the table, and have caught
+    /// up with this node (see `merging.rs`). In a zonal table, they are also in this node's site.
     pub(crate) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(crate) flapping: &'a BTreeSet<Incarnation>,
-    /// The peers through which no route leads: the unresponsive ones that the election skips, and
-    /// in a zonal table those of other sites.
+    /// The peers that a route must not pass through: the unresponsive peers that the election
+    /// skips, and in a zonal table the peers of other sites.
     pub(crate) excluded: &'a BTreeSet<Incarnation>,
 }
 
 /// This node's state in the election of one table's leader.
 ///
-/// Invariant: `mine.serial` grows with every change of `mine.route`, and such a change withdraws
-/// the lease.
+/// Invariant: whenever this node's route to the leader (`mine.route`) changes, `mine.serial` grows,
+/// and the node withdraws its leader lease.
 #[derive(Default, Debug)]
 pub(crate) struct Election {
     /// The linked peers that have announced that their copy of the table is open.
@@ -69,17 +76,19 @@ pub(crate) struct Election {
     /// True once some node needs a leader. Until then no routes are announced.
     is_wanted: bool,
     mine: Following,
-    /// True if this node has granted its lease before, in the leader's current term.
+    /// True if this node has granted its lease at some time since the current leader began to lead,
+    /// even if it has withdrawn the lease again.
     had_granted: bool,
     /// The linked peers that were sent the current value of `mine`.
     informed: BTreeSet<Incarnation>,
     /// The last announcement of each linked peer.
     peer_routes: BTreeMap<Incarnation, PeerRoute>,
-    /// The latest known route of each other node.
+    /// What this node knows about the route of each other node, including the nodes whose requests
+    /// arrive through other nodes.
     requesters: BTreeMap<Incarnation, RequesterRoute>,
-    /// The leader in another site that this node followed before the table became zonal. The flag
-    /// is true once a sync with that leader has begun. This node grants no lease until the sync is
-    /// complete.
+    /// Set if the table was altered to `zonal` while this node followed a leader in another site.
+    /// This node must fetch that leader's last writes, and grants no lease until that sync is
+    /// complete. The flag is true once the sync has begun.
     former: Option<(Incarnation, bool)>,
 }
 
@@ -89,7 +98,8 @@ struct PeerRoute {
     sync: LeaseSync,
 }
 
-/// The progress of the sync that must follow the lease of a child, or of a newcomer.
+/// The progress of the sync with a peer that has granted its leader lease. The lease counts only
+/// after that sync, which brings all writes that the peer had when it granted the lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaseSync {
     Due,
@@ -99,15 +109,17 @@ enum LeaseSync {
 
 #[derive(Default, Debug)]
 struct RequesterRoute {
-    /// The highest [`Following::serial`] of the node.
+    /// The highest known [`Following::serial`] of the node, which counts the changes of its route.
     serial: u64,
     /// The path from this node back to the requester, as taken by its last forwarded request.
     return_path: Vec<Incarnation>,
-    /// The serial of the route on which the node has stopped being a newcomer in the current term,
-    /// because this leader has its lease or has waited too long for that lease.
+    /// Used by a leader for a peer that follows it through another node. This is the serial of the
+    /// peer's route for which the wait is over: the peer's lease has arrived, or the wait has timed
+    /// out. A new route of the peer starts a new wait.
     welcomed: Option<u64>,
-    /// While the node is a newcomer: the serial of its route, and the time since which this leader
-    /// has waited for its lease. Both are kept if the link breaks.
+    /// Set when this leader begins to wait for the lease of a peer that follows it through another
+    /// node: the serial of the peer's route, and the start of the wait. Both are kept if the link
+    /// breaks.
     awaited: Option<(u64, Millis)>,
 }
 
@@ -205,10 +217,11 @@ impl Election {
         self.requesters.retain(|requester, _| is_node(*requester));
     }
 
-    /// Chooses the best route. Returns true if it has changed.
+    /// Chooses this node's route to the best leader, among its peers' routes and leading itself.
+    /// Returns true if the route has changed.
     pub(crate) fn choose(&mut self, input: &ElectionInput<'_>) -> bool {
         // A peer that is out of the election, for example during a blocked merge, may write
-        // meanwhile. So its lease needs a new sync.
+        // meanwhile. So when the peer returns, its lease counts only after a new sync.
         for (_, peer_routes) in
             self.peer_routes.iter_mut().filter(|(peer, _)| !input.peers.contains(peer))
         {
@@ -237,8 +250,9 @@ impl Election {
         true
     }
 
-    /// Returns the route with this node as the leader. It keeps the current term if this node
-    /// already leads with the same priority.
+    /// Returns the route with this node as the leader, or `None` if its replica is not open. If
+    /// this node already leads with the same priority, the route keeps its term, so the leases that
+    /// followers have granted stay valid.
     fn own_route(&self, input: &ElectionInput<'_>) -> Option<Route> {
         let priority = input.priority?;
         let present = self.mine.route.as_ref().filter(|it| self.leads() && it.priority == priority);
@@ -247,14 +261,15 @@ impl Election {
         Some(Route { leader: input.me.clone(), priority, term, path, cost: 0 })
     }
 
-    /// The route that leads through `peer`, if it can be used.
+    /// The route to a leader that this node would have through `peer`, if that route can be used.
     fn through(&self, peer: Incarnation, input: &ElectionInput<'_>) -> Option<Route> {
         let me = input.me.incarnation();
-        // A node whose copy is not open cannot sync with children, so no route leads through it.
+        // No route may lead through a peer whose replica is not open. That peer could not sync with
+        // the nodes behind it, which it must do before it passes their leases on.
         let offer = self.route_of(peer).filter(|_| self.is_ready(peer))?;
-        // If a peer on the offered path has itself announced another leader or term, the offer is
-        // outdated. Without this check, nodes would try every path to a leader that has ended (the
-        // "count to infinity" problem).
+        // `offer` is the route that `peer` has announced. It is outdated if another peer on its
+        // path has since announced a different leader or term. Without this check, nodes would try
+        // every path to a leader that has ended (the "count to infinity" problem).
         let is_outdated = |node: &Incarnation| {
             let announced = self.peer_routes.get(node).filter(|_| input.peers.contains(node));
             announced
@@ -276,7 +291,8 @@ impl Election {
         self.peer_routes.get(&peer)?.following.route.as_ref()
     }
 
-    /// Returns true if this node follows the same term of the same leader as `route`.
+    /// Returns true if this node's route and `route` name the same leader, and the same term
+    /// (period of leadership) of that leader.
     fn follows_as(&self, route: &Route) -> bool {
         self.mine.route.as_ref().is_some_and(|mine| mine.agrees(route))
     }
@@ -287,9 +303,12 @@ impl Election {
         self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
     }
 
-    /// Returns true if this node leads, and `peer` has begun to follow this node through another
-    /// node. The lease that this node has from the child on that route may be older than the peer's
-    /// route, and then does not cover the peer's writes.
+    /// Returns true if this node leads, and must still wait for the lease of `peer`, which has
+    /// begun to follow this node through another node.
+    ///
+    /// For example, C is linked with the leader A, but follows A through B. B's lease may be older
+    /// than C's route, and then does not guarantee that A has C's writes. So A also waits for C's
+    /// own lease, and syncs with C.
     fn is_newcomer(&self, peer: Incarnation) -> bool {
         let Some(PeerRoute { following, .. }) = self.peer_routes.get(&peer) else { return false };
         self.leads()
@@ -336,12 +355,18 @@ impl Election {
         }
     }
 
-    /// Grants or withdraws this node's lease.
+    /// Grants or withdraws this node's leader lease. On the leader itself, the lease means that it
+    /// may execute requests.
     ///
-    /// This node grants its lease only if all `peers` follow the same leader, it has the leases of
-    /// its children, and `awaited`, the list of merging peers to wait for, is empty.
-    /// `sync_activity` returns when a peer last sent a message of a running sync. A node that has
-    /// granted its lease before does not wait for the stalled sync of a `flapping` peer.
+    /// The node grants its lease only if:
+    ///
+    /// - all `peers` follow the same leader as this node;
+    /// - each peer that follows through this node has granted its lease, and was synced since; and
+    /// - `awaited` is empty. It lists the peers whose merge with this node must end first.
+    ///
+    /// There is one exception. A node that has granted its lease before does not wait for the
+    /// stalled sync of a `flapping` peer, whose links keep breaking. `sync_activity` returns when a
+    /// peer last sent a message of a running sync.
     pub(crate) fn update_lease(
         &mut self,
         now: Millis,
@@ -380,8 +405,9 @@ impl Election {
         }
     }
 
-    /// Stops treating `peer` as a newcomer once this node has the peer's lease, or has waited too
-    /// long. `is_stuck` decides the latter from the time at which the wait began.
+    /// If this leader waits for the lease of `peer`, which follows it through another node, ends
+    /// that wait once the lease has arrived or the wait has lasted too long. `is_stuck` decides the
+    /// latter from the time at which the wait began.
     fn welcome(&mut self, peer: Incarnation, now: Millis, is_stuck: impl Fn(Millis) -> bool) {
         if !self.is_newcomer(peer) {
             return;
@@ -396,7 +422,8 @@ impl Election {
         }
     }
 
-    /// Returns the peers that must be sent `Ready`, and records them as informed.
+    /// Returns the peers that must be sent `Ready`, which says that this node's replica is open.
+    /// Records them as informed.
     pub(crate) fn take_uninformed_ready(
         &mut self,
         peers: &BTreeSet<Incarnation>,
@@ -404,16 +431,18 @@ impl Election {
         take_uninformed(&mut self.informed_ready, peers)
     }
 
-    /// Returns the peers that must be sent [`Election::following`].
+    /// Returns the peers that must be sent this node's current route and lease
+    /// ([`Election::following`]). Records them as informed.
     pub(crate) fn take_uninformed(&mut self, peers: &BTreeSet<Incarnation>) -> Vec<Incarnation> {
         take_uninformed(&mut self.informed, peers)
     }
 
-    /// Returns true if a message that was forwarded along `path` may be handled, and stores the
-    /// return path for the reply.
+    /// Returns true if a request or probe that other nodes have relayed along `path` may be
+    /// handled. Stores the return path for the reply.
     ///
-    /// An attempt on an older route must not be executed, because a later attempt may already have
-    /// told the requester that nothing was done.
+    /// `serial` numbers the requester's routes. A request that was sent on an older route must not
+    /// be executed, because a later attempt may already have told the requester that nothing was
+    /// done.
     pub(crate) fn admit(&mut self, path: &[Incarnation], serial: u64) -> bool {
         let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
             return false;

@@ -1,6 +1,9 @@
 //! Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
 //! (rule "Choosing a leader").
 //!
+//! A *side* is a group of nodes that have elected a leader together, for example while a network
+//! partition separated them from the other nodes.
+//!
 //! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
 //! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
 //! group that it is part of. If A joined the election as soon as its links were back, B and C would
@@ -45,7 +48,8 @@ use alloc::vec::Vec;
 /// The messages that a step produces, each with its receiver.
 pub(crate) type Outbox = Vec<(Incarnation, AtomicMessage)>;
 
-/// The progress of each peer of one table towards a common leader.
+/// For each peer of one table, whether the peer and this node have caught up with each other. Until
+/// then the peer is *merging*. Afterwards it is *merged*, and the two elect a common leader.
 ///
 /// Invariant: no peer is in both `merging` and `merged`.
 #[derive(Default, Debug)]
@@ -55,13 +59,17 @@ pub(crate) struct PeerMerges {
     /// The peers that have sent `CaughtUp`. The message can arrive before this node replicates the
     /// table with the peer, for example while the merge is still blocked here.
     caught_up: BTreeSet<Incarnation>,
-    /// The peers that defer to this node.
+    /// The peers that *defer* to this node: they execute no requests until their merge with this
+    /// node has ended.
     deferring: BTreeSet<Incarnation>,
-    /// True once this node has merged with a peer whose copy opened before its own.
+    /// True once this node has caught up with a peer whose replica opened before its own. This node
+    /// then belongs to that peer's side, and need not wait for its merges with other peers.
     has_joined_side: bool,
-    /// True if the table has had a write. An empty table merges in no time, so its first leader
-    /// waits even for peers that defer. The first write then goes to the leader that all nodes will
-    /// keep.
+    /// True if the table has had a write.
+    ///
+    /// A node whose replica has just opened normally does not wait for peers that have said that
+    /// they wait themselves (`deferring`). But an empty table merges in no time, so there the node
+    /// waits for them too. The first write then goes to the leader that all nodes will keep.
     has_writes: bool,
 }
 
@@ -69,14 +77,17 @@ pub(crate) struct PeerMerges {
 struct MergingPeer {
     stage: MergeStage,
     role: MergeRole,
-    /// The time at which this node stops waiting for the peer. Set once this node's side has been
-    /// the larger side.
+    /// The time at which this node stops waiting for the merge with the peer. It is set once this
+    /// node's side has more nodes than the other sides, because the larger side waits only briefly.
     wait_ends: Option<Millis>,
-    /// True if the last `Defer` message to the peer said that this node defers.
+    /// True if this node has last told the peer that it *defers*: it executes no requests until
+    /// their merge has ended.
     is_deferred_to: bool,
     /// This node's `seen` after its latest merge with a third side, if such a merge has ended since
-    /// this node met the peer. The peer's `CaughtUp` may be older, and then does not show that the
-    /// peer has these writes.
+    /// this node met the peer.
+    ///
+    /// For example, A is merging with B, and meanwhile completes a merge with C. B may have sent
+    /// `CaughtUp` before A had C's writes. So A also waits until B has reported these writes.
     writes_of_third_side: Option<VersionVector>,
 }
 
@@ -91,14 +102,15 @@ enum MergeStage {
     CaughtUp,
 }
 
-/// The situation of this node's copy when it met a merging peer. It decides whether this node waits
-/// for the merge.
+/// How this node's replica compared with a peer's when the two began to merge. The role decides
+/// whether this node keeps executing requests during the merge, or waits for its end.
 #[derive(PartialEq, Debug)]
 enum MergeRole {
     /// This copy was not open.
     Closed,
-    /// This copy was not open, and the peer's copy opened first. Two nodes never both have this
-    /// role, so they never defer to each other.
+    /// This copy was not open, and the peer's copy opened first. This node waits for the merge,
+    /// while the peer may go on executing requests. Two nodes never both have this role, so they
+    /// never leave the requests to each other.
     OpenedLater,
     /// This copy was open, and the peer has not yet said which writes it has.
     Unresolved,
@@ -108,8 +120,8 @@ enum MergeRole {
     /// This copy was open, and had writes that the peer lacked, or that another merging peer had
     /// lacked before. Its side keeps serving with its own leader.
     Ahead,
-    /// This copy was open, and its side keeps serving for another reason: it has waited long
-    /// enough, or has merged with a third side.
+    /// This copy was open, and may be behind the peer's. Its side keeps executing requests anyway,
+    /// because it has waited long enough, or has merged with a third side meanwhile.
     Independent,
 }
 
@@ -130,15 +142,16 @@ impl PeerMerges {
         self.merging.keys().copied()
     }
 
-    /// Returns true if `peer` is merging, and this node must wait for the end of that merge.
-    /// Meanwhile this node must not grant its lease, or execute requests if it leads.
+    /// Returns true if this node must wait until it and `peer` have caught up with each other.
+    /// Meanwhile this node must not grant its leader lease, or execute requests if it leads.
     pub(crate) fn is_awaited(&self, peer: Incarnation, election: &Election) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
                 let may_pass = self.has_writes && self.deferring.contains(&peer);
                 !self.has_joined_side && !may_pass
             }
-            // A follower may see only a part of its side, so the leader decides for all.
+            // Only a leader waits here. A follower may be linked with only a part of its side, so
+            // the leader decides for the entire side.
             Some(MergeRole::Unresolved | MergeRole::Behind(_)) => {
                 election.leads() && self.is_other_side(peer, election)
             }
@@ -146,8 +159,8 @@ impl PeerMerges {
         }
     }
 
-    /// Returns true if `peer` is merging, and each of the two nodes may have executed requests
-    /// without the other.
+    /// Returns true if `peer` is on another side of a partition: the two nodes have not caught up
+    /// with each other yet, and each may have executed requests without the other.
     pub(crate) fn is_other_side(&self, peer: Incarnation, election: &Election) -> bool {
         self.merging.get(&peer).is_some_and(|it| !it.role.was_closed() || self.has_joined_side)
             && election.is_ready(peer)
@@ -160,7 +173,8 @@ impl PeerMerges {
         self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
     }
 
-    /// Returns true if `peer` is merging, and defers to this node.
+    /// Returns true if `peer` is still catching up with this node, and has said that it executes no
+    /// requests until then.
     pub(crate) fn is_deferred_to_by(&self, peer: Incarnation) -> bool {
         self.merging.contains_key(&peer) && self.deferring.contains(&peer)
     }
@@ -183,14 +197,16 @@ impl PeerMerges {
         self.deferring.remove(&peer);
     }
 
-    /// Makes `peer` a merging peer, unless it is known already. `was_open` is true if this node's
-    /// copy was open when the two nodes began to replicate the table.
+    /// Registers a new `peer` as merging, so that it stays out of the election until both nodes
+    /// have caught up. Does nothing for a known peer. `was_open` is true if this node's copy was
+    /// open when the two nodes began to replicate the table.
     pub(crate) fn meet(&mut self, peer: Incarnation, was_open: bool) {
         if self.merged.contains(&peer) || self.merging.contains_key(&peer) {
             return;
         }
-        // The links to another side come up one by one. A later peer may already have this node's
-        // writes from an earlier peer, but that does not make this node's side merely behind.
+        // The links to another side come up one by one. Suppose that this node has found that B
+        // lacks some of its writes, and links with C afterwards. C may have got those writes from B
+        // by then. This node must still count as ahead of C, or it would stop executing requests.
         let role = match was_open {
             true if self.merging.values().any(|it| it.role == MergeRole::Ahead) => MergeRole::Ahead,
             true => MergeRole::Unresolved,
@@ -212,7 +228,8 @@ impl PeerMerges {
     pub(crate) fn meet_remote(&mut self, peer: Incarnation, outbox: &mut Outbox) {
         self.merging.remove(&peer);
         if self.merged.insert(peer) {
-            // The table may be altered to `ordered` before the peer learns that it was zonal.
+            // Send `CaughtUp` anyway. If the table is altered back to `ordered` before the peer
+            // learns that it was zonal, the peer would otherwise wait for that message.
             outbox.push((peer, AtomicMessage::CaughtUp { wants_reply: false }));
         }
     }
@@ -235,14 +252,15 @@ impl PeerMerges {
             || self.merging.get(&peer).is_some_and(|it| it.stage == MergeStage::CaughtUp)
     }
 
-    /// Advances each merging peer as far as the syncs, the reports and its messages allow.
+    /// Advances the merge with each peer that has not caught up yet, as far as the completed syncs,
+    /// the reports and the peer's messages allow. The messages to send go into `outbox`.
     pub(crate) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
         self.has_writes = self.has_writes || !node.table.seen().is_empty();
         for peer in self.merging().collect::<Vec<_>>() {
             let it = self.merging.get_mut(&peer).expect("the peer is merging");
             if it.advance_stage(peer, node) {
-                // Ask for a reply if the peer's `CaughtUp` is missing: it may have been sent
-                // earlier, and forgotten here when the merge was blocked.
+                // Ask for a reply if this node lacks the peer's `CaughtUp`. The peer may have sent
+                // it earlier, and this node forgets the message when it blocks a merge.
                 let wants_reply = !self.caught_up.contains(&peer);
                 outbox.push((peer, AtomicMessage::CaughtUp { wants_reply }));
             }
@@ -257,7 +275,8 @@ impl PeerMerges {
             let may_serve = node.election.is_ready(peer) && !self.deferring.contains(&peer);
             let defers = match &it.role {
                 MergeRole::OpenedLater => !self.has_joined_side,
-                // If neither side lacks anything, both wait, and the merge takes no time.
+                // Leave the requests to the peer only if this side really lacks writes. If neither
+                // side lacks anything, both wait, and the merge takes no time.
                 MergeRole::Behind(missed) if it.wait_ends.is_none() => {
                     may_serve && !missed.is_empty() && !node.election.is_served()
                 }
@@ -332,7 +351,9 @@ impl MergingPeer {
             MergeRole::Unresolved if has_reported => {
                 MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
             }
-            // A merge with another node has brought the missed writes, or those of a third side.
+            // This node was behind, and has meanwhile completed a merge with another node. That
+            // merge has brought the missed writes, or writes that this peer lacks. So this node no
+            // longer waits for the peer.
             MergeRole::Behind(missed)
                 if self.writes_of_third_side.is_some()
                     && (table.origins().covers_all(missed) || is_ahead()) =>
@@ -350,7 +371,7 @@ pub(crate) struct MergingNode<'a, S> {
     pub(crate) table: &'a Table<S>,
     /// True if this node's copy of the table is open.
     pub(crate) is_open: bool,
-    /// The merged peers with which this node chooses a leader.
+    /// This node's side: the peers that have caught up with it, and elect a leader with it.
     pub(crate) side: &'a BTreeSet<Incarnation>,
     pub(crate) replicated: &'a TableReplication,
     pub(crate) election: &'a Election,
@@ -362,12 +383,13 @@ impl<S: Store> MergingNode<'_, S> {
         self.table.reported(node).map(|(seen, _)| seen).unwrap_or_default()
     }
 
-    /// Returns true if this node's leader, and each peer of its side with an open copy, has
-    /// reported `writes`.
+    /// Returns true if `writes` have spread through this node's side: its leader, and each peer of
+    /// the side whose replica is open, has reported them.
     ///
-    /// Otherwise the leader would have to stop executing in order to fetch these writes. A follower
-    /// needs the writes too, because it passes a reply to its client only when it has all earlier
-    /// writes of the leader that replied.
+    /// The sides should elect a common leader only after that. A leader that lacked the writes
+    /// would have to stop executing in order to fetch them. A follower needs the writes too,
+    /// because it passes a reply to its client only when it has all earlier writes of the leader
+    /// that replied.
     fn has_spread(&self, writes: &VersionVector) -> bool {
         let leader = self.election.following().route.as_ref().map(|route| route.path[0]);
         let open = self.side.iter().copied().filter(|peer| self.election.is_ready(*peer));

@@ -17,6 +17,10 @@
 //! - `election.rs` chooses the leader, and passes leases up the tree of routes.
 //! - `requests.rs` sends this node's requests, and repeats them safely.
 //!
+//! A new peer is called *merging* until it and this node have caught up with each other. Meanwhile
+//! each *side* of a partition may keep its own leader. A node *defers* if it executes no requests
+//! until such a merge has ended, while the other side goes on.
+//!
 //! # Skipping unresponsive peers
 //!
 //! [`skippable_peers`] decides which unresponsive peers an election may skip.
@@ -66,7 +70,7 @@ use requests::{RequestContext, Requests};
 pub(super) struct Leaders {
     tables: BTreeMap<TableId, TableLeadership>,
     last_request: u64,
-    /// True if this node has the priority `Preferred`.
+    /// True if this node comes before ordinary nodes in elections, whatever its name.
     is_preferred: bool,
     /// True while this node executes nothing, because it is catching up after a long pause.
     is_stalled: bool,
@@ -78,12 +82,13 @@ struct TableLeadership {
     table: TableId,
     election: Election,
     merges: PeerMerges,
-    /// The role that was last passed to the table.
+    /// This node's role, such as leader or relay, as it was last passed to the table.
     role: LeaderRole,
     /// The value that was last passed to `Table::set_has_merging_peers`.
     has_merging_peers: bool,
     requests: Requests,
-    /// True while a long call of this node on the table makes no progress.
+    /// True while a request that this node executes on the table hangs. The node then leads only if
+    /// no other node can.
     is_overdue: bool,
 }
 
@@ -132,12 +137,14 @@ impl Leaders {
         self.is_preferred = true;
     }
 
-    /// Sets whether this node is stalled. Returns true if that has changed.
+    /// Sets whether this node is catching up after a long pause of its process, so that another
+    /// node should lead. Returns true if that has changed.
     pub(super) fn set_stalled(&mut self, is_stalled: bool) -> bool {
         core::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled
     }
 
-    /// Sets whether a long call of this node on the table makes no progress.
+    /// Sets whether a request that this node executes on the table hangs, so that another node
+    /// should lead.
     pub(super) fn set_overdue(&mut self, table: TableId, is_overdue: bool) {
         self.tables.entry(table).and_modify(|state| state.is_overdue = is_overdue);
     }
@@ -270,12 +277,12 @@ impl Leaders {
     /// Returns true if `peer` may execute the requests of some table independently of this node, or
     /// may be about to merge with a side that does.
     pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
-        // A peer that defers (waits for its merge, see `merging.rs`) in one table accepts no
-        // clients, whatever it does in the other tables.
+        // A peer *defers* if it executes no requests until its merge with this node has ended. A
+        // peer that defers in one table accepts no clients, whatever it does in the other tables.
         let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
         self.tables.values().any(|state| {
-            // A deferring peer counts for this side's majority, unless this node is merging with a
-            // third side too.
+            // A peer that defers executes nothing, so it counts as a part of this side. But if this
+            // node is merging with a third side too, the peer still counts as another side.
             let serves = |it| !(defers && it == peer);
             state.merges.merging().any(|it| it == peer) && state.other_sides(cx).any(serves)
         })
@@ -292,8 +299,9 @@ impl Leaders {
     /// table's requests. With `in_site`, only the peers in this node's site count.
     pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
         self.tables.values().any(|TableLeadership { table, merges, .. }| {
-            // A table that is created while the node runs opens a little later on some nodes. Those
-            // nodes must not lose their majority for that moment.
+            // A table that is created while the cluster runs opens a little later on some nodes,
+            // which wait for their first merge. That is no partition, so ignore it. Otherwise those
+            // nodes would lose their majority, and with it their clients, for a moment.
             let is_new = cx.catalog[*table].is_late
                 && merges.merging().any(|peer| merges.awaits_first_merge(peer));
             merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
@@ -305,7 +313,8 @@ impl Leaders {
         self.tables[&table].merges.awaits_first_merge(peer)
     }
 
-    /// Advances the merges, elections and requests of the `concerned` tables.
+    /// Advances the merges, elections and requests of the `concerned` tables, which are those that
+    /// the current event has touched.
     pub(super) fn drive(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -323,7 +332,8 @@ impl Leaders {
         }
     }
 
-    /// Sends `Released` to each leaving peer on which no request depends any more.
+    /// Sends `Released` to each peer that has announced that it leaves, once no request of this
+    /// node depends on that peer. The peer waits for this message before it stops.
     pub(super) fn release(&self, cx: &mut Context<impl TableHost>) {
         let is_free = |peer| !self.tables.values().any(|state| state.requests.needs(peer));
         for peer in cx.links.take_leaving(is_free) {
@@ -354,7 +364,8 @@ impl Leaders {
         table: TableId,
     ) -> bool {
         let TableLeadership { election, requests, .. } = &self.tables[&table];
-        // Routes change when a peer stops flapping, or when an unresponsive peer can be skipped.
+        // Keep ticking while a peer is unresponsive, or counts as flapping because its links kept
+        // breaking. Routes change when the flapping ends, or when the peer can be skipped.
         let trusts_all = || {
             let flapping = cx.liveness.flapping();
             let is_trusted = |peer| !flapping.contains(&peer) && !cx.liveness.is_unresponsive(peer);
@@ -368,10 +379,11 @@ impl Leaders {
 }
 
 impl TableLeadership {
-    /// The merging peers that belong to another side of a network partition.
+    /// The peers that were on another side of a network partition, and have not caught up yet.
     ///
-    /// A table that is created while the node runs opens on one node after the other. That is no
-    /// partition, so the first merges of such a table must not cost a node its majority.
+    /// A table that is created while the cluster runs opens on one node after the other. That is no
+    /// partition, so the peers of such a table's first merges are left out. Otherwise a node would
+    /// lose its majority, and with it its clients, for a moment.
     fn other_sides(&self, cx: &Context<impl TableHost>) -> impl Iterator<Item = Incarnation> {
         let TableLeadership { table, election, merges, .. } = self;
         let is_new = move |peer| merges.was_met_while_closed(peer) && cx.catalog[*table].is_late;
@@ -503,8 +515,8 @@ impl TableLeadership {
         if entry.config.is_leased() {
             self.election.want();
         }
-        // Merges advance even without an election, because an `eventual` table may need a leader at
-        // any time.
+        // Keep track of which peers have caught up even if no leader is needed yet, because an
+        // `eventual` table may need a leader at any time.
         self.advance_merges(cx, now, replicated);
         if !self.election.is_wanted() {
             return;
@@ -537,8 +549,8 @@ impl TableLeadership {
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 
-    /// The peers that take part in this node's election: those that have merged, and are not in
-    /// another site of a zonal table.
+    /// The peers that take part in this node's election: those that have caught up with this node
+    /// (see `merging.rs`), except for the peers in other sites if the table is zonal.
     fn side(&self, cx: &Context<impl TableHost>) -> BTreeSet<Incarnation> {
         self.merges
             .merged()
@@ -548,7 +560,8 @@ impl TableLeadership {
             .collect()
     }
 
-    /// Registers new peers as merging, and advances the merges towards a common leader.
+    /// Registers new peers, and advances the merge with each peer that has not caught up yet. Only
+    /// after that merge does a peer take part in the election (see `merging.rs`).
     fn advance_merges(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -587,8 +600,8 @@ impl TableLeadership {
         }
     }
 
-    /// Requests a sync from each peer that has just granted its lease. The lease counts only after
-    /// that sync.
+    /// Requests a sync from each peer that has just granted its leader lease. The lease counts only
+    /// after that sync, so that a new leader has all writes of its followers.
     fn sync_after_leases(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -599,9 +612,10 @@ impl TableLeadership {
             if !self.election.needs_sync(peer) {
                 continue;
             }
-            // A sync that is under way may have begun before the lease was granted, so it does not
-            // count, and has to end first. After a heal it may be large, so abandon it if another
-            // peer has already sent all its writes.
+            // A running sync may have begun before the lease was granted, and may miss the peer's
+            // last writes. So it does not count, and has to end before a new sync can begin. After
+            // a partition it may be large, so abandon it if another peer has already sent the same
+            // writes.
             let is_idle = cx.catalog.with(self.table, |table| {
                 table.abandon_if_redundant(peer);
                 table.sync_activity(peer).is_none()
@@ -654,7 +668,8 @@ impl TableLeadership {
     }
 }
 
-/// Returns the unresponsive peers that an election among this node and `electors` may skip.
+/// Returns the unresponsive peers that an election among this node and `electors` need not wait
+/// for. The module overview explains the conditions.
 fn skippable_peers(
     cx: &Context<impl TableHost>,
     table: TableId,
@@ -700,8 +715,9 @@ fn is_responsive_majority(
     !responsive.is_empty() && (responsive.len(), has_lowest) > (absent.len(), false)
 }
 
-/// Returns true if every node that `peer` is linked with, or reaches its leader through, takes part
-/// in this election or has ended.
+/// Returns true if `peer` cannot be this node's only connection to another running node, which
+/// might be a leader. So every node that `peer` is linked with, or reaches its leader through, must
+/// take part in this election or have ended.
 fn hides_no_node(
     cx: &Context<impl TableHost>,
     table: TableId,

@@ -21,6 +21,12 @@
 //!
 //! Invariant: while an attempt at one leader is in doubt, no other leader is asked to execute the
 //! request. So a request takes effect at most once.
+//!
+//! # The floor
+//!
+//! Nodes remember executed requests in order to recognise repetitions. To keep that memory small,
+//! each request carries the *floor*: the lowest request number for which this node may still await
+//! a reply. Nodes forget this node's earlier requests.
 
 use crate::causality::Dot;
 use crate::id::{Incarnation, TableId};
@@ -43,11 +49,13 @@ const REQUEST_WINDOW: u64 = 1_024;
 /// The bytes of requests in flight beyond which no more are sent. That is half of a link's queue.
 const REQUEST_WINDOW_BYTES: usize = 4 << 20;
 
-/// This node's requests to one table that have no reply yet.
+/// This node's requests to one table that have no reply yet. They wait in `queue`, and move to
+/// `open` when they are first sent.
 ///
 /// Invariant: every request in `open` has a lower number than the requests in `queue`. So the first
-/// request in `open` gives the [floor](Request::floor). `open_bytes` is the size of the calls in
-/// `open`.
+/// request in `open` is the oldest without a reply, and its number is the [floor](Request::floor)
+/// below which other nodes may forget this node's requests. `open_bytes` is the size of the calls
+/// in `open`.
 #[derive(Debug)]
 pub(crate) struct Requests {
     table: TableId,
@@ -74,8 +82,8 @@ struct LeaderPath {
 /// Whether the leader is known to reply on the current route.
 #[derive(Clone, Copy, Debug)]
 enum LeaderContact {
-    /// The leader replies, so requests are sent. If any request is in flight, the node has waited
-    /// for a reply since this time.
+    /// The leader replies, so requests are sent. `since` is the time of its last reply, or of the
+    /// first request after an idle period. It shows when replies become late.
     Open { since: Millis },
     /// Replies are late, so the leader is busy or lost. New requests wait, but their timeouts do
     /// not run.
@@ -89,7 +97,8 @@ struct PendingRequest {
     request: Request,
     timeout: u64,
     created: Millis,
-    /// The value of `Requests::admitted` when the request was first sent.
+    /// The value of `Requests::admitted` when the request was first sent. The difference from the
+    /// current value is the number of requests sent since, which [`REQUEST_WINDOW`] limits.
     position: u64,
     stage: RequestStage,
     /// Start of the wait for a leader, which `timeout` limits.
@@ -108,7 +117,8 @@ enum RequestStage {
         by: Incarnation,
         at: Millis,
     },
-    /// The leader has replied, but this node does not have the write that the reply names yet.
+    /// The leader has replied that it made a write, but that write has not reached this node yet.
+    /// The caller gets the reply only afterwards, so that it can read its own write.
     Arriving {
         leader: Incarnation,
         reply: Reply,
@@ -157,8 +167,8 @@ impl LeaderPath {
 }
 
 impl PendingRequest {
-    /// Records that the last attempt may get no reply. That attempt is now in doubt, and the
-    /// request must be sent again.
+    /// Records that the last attempt may get no reply, so the request must be sent again. That
+    /// attempt is now *in doubt*: its leader may or may not have executed it.
     fn interrupt(&mut self, now: Millis) {
         let RequestStage::Sent { leader, .. } = self.stage else { return };
         self.stage = RequestStage::Unsent;
@@ -176,12 +186,16 @@ impl PendingRequest {
         }
     }
 
-    /// Returns `Some(true)` if the next attempt at `leader` must be lookup-only, because an attempt
-    /// at another leader is in doubt. Returns `None` while the request should wait for that other
-    /// leader to return.
+    /// Decides how to send the request to `leader`, given the earlier attempts that got no reply:
     ///
-    /// An attempt stays in doubt even if its leader seems to have ended. A firewall can make a
-    /// running process look dead, and the write of a dead process may return with its snapshot.
+    /// - `Some(false)`: no other leader may have executed the request, so `leader` may execute it.
+    /// - `None`: another leader may have executed it. The request waits briefly for that leader to
+    ///   return.
+    /// - `Some(true)`: that wait is over. The request must be *lookup-only*: `leader` may repeat a
+    ///   result that it knows, but must not execute the request.
+    ///
+    /// That holds even if the other leader seems to have ended. A firewall can make a running
+    /// process look dead, and the write of a dead process may return with its snapshot.
     fn is_lookup_only(
         &self,
         now: Millis,
@@ -336,8 +350,8 @@ impl Requests {
         self.queue.binary_search_by_key(&id.number, |it| it.request.id.number)
     }
 
-    /// Sends a call at once, however full the window is. It is not repeated, and its reply is
-    /// ignored.
+    /// Sends a call at once, however many requests are in flight. The call is not repeated, and its
+    /// reply is ignored.
     pub(crate) fn send_unqueued(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
         let request = Request {
             id,
@@ -364,8 +378,9 @@ impl Requests {
         Some(pending)
     }
 
-    /// Switches to a new route. A request that was sent directly to its leader still gets its reply
-    /// on that link. The reply to a forwarded request may be lost, so such a request is in doubt.
+    /// Switches to a new route to the leader. A request that was sent directly to its leader still
+    /// gets its reply on that link. But if other nodes relayed a request, its reply may be lost, so
+    /// the request counts as possibly executed, and is sent again.
     pub(crate) fn reroute(&mut self, now: Millis, following: &Following) {
         let path = following.route.as_ref().map(|it| it.path.iter().rev().copied().collect());
         self.leader_path = path.map(|path| LeaderPath { path, serial: following.serial });
@@ -386,7 +401,8 @@ impl Requests {
         }
     }
 
-    /// Handles the leader's reply to a probe on the route with the number `serial`.
+    /// Handles the leader's reply to a probe. `serves` is true if the leader executes requests. The
+    /// reply is ignored unless `serial` is the number of this node's current route.
     pub(crate) fn on_probe_reply(&mut self, now: Millis, serial: u64, serves: bool) {
         if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
             let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
@@ -445,7 +461,8 @@ impl Requests {
         self.probe(now, out);
     }
 
-    /// Ends the requests whose write has arrived, or that have timed out.
+    /// Ends the requests that have timed out, and those that have their reply and were only waiting
+    /// for the leader's write to reach this node.
     fn finish(&mut self, now: Millis, facts: &impl RequestContext, out: &mut Effects) {
         let is_absent = matches!(self.contact, LeaderContact::Absent { .. });
         let current = self.leader_path.as_ref().map(LeaderPath::leader);
@@ -503,7 +520,8 @@ impl Requests {
         }
     }
 
-    /// Sends queued requests, as far as the window allows.
+    /// Sends queued requests, as far as the limits on the number and the bytes of requests in
+    /// flight allow.
     fn admit(&mut self, now: Millis, out: &mut Effects) {
         let (LeaderContact::Open { since }, Some(leader_path)) =
             (&mut self.contact, &self.leader_path)
@@ -522,7 +540,8 @@ impl Requests {
             && let Some(mut pending) = self.queue.pop_front()
         {
             let number = pending.request.id.number;
-            // Leaders forget the requests below the floor, because this node never repeats them.
+            // The floor is the number of the oldest request without a reply. Leaders forget the
+            // requests below the floor, because this node never repeats them.
             let floor = self.open.keys().next().copied().unwrap_or(number);
             pending.position = self.admitted;
             self.admitted += 1;
@@ -532,8 +551,8 @@ impl Requests {
         }
     }
 
-    /// Probes the leader if that is due. A node that leads needs no probe to know whether it
-    /// serves.
+    /// Sends a probe, which asks the leader whether it executes requests, if one is due. A node
+    /// that leads knows the answer, and sends no probe.
     fn probe(&mut self, now: Millis, out: &mut Effects) {
         let Some(leader_path) =
             self.leader_path.as_ref().filter(|leader_path| leader_path.path.len() > 1)

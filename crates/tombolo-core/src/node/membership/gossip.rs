@@ -11,8 +11,9 @@
 //!
 //! # Receiving
 //!
-//! A faulty peer could invent any number of nodes, or a start time that supersedes every real
-//! process. [`FloodGuard`] ignores such start times, and reports a peer that floods this node.
+//! A faulty peer could invent any number of nodes. It could also invent a process with a start time
+//! in the far future, which would *supersede* (replace) every real process of that name.
+//! [`FloodGuard`] ignores such start times, and reports a peer that floods this node with names.
 
 use crate::id::Incarnation;
 use crate::membership::{MembershipList, NodeInfo, latest_accepted_start};
@@ -26,8 +27,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The interval for batching changes of links grows by one report interval for each group of this
-/// many peers.
+/// Gossip about the nodes' links is sent in batches. The pause between two batches grows by one
+/// report interval for each group of this many peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
 /// The number of different unknown nodes that one link may report after the membership list is
@@ -43,20 +44,22 @@ pub(crate) struct Gossip(BTreeMap<Incarnation, SentEntries>);
 #[derive(Default, Debug)]
 struct SentEntries {
     entries: BTreeMap<Incarnation, EntryVersion>,
-    /// The membership list at the last comparison, without the lists of links.
+    /// The membership list, without the nodes' lists of links, when this node last checked what to
+    /// send to the peer.
     summary: ListSummary,
-    /// The version of the membership list at the last comparison.
+    /// The version of the membership list when this node last checked what to send to the peer.
     version: u64,
-    /// True if changes of links were deferred at the last comparison.
+    /// True if some node's list of links has changed, and is held back until `quiet_until`.
     lacks_links: bool,
-    /// The time until which changes of links are deferred.
+    /// The time until which changed lists of links are held back, so that they are sent in one
+    /// batch.
     quiet_until: Millis,
 }
 
-/// Each known process, with `left` and `forgotten` of its entry.
+/// Each known process, with the fields `left` and `forgotten` of its [`NodeInfo`].
 type ListSummary = Vec<(Incarnation, bool, u32)>;
 
-/// The fields by which two entries of one process can be compared.
+/// The fields of a [`NodeInfo`] that show whether it has changed since it was sent.
 #[derive(Clone, Copy, Debug)]
 struct EntryVersion {
     left: bool,
@@ -112,7 +115,8 @@ impl Gossip {
 
     /// Sends every peer the entries of the membership list that it has not received yet.
     pub(crate) fn announce(&mut self, cx: &mut Context<impl TableHost>) {
-        // Operator commands carry no time. The time of the last round of reports is recent enough.
+        // This is also called for operator commands, which do not pass the current time. The time
+        // at which reports were last sent is recent enough.
         let now = cx.active_tables.last_round();
         let version = cx.nodes.version();
         if !self.0.values().any(|sent| sent.is_due(version, now)) {
@@ -126,8 +130,8 @@ impl Gossip {
             all.iter().map(|(id, it)| (*id, it.left, it.forgotten)).collect();
         for (to, sent) in self.0.iter_mut().filter(|(_, sent)| sent.is_due(version, now)) {
             sent.version = version;
-            // Only links have changed, and they would be deferred. This test is much faster than a
-            // comparison of each entry.
+            // Shortcut: only lists of links have changed, and those are held back until
+            // `quiet_until` anyway. This test is much faster than a comparison of each entry.
             if now < sent.quiet_until && sent.summary == summary {
                 sent.lacks_links = true;
                 continue;
@@ -149,7 +153,8 @@ impl Gossip {
     }
 }
 
-/// For each link, the unknown nodes that it has reported.
+/// Protects the membership list from a peer that invents nodes. It tracks, for each link, the
+/// unknown nodes that the peer has gossiped.
 #[derive(Default, Debug)]
 pub(crate) struct FloodGuard(BTreeMap<Incarnation, ReportedNames>);
 
@@ -172,7 +177,8 @@ impl FloodGuard {
         from: Incarnation,
         nodes: &[NodeInfo],
     ) -> bool {
-        // A start time in the far future would supersede all later processes of its name.
+        // Ignore start times in the far future. The latest process of a name replaces the others,
+        // so such an entry would shut out every real process of that name.
         let latest = latest_accepted_start(cx.clocks.time().time(now));
         let mut changed = false;
         for node in nodes.iter().filter(|node| node.id.started <= latest) {
@@ -181,7 +187,8 @@ impl FloodGuard {
                 true => cx.nodes.learn(node),
                 false => cx.nodes.learn_from_others(node),
             };
-            // Nobody is expected at the address of a former node.
+            // A name that is not in the list belongs to a node that has left or was forgotten.
+            // Nobody is expected at its address, so dial that address less often.
             match cx.nodes.named(&node.id.name) {
                 Some(entry) => dials.add_node(&entry.node, now),
                 None => dials.forget(&node.id),
@@ -197,8 +204,9 @@ impl FloodGuard {
         changed
     }
 
-    /// Reports a peer that has flooded this node with gossip, and forgets the nodes that it has
-    /// introduced. Returns true if there was a flood.
+    /// Checks whether the peer `from` has gossiped far more nodes than the membership list can
+    /// take. If so, notifies the driver, forgets the nodes that were first learned from that peer,
+    /// and returns true.
     fn end_flood(&mut self, cx: &mut Context<impl TableHost>, from: Incarnation) -> bool {
         let reported =
             self.0.get_mut(&from).filter(|reported| reported.rejected.len() > MAX_REJECTED_NODES);

@@ -1,8 +1,9 @@
 //! Applies changes of the membership to the rest of the node (rule "Joining a cluster").
 //!
 //! The list of nodes changes through handshakes, gossip, lost links, timeouts and operators. Each
-//! change must reach several parts. For example, when node C is forgotten, stability must stop
-//! waiting for C, its clock must stop voting, its address is dialled less often, and the peers must
+//! change must reach several parts. For example, node C is *forgotten*, which removes it from the
+//! list, because it has been down for an hour. Then stability must stop waiting for C, its clock
+//! must no longer count for the cluster time, its address is dialled less often, and the peers must
 //! learn of it. [`Membership`] makes all such changes, so that none of these steps is missed. It
 //! also turns the failure detector's decisions into notices.
 //!
@@ -169,7 +170,8 @@ impl Membership {
         }
     }
 
-    /// Forgets the node `name` in the entire cluster, unless it is up.
+    /// Removes the node `name` from the membership list of the entire cluster, unless the node is
+    /// up.
     pub(super) fn forget(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -177,7 +179,8 @@ impl Membership {
         name: &str,
     ) -> Result<(), AdminError> {
         cx.forget_node(name)?;
-        // Operator commands carry no time. The time of the last round of reports is recent enough.
+        // Operator commands do not pass the current time. The time at which reports were last sent
+        // is recent enough.
         let now = cx.active_tables.last_round();
         self.nodes_changed(cx, replication, now);
         self.announce(cx);
@@ -227,7 +230,8 @@ impl Membership {
 
     /// Notifies the operator and the tables of the nodes that went up or down.
     fn publish_changes(&mut self, cx: &mut Context<impl TableHost>, changes: Vec<StateChange>) {
-        // Walking the records of owners costs time, so do it only after a change.
+        // Updating which records the tables hide (`show_owners` below) costs time, so do it only if
+        // a node went up or down.
         if changes.is_empty() {
             return;
         }
@@ -288,7 +292,8 @@ impl ClusterEncounters {
         }
     }
 
-    /// Ends the encounter with a peer that has not joined any cluster yet.
+    /// Handles the join state of a peer. A peer that has not joined any cluster is merely a new
+    /// node, so its link is no longer tracked.
     pub(super) fn on_join_state(&mut self, from: Incarnation, state: JoinState) {
         if state != JoinState::Joined {
             self.0.retain(|encounter| encounter.peer.incarnation() != from);
@@ -303,7 +308,8 @@ impl ClusterEncounters {
         }
     }
 
-    /// Ends the encounters whose first syncs are over, and have brought no records.
+    /// Stops tracking the links whose first syncs are over and have brought no records. Such a peer
+    /// has no data, so the operator needs no notice.
     pub(super) fn tick(
         &mut self,
         cx: &Context<impl TableHost>,
