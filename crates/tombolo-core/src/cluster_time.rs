@@ -21,9 +21,10 @@
 //!    time as soon as two others agree, and does not keep them from joining.
 //!
 //! After a link is gone, the last measurement of the peer's clock still counts, until the peer is
-//! forgotten. So a node that is cut off keeps the right time even if its own clock jumps. If that
-//! measurement showed a wrong clock, and no majority disagrees with the cluster time, it is
-//! replaced by the cluster time. A node that has never met another one follows its own clock.
+//! removed from the membership list. So a node that is cut off keeps the right time even if its own
+//! clock jumps. If that measurement showed a wrong clock, the node stores the cluster time in its
+//! place, unless a majority of the clocks disagrees with the cluster time. A node that has never
+//! met another one follows its own clock.
 
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -136,8 +137,9 @@ impl ClusterClock {
         is_wrong
     }
 
-    /// Counts the time of the process at the address `by`, which refused to link because it is
-    /// `ahead` milliseconds ahead of this node's.
+    /// Counts the time of the process at the address `by` among the clocks whose majority decides
+    /// the cluster time. That process has refused to link because its time is `ahead` milliseconds
+    /// ahead of this node's.
     pub fn count_refusal(&mut self, by: &str, ahead: i64, monotonic: Millis) {
         self.refusals.retain(|_, (_, at)| monotonic.since(*at) < CLOCK_REFUSAL_VALIDITY);
         // `ahead` is relative to the cluster time, but all clocks are stored relative to the
@@ -162,10 +164,10 @@ impl ClusterClock {
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
-            // Without a link, this node would not notice when a wrong clock is corrected. The stale
-            // reading could form a majority with a clock that jumps much later, so replace it. Keep
-            // it if a majority disagrees with the cluster time, because the clock may then be
-            // right.
+            // Without a link, this node would not notice when the peer's wrong clock is corrected.
+            // The outdated reading could form a majority with another clock that jumps much later.
+            // So replace a wrong reading by the cluster time. But keep the reading if a majority
+            // disagrees with the cluster time, because the peer's clock may then be right.
             if self.outvoted_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift
             {
                 reading.ahead = self.ahead;
@@ -207,7 +209,8 @@ impl ClusterClock {
         // This node's clock is read exactly, a peer's clock only to within half of a round trip.
         let chosen = if own { self.own } else { middle };
         let off = chosen.abs_diff(self.ahead);
-        // Step 2 of the overview: delay a large jump while a linked clock still shows the old time.
+        // Delay a large jump while this node's or a linked peer's clock still shows the old time,
+        // because a fault may have moved the other clocks (step 2 of the module overview).
         if off > 2 * self.max_drift && self.has_clock_on_cluster_time() {
             let since = *self.outvoted_since.get_or_insert(monotonic);
             if monotonic.since(since) < CLOCK_MAJORITY_DELAY {
@@ -227,8 +230,8 @@ impl ClusterClock {
     fn majority(&self, monotonic: Millis) -> Option<i64> {
         let mut clocks: Vec<i64> = self.peers.values().map(|reading| reading.ahead).collect();
         clocks.push(self.own);
-        // Refusals count only without links: new processes with wrong clocks must not outvote
-        // measured peers.
+        // Count the times of processes that refused to link only if this node has no link at all.
+        // New processes with wrong clocks must not outvote the measured clocks of peers.
         if !self.is_linked() {
             let fresh = self
                 .refusals

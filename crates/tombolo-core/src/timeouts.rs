@@ -3,8 +3,12 @@
 //!
 //! # Failure detection
 //!
-//! [`LivenessTimeouts`] derives its times from three settings. With the defaults, they keep this
-//! order:
+//! [`LivenessTimeouts`] derives its times from three settings. A *heartbeat* is a regular ping, and
+//! a *probe* is an extra ping while a reply is urgent. Writers *skip* a peer whose probe is
+//! overdue: they stop waiting for its acknowledgements. A node is *busy* while one long step, such
+//! as a huge transaction, blocks it. It tells its peers so, and they keep waiting.
+//!
+//! With the defaults, the times keep this order:
 //!
 //! | time | default | reason for the order |
 //! |---|---|---|
@@ -35,36 +39,38 @@ use core::time::Duration;
 /// it is idle.
 pub const TICK: Duration = Duration::from_millis(50);
 
-/// Allowed range of each setting. The links are sampled too rarely for a shorter time.
+/// The allowed range of each setting of [`LivenessTimeouts`]. The links are measured once in each
+/// [`TICK`], so a shorter time would have no effect.
 const RANGE: RangeInclusive<Duration> = TICK..=Duration::from_secs(3_600);
 
 /// Longest interval between two heartbeats. They also compare the clocks, and a clock that jumps
 /// must be noticed soon.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a link fails whose data connection makes no progress. The control connection
-/// may still work, for example if a firewall has dropped the state of only one connection.
+/// A link is closed if its data connection, which carries the ops, makes no progress for this long.
+/// The link's control connection may still answer pings, for example if a firewall has dropped the
+/// state of only one connection.
 pub(crate) const DATA_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time within which a running peer is expected to report the loss of one of its links (250
-/// ms).
+/// The time within which a running peer is expected to report that it has lost a link (250 ms).
 pub(crate) const LINK_REPORT_DELAY: u64 = 250;
 
 /// After an unresponsive peer replies again, the node measures for this long how fast the queued
 /// ops for that peer drain (400 ms).
 pub(crate) const BACKLOG_TRIAL: u64 = 400;
 
-/// The time for which a node probes its other peers after it has lost a link (500 ms).
+/// After a node has lost a link, it sends extra pings to its other peers for this long (500 ms). An
+/// election may follow, which must learn quickly whether one of them is unresponsive.
 pub(crate) const PROBE_AFTER_LINK_LOSS: u64 = 500;
 
 // Elections.
 
-/// The time for which a leader waits without progress for the lease or the sync of a flapping peer
-/// (1 s).
+/// How long a leader waits without progress for the leader lease or the sync of a *flapping* peer,
+/// whose links keep breaking (1 s).
 pub(crate) const FLAPPING_PEER_TIMEOUT: u64 = 1_000;
 
-/// The time for which the larger side waits for a merge, if that side is merely behind the other
-/// side (500 ms).
+/// After a partition, a side that has no writes which the other side lacks stops executing requests
+/// until it has caught up. If that side has more nodes, it waits at most this long (500 ms).
 pub(crate) const LARGER_SIDE_WAIT: u64 = 500;
 
 // Requests to the leader.
@@ -86,8 +92,9 @@ pub(crate) const RELAY_RETRY_INTERVAL: u64 = 1_000;
 /// The longest time for which a request waits for its reply (5 min).
 pub(crate) const MAX_REQUEST_AGE: u64 = 300_000;
 
-/// The length of one period for which executed requests are remembered (10 min). A request whose
-/// reply is not confirmed is remembered for one to four periods.
+/// Nodes remember executed requests, so that a retry is not executed twice. This is the length of
+/// one period of that memory (10 min). Unless the requester confirms that it has the reply, a
+/// request is remembered for one to four periods.
 pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
 
 // Cluster time.
@@ -98,32 +105,39 @@ pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
 /// linked node's clock shows the old time.
 pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
-/// The time for which the clock of a process that refused to link counts as a vote (1 min). It
-/// exceeds the pause between two dials, so the vote is renewed in time.
+/// If a process refuses to link because its time differs, that time counts for this long among the
+/// clocks whose majority decides the cluster time (1 min). The span exceeds the pause between two
+/// dials, so the next refusal comes before the last one has lapsed.
 pub(crate) const CLOCK_REFUSAL_VALIDITY: u64 = 60_000;
 
 // Expiry and garbage collection.
 
-/// How far into the future the expiry index reaches (1 min).
+/// The expiry index, from which watchers learn of each expiry on time, lists the values that expire
+/// within this span (1 min).
 pub(crate) const EXPIRY_LOOKAHEAD: u64 = 60_000;
 
-/// The expiry index is refilled this long before the first expiry that it has left out (15 s).
+/// The expiry index lists only the values that expire soon. A walk over the table refills the index
+/// this long before the first expiry that it does not list (15 s).
 pub(crate) const EXPIRY_REFILL_MARGIN: u64 = 15_000;
 
-/// If garbage was dropped early because it exceeded its budget, all nodes must confirm the deletes
-/// within this time (10 s). Otherwise the dropped items count as an overrun.
+/// A table drops tombstones and other garbage early if they exceed their memory budget. That is
+/// harmless if all nodes confirm the deletes within this time (10 s). Otherwise the dropped items
+/// count as an *overrun*, which warns operators that the next merge may be inexact.
 pub(crate) const CONFIRMATION_TIMEOUT: u64 = 10_000;
 
-/// The interval between two counts of a table's hidden records (1 s). A count visits every origin.
+/// The interval at which a table with `owner_down=hide` counts the records that it hides because
+/// their owners are down (1 s). A count is costly, because it visits every origin.
 pub(crate) const HIDDEN_COUNT_INTERVAL: u64 = 1_000;
 
-/// The time for which the hidden records of a node stay after the node has left or was forgotten (1
-/// min). There are two reasons to wait. Node-down hooks read these records. And the records of a
-/// new node can arrive before the gossip that adds the node to the membership.
+/// In a table with `owner_down=hide`, the hidden records of a node that is not in the membership
+/// list are removed after this time (1 min). There are two reasons to wait. An application's
+/// node-down hooks read the records of a node that has left or was forgotten. And the records of a
+/// new node can arrive before the gossip that adds the node to the list.
 pub(crate) const FORMER_NODE_GRACE: u64 = 60_000;
 
-/// The time for which a loss note of a client lease is kept once all nodes are present (1 min).
-/// Aging starts only after the same time, so a note lasts for two minutes.
+/// A *loss note* says that a record of a client lease was freed during a partition, so that the
+/// lease must end if no node has that record. Once all nodes are back, a note begins to age after
+/// this time (1 min), and is dropped when it has aged equally long. So it lasts for two minutes.
 pub(crate) const NOTE_RETENTION: u64 = 60_000;
 
 // The orders that the overview states.
@@ -140,11 +154,13 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 /// The settings of failure detection.
 #[derive(Clone, Copy, Debug)]
 pub struct LivenessTimeouts {
-    /// The interval from which those of heartbeats and probes are derived (1 s).
+    /// The base interval of pings. The intervals of heartbeats and the timeouts of urgent pings are
+    /// derived from it (1 s).
     pub ping_interval: Duration,
     /// Time without any byte from the peer after which a link is closed (3 s).
     pub node_timeout: Duration,
-    /// Time for which a peer without any path is `Suspect` before it is reported as down (2.4 s).
+    /// The time between the loss of the last connection to a peer, whether direct or through other
+    /// nodes, and reporting that peer as down (2.4 s). Meanwhile the peer is `Suspect`.
     pub suspicion_timeout: Duration,
 }
 
@@ -175,34 +191,41 @@ impl LivenessTimeouts {
         self.heartbeat_interval() / 4
     }
 
-    /// Returns the time after which an unanswered probe makes a peer `Unresponsive` (630 ms). It
-    /// exceeds [`Self::longest_pause`], so a suspended peer knows when it may have been skipped.
+    /// Returns the time after which an unanswered probe (an urgent ping) makes a peer
+    /// `Unresponsive`, so that writers stop waiting for it (630 ms). It exceeds
+    /// [`Self::longest_pause`], so a peer that was suspended for this long notices its own pause,
+    /// and catches up.
     pub fn probe_timeout(&self) -> Duration {
         self.longest_pause() * 21 / 20
     }
 
-    /// Returns the shortest time between two probes of a data connection (157 ms).
+    /// Returns the shortest time between two checks of a link's data connection, which carries the
+    /// ops (157 ms).
     pub fn data_probe_interval(&self) -> Duration {
         self.probe_timeout() / 4
     }
 
-    /// Returns the time for which data probes must fail to make a peer `Unresponsive` (945 ms). It
-    /// lets TCP repeat a lost segment twice.
+    /// Returns the time for which the checks of a link's data connection must fail to make a peer
+    /// `Unresponsive` (945 ms). It is long enough for TCP to repeat a lost segment twice.
     pub(crate) fn data_probe_timeout(&self) -> Duration {
         self.probe_timeout() * 3 / 2
     }
 
-    /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
-    /// a peer that gets a heartbeat in every interval, it ends before the node timeout does.
+    /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s).
+    ///
+    /// A link fails only if this time and the node timeout have both passed. For a peer that gets a
+    /// heartbeat in every interval, this time passes first, so the node timeout decides.
     pub(crate) fn heartbeat_timeout(&self) -> Duration {
         self.node_timeout - self.heartbeat_interval() - self.idle_tick()
     }
 
-    /// Returns the time for which a peer is `Suspect` after its link has timed out (1.25 s).
+    /// Returns the time for which a peer is `Suspect`, and so not yet reported as down, after its
+    /// link has timed out (1.25 s).
     ///
-    /// The suspicion counts from the first missed heartbeat, so much of it has passed by then. But
-    /// a link may time out as soon as [`Self::heartbeat_timeout`] after the peer was suspended. The
-    /// suspicion then covers the rest of the node timeout, if `suspicion_timeout` allows that.
+    /// This is shorter than `suspicion_timeout`, because the silence since the first missed
+    /// heartbeat already counts. But it has a lower limit. A link may time out as soon as
+    /// [`Self::heartbeat_timeout`] after the peer was suspended, and the peer should get the rest
+    /// of the node timeout too. The result never exceeds `suspicion_timeout`.
     pub(crate) fn suspicion_after_silence(&self) -> Duration {
         let since_last_reply = self.heartbeat_interval() + self.suspicion_timeout;
         let rest_of_suspicion = since_last_reply.saturating_sub(self.node_timeout);
@@ -210,7 +233,9 @@ impl LivenessTimeouts {
         rest_of_suspicion.max(rest_of_silence).min(self.suspicion_timeout)
     }
 
-    /// Returns the time that one step must block a node before the node counts as busy (350 ms).
+    /// Returns the time for which one step, such as a huge transaction, must block a node before
+    /// the node counts as *busy* (350 ms). A busy node tells its peers so, and they keep its links
+    /// open.
     pub fn busy_after(&self) -> Duration {
         (self.ping_interval * 35 / 100).max(2 * TICK)
     }
@@ -236,7 +261,8 @@ impl LivenessTimeouts {
         5 * self.node_timeout
     }
 
-    /// Returns the time without progress after which a leader cancels a long call (15 s).
+    /// Returns the time without progress after which a leader cancels a long-running request, such
+    /// as a script that hangs (15 s).
     pub fn overdue_after(&self) -> Duration {
         5 * self.node_timeout
     }

@@ -12,9 +12,11 @@
 //! *heartbeat* goes out about once a second. A *probe* goes out only while a reply is urgent, for
 //! example while a writer waits for the peer.
 //!
-//! A reply on the control connection does not show that the data connection works. A firewall may
-//! have dropped the state of only that connection. So the driver also sends *data probes*, and
-//! reports in [`LinkSample::data_stalled_for`] how long these have failed.
+//! A link has several TCP connections. The *data connection* carries the ops, and the *control
+//! connection* carries small messages such as pings. A reply on the control connection does not
+//! show that the data connection works, because a firewall may have dropped the state of only that
+//! connection. So the driver also sends *data probes*, which test the data connection, and reports
+//! in [`LinkSample::data_stalled_for`] how long these have failed.
 //!
 //! # Flapping
 //!
@@ -43,19 +45,21 @@ const HARMLESS_BACKLOG: u64 = 128 * 1024;
 /// The measurements of one link. All times are in milliseconds. The default value shows no fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LinkSample {
-    /// The age of the unanswered probe, or 0. The age is measured only up to the driver's last read
-    /// of the link, so that the peer is not blamed for a pause of this process.
+    /// The age of the unanswered probe (an urgent ping), or 0. The age is measured only up to the
+    /// driver's last read of the link, so that the peer is not blamed for a pause of this process.
     pub probe_age: u64,
-    /// The time for which data probes have failed in either direction while neither node was busy.
-    /// Whenever the peer sends nothing at all, only the first [`LivenessTimeouts::probe_timeout`]
-    /// of that period counts.
+    /// The time for which the checks of the data connection, which carries the ops, have failed in
+    /// either direction. Time in which either node [was busy](LinkSample::is_busy) does not count.
+    /// Of each period in which the peer sends nothing on any connection, only the first
+    /// [`LivenessTimeouts::probe_timeout`] counts.
     pub data_stalled_for: u64,
-    /// Twice the shortest round trip of the link. A probe may take this much longer.
+    /// Twice the shortest round trip of the link. It is added to the timeouts of probes, so that a
+    /// distant peer does not count as unresponsive.
     pub round_trip_allowance: u64,
     /// Number of times that the queue of ops for the peer has overflowed.
     pub queue_overflows: u64,
-    /// Bytes of queued ops that writers would have to wait for. The driver measures them only while
-    /// the peer is unresponsive.
+    /// The bytes of ops that are queued for the peer. If writers waited for the peer again, their
+    /// ops would queue behind these. The driver measures this only while the peer is unresponsive.
     pub skipped_bytes: u64,
     /// Bytes that were written to the data connection since the link came up.
     pub data_bytes_sent: u64,
@@ -82,7 +86,8 @@ impl LinkSample {
 
     pub(crate) fn failure(&self, timeouts: &LivenessTimeouts) -> Option<LinkFailure> {
         let node_timeout = millis(timeouts.node_timeout);
-        // Silence alone is not enough: in a large idle cluster, peers get their heartbeats in turn.
+        // Silence alone is not enough, so a heartbeat must be unanswered too. In a large idle
+        // cluster, peers get their heartbeats in turn, and a healthy link can be silent for long.
         if self.silent_for >= node_timeout
             && self.heartbeat_age >= millis(timeouts.heartbeat_timeout())
         {
@@ -128,7 +133,8 @@ impl SkippedBacklog {
         now >= self.trial_ends
     }
 
-    /// Returns true if more of the backlog is left than the link has carried during the trial.
+    /// Returns true if more of the backlog is left than the link has carried since the peer replied
+    /// again. A small rest never counts as too long.
     pub(crate) fn is_too_long(&self, sample: &LinkSample) -> bool {
         let sent = sample.data_bytes_sent.saturating_sub(self.sent_before);
         self.bytes.saturating_sub(sent) > sent.max(HARMLESS_BACKLOG)
@@ -143,7 +149,8 @@ pub enum LinkFailure {
         /// Time since bytes last arrived.
         millis: u64,
     },
-    /// The peer replies on another connection, but nothing arrives on the data connection.
+    /// The peer replies on another connection of the link, but nothing arrives on the data
+    /// connection, which carries the ops.
     DataConnectionTimeout,
     /// The peer does not read the data connection.
     DataConnectionBlocked,
@@ -173,7 +180,8 @@ impl fmt::Display for LinkFailure {
     }
 }
 
-/// The times of flap damping, in milliseconds.
+/// The times of *flap damping*, in milliseconds. If the links to a peer keep breaking, writers do
+/// not wait for that peer until a *penalty* time has passed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlapDamping {
     /// The shortest pause between two dials. The first penalty is 20 times as long.
@@ -183,7 +191,8 @@ pub(crate) struct FlapDamping {
 }
 
 impl FlapDamping {
-    /// Returns the penalty after `breaks` breaks: by default 2 s, 4 s, 8 s, up to a minute.
+    /// Returns for how long writers do not wait for a peer whose links have broken `breaks` times:
+    /// by default 2 s after the second break, then 4 s, 8 s, and so on up to a minute.
     fn penalty(self, breaks: u32) -> u64 {
         let doublings = breaks.saturating_sub(2).min(16);
         ((20 * self.redial) << doublings).min(self.stable_after)
@@ -199,7 +208,8 @@ pub(crate) struct LinkHistory {
     lost_at: Option<Millis>,
     /// Number of links that broke and were followed by another.
     breaks: u32,
-    /// Set while the peer is flapping: the earliest time at which that may end.
+    /// Set while the peer is *flapping*, which means that its links have broken repeatedly. This is
+    /// the earliest time at which the peer may count as reliable again.
     penalty_end: Option<Millis>,
     /// True if the peer was `Unresponsive` when its last link ended.
     was_unresponsive: bool,

@@ -8,6 +8,9 @@
 //! `docs/internals/protocols/membership.md` describes the same machine in its section "Failure
 //! detection".
 //!
+//! A *probe* is a ping that is sent while a reply is urgent. A *path* is a chain of links from this
+//! node to a peer. Nodes find paths from each other's *lists of links*, which they gossip.
+//!
 //! # States
 //!
 //! | state | meaning | reported as |
@@ -95,18 +98,19 @@ const MAX_LEFT_LISTED: usize = 16;
 pub enum PeerState {
     /// This node has a link to the peer, and the peer replies.
     Connected,
-    /// The link is open, but a probe is overdue. Writers do not wait for the peer
-    /// (rule "Slow peers").
+    /// The link is open, but the reply to an urgent ping is overdue. Writers do not wait for the
+    /// peer (rule "Slow peers").
     Unresponsive,
     /// This node has no link to the peer, but a path of links leads there through other nodes.
     Indirect,
-    /// The last path to the peer was lost a moment ago. The peer still counts as up, so that a
-    /// connection that is reset and dialled again causes no node-down event.
+    /// The last connection to the peer, direct or through other nodes, was lost a moment ago. The
+    /// peer still counts as up, so that a connection that is reset and dialled again causes no
+    /// node-down event.
     Suspect,
-    /// No path leads to the peer. Its process may be running behind a network partition.
+    /// No chain of links leads to the peer. Its process may be running behind a network partition.
     Unreachable,
-    /// No path leads to the peer, and its port refuses connections or it has left cleanly. A
-    /// process that is no longer in the membership list is in this state too.
+    /// No chain of links leads to the peer, and its port refuses connections or it has left
+    /// cleanly. A process that is no longer in the membership list is in this state too.
     Ended,
 }
 
@@ -219,7 +223,8 @@ struct Peer {
     /// True if this node, rather than the peer, ended the last link. If the peer's port refuses
     /// connections after that, the cause may be a firewall.
     was_dropped_here: bool,
-    /// True if the peer was lost together with a majority. See [`Liveness::note_lost_majority`].
+    /// True if this node lost the peer together with at least half of the nodes, which may be the
+    /// work of a firewall. See [`Liveness::note_lost_majority`].
     was_lost_with_majority: bool,
     /// True if a link has shown that the peer is in this node's site.
     is_in_site: bool,
@@ -269,11 +274,12 @@ impl Peer {
         self.state == PeerState::Unresponsive || self.history.is_skipped_by_writers()
     }
 
-    /// Enters the state `Suspect`.
+    /// Enters the state `Suspect`, in which the peer has a last chance to come back before it is
+    /// reported as down.
     ///
-    /// If the link to the peer has just timed out, the peer has already sent nothing for the node
-    /// timeout, and only the rest of the suspicion remains. The links of other nodes time out a
-    /// little later, so the peer may have been `Indirect` in between.
+    /// If the link to the peer has recently timed out, the peer has already been silent for the
+    /// node timeout, so this state is shorter. That also applies if the peer was `Indirect` in
+    /// between, because the links of other nodes time out a little later.
     fn suspect(&mut self, timeouts: &LivenessTimeouts, now: Millis) {
         let is_recent = |at| now.since(at) < millis(timeouts.node_timeout);
         let duration = if self.timed_out_at.is_some_and(is_recent) {
@@ -291,7 +297,8 @@ impl Peer {
             PeerState::Connected | PeerState::Unresponsive => {
                 assert!(has_path, "a link is a path");
             }
-            // A path overrules a closed port, which may be a firewall in front of this node only.
+            // If other nodes still reach the peer, it is running even if its port seems closed. A
+            // firewall may be refusing only this node's connections.
             _ if has_path => self.state = PeerState::Indirect,
             _ if self.has_left || self.evidence == Evidence::Refused => {
                 self.state = PeerState::Ended;
@@ -435,17 +442,18 @@ impl Liveness {
     }
 
     /// Records that this process was suspended or blocked for `paused` milliseconds, until `now`.
-    /// Links that the pause has broken do not count as flapping.
+    /// The links that the pause has broken are not counted against their peers.
     ///
-    /// The process could not dial meanwhile, so every suspicion is extended by the pause. If the
-    /// suspicions started again instead, a node that stalls often would never report a peer down.
+    /// The process could not dial meanwhile, so each `Suspect` peer gets that much more time before
+    /// it is reported as down. If its timeout started again instead, a node that stalls often would
+    /// never report a peer down.
     pub(crate) fn resumed(&mut self, paused: u64, now: Millis) {
         for peer in self.peers.values_mut() {
             peer.history.reset_breaks();
             if peer.state == PeerState::Suspect {
                 let extended = peer.suspect_until.plus(paused);
-                // The suspicion may have begun after the pause, so never extend it beyond the
-                // length of a new suspicion.
+                // The peer may have become `Suspect` only after the pause. So never give it more
+                // time than a peer that becomes `Suspect` now.
                 peer.suspect(&self.timeouts, now);
                 peer.suspect_until = peer.suspect_until.min(extended);
             }
@@ -549,18 +557,22 @@ impl Liveness {
         changes
     }
 
-    /// Clears the flapping flag of the linked peers whose penalty is over and that have caught up.
-    /// Returns true if there were any.
+    /// Makes writers wait again for the linked peers whose links kept breaking, if their penalty
+    /// time is over and they have caught up. Returns true if there were any.
     pub(crate) fn end_flapping(
         &mut self,
         now: Millis,
         has_caught_up: impl Fn(Incarnation) -> bool,
     ) -> bool {
-        // The penalty is waived while this node and its stable (not flapping) peers are not a
-        // majority, for two reasons. A write that waits for no peer is lost if this process is
-        // killed. And majorities count only the peers that writers wait for, so a cluster whose
-        // links all broke would have no master until the penalties end. The same holds within this
-        // node's site, for zonal tables and the failover scope `site`.
+        // Ignore the penalty time while this node and its peers with reliable links are not a
+        // majority. There are two reasons:
+        //
+        // - A write that waits for no peer is lost if this process is killed.
+        // - A node offers itself to Sentinel clients as their master only with a majority, and
+        //   counts only the peers that writers wait for. So a cluster whose links all broke would
+        //   have no master until the penalties end.
+        //
+        // The same holds within this node's site, for zonal tables and the failover scope `site`.
         let is_waived_for_all = self.lacks_stable_majority(|_| true);
         let is_waived_in_site = self.lacks_stable_majority(|peer| peer.is_in_site);
         let mut has_ended_any = false;
@@ -575,8 +587,9 @@ impl Liveness {
         has_ended_any
     }
 
-    /// Returns true unless this node and its linked peers that are not flapping are more than half
-    /// of a group of nodes.
+    /// Returns true if this node and its reliably linked peers are at most half of the nodes that
+    /// `is_in_group` selects. A peer is reliably linked if it has a link and is not flapping, which
+    /// means that its links have not kept breaking.
     fn lacks_stable_majority(&self, is_in_group: fn(&Peer) -> bool) -> bool {
         let group = || self.peers.values().filter(|peer| is_in_group(peer));
         let is_stable = |peer: &&Peer| peer.state.is_linked() && !peer.history.is_flapping();
@@ -611,19 +624,19 @@ impl Liveness {
         self.peers.values().filter(|peer| peer.state.is_linked()).map(|peer| &peer.id)
     }
 
-    /// Returns the linked processes that writers wait for: those that are neither unresponsive nor
-    /// skipped for flapping.
+    /// Returns the linked processes whose acknowledgements writers wait for. That leaves out the
+    /// unresponsive peers, and those that writers skip because their links keep breaking.
     pub fn awaited(&self) -> impl Iterator<Item = &NodeId> {
         let linked = self.peers.values().filter(|peer| peer.state.is_linked());
         linked.filter(|peer| !peer.is_skipped_by_writers()).map(|peer| &peer.id)
     }
 
-    /// Returns true if `process` is linked, but a probe is overdue.
+    /// Returns true if `process` is linked, but its reply to an urgent ping is overdue.
     pub fn is_unresponsive(&self, process: Incarnation) -> bool {
         self.state(process) == PeerState::Unresponsive
     }
 
-    /// Returns the linked processes whose probe is overdue.
+    /// Returns the linked processes whose reply to an urgent ping is overdue.
     pub(crate) fn unresponsive(&self) -> BTreeSet<Incarnation> {
         self.peers.keys().copied().filter(|process| self.is_unresponsive(*process)).collect()
     }
@@ -633,20 +646,24 @@ impl Liveness {
         self.peers.get(&process).is_some_and(|peer| peer.is_in_other_site)
     }
 
-    /// Returns true if the port of `process` refuses connections, and it was not this node that
-    /// ended the last link, as after a timeout. Unlike [`Liveness::has_surely_ended`], this ignores
-    /// the paths through other nodes.
+    /// Returns true if `process` seems to have died: its last link was closed from its end, and its
+    /// port refuses connections. If this node ended the link, as after a timeout, the closed port
+    /// may be a firewall, and does not count.
+    ///
+    /// Unlike [`Liveness::has_surely_ended`], this ignores whether other nodes still report a link
+    /// to the process.
     pub(crate) fn has_closed_port(&self, process: Incarnation) -> bool {
         let is_closed = |peer: &Peer| peer.evidence == Evidence::Refused && !peer.was_dropped_here;
         self.peers.get(&process).is_some_and(is_closed)
     }
 
-    /// Returns true if `process` has ended, although the unresponsive `witness` may still report a
-    /// link to it.
+    /// Returns true if `process` has ended, even if the unresponsive peer `witness` still has it in
+    /// its gossiped list of links.
     ///
-    /// For example, C is suspended, and A is killed. B finds the port of A closed, and the list of
-    /// C is merely stale. But if C has kept reporting the link after B had lost its own, then A is
-    /// running, and the closed port is a firewall in front of B.
+    /// For example, this node is B, the witness C is suspended, and A is killed. B finds the port
+    /// of A closed, and C's list is merely outdated, so the result is true. But suppose that C was
+    /// still sending well after B had lost its link to A, and did not report the loss of its own
+    /// link. Then A is running, and the closed port is a firewall in front of B.
     pub(crate) fn has_ended_unnoticed_by(
         &self,
         process: Incarnation,
@@ -657,7 +674,8 @@ impl Liveness {
         };
         let last_seen = self.peers.get(&witness).map(|it| it.last_seen);
         let is_unnoticed = |(lost, seen): (Millis, Millis)| seen <= lost.plus(LINK_REPORT_DELAY);
-        // Writers do not wait for a flapping peer, so this node may lack acknowledged writes.
+        // A process whose links kept breaking never counts as ended here. Writers skip peers on
+        // such links, so this node may lack writes that were acknowledged to clients.
         self.has_closed_port(process)
             && !peer.history.is_flapping()
             && peer.unlinked_at.zip(last_seen).is_some_and(is_unnoticed)
@@ -739,7 +757,8 @@ impl Liveness {
         self.peers.values().any(|peer| is_up(peer) && !peer.state.is_linked())
     }
 
-    /// Returns the flapping peers. Leader election avoids routes through them.
+    /// Returns the *flapping* peers, whose links keep breaking. Leader election avoids routes
+    /// through them.
     pub(crate) fn flapping(&self) -> BTreeSet<Incarnation> {
         let flapping = self.peers.iter().filter(|(_, peer)| peer.history.is_flapping());
         flapping.map(|(process, _)| *process).collect()
@@ -751,8 +770,8 @@ impl Liveness {
         skipped.map(|(process, _)| *process).collect()
     }
 
-    /// Returns the name of each node that is up, but that writers skip because it is flapping, with
-    /// the number of times that its link broke. The names are sorted.
+    /// Returns the name of each node that is up, but that writers do not wait for because its links
+    /// keep breaking. Each name comes with the number of breaks. The names are sorted.
     pub fn flapping_nodes(&self) -> Vec<(String, u32)> {
         let up = self.peers.values().filter(|peer| peer.reported == Some(NodeState::Up));
         let skipped = up.filter(|peer| peer.history.is_skipped_by_writers());
@@ -762,8 +781,9 @@ impl Liveness {
         nodes
     }
 
-    /// Returns the names of the nodes to forget: those that went down or left at least
-    /// `forget_after` milliseconds ago, and those that left before the latest [`MAX_LEFT_LISTED`].
+    /// Returns the names of the nodes to remove from the membership list. These are the nodes that
+    /// went down or left at least `forget_after` milliseconds ago. Of the nodes that left more
+    /// recently, all but the latest [`MAX_LEFT_LISTED`] are removed too.
     pub(crate) fn due_to_forget(&self, forget_after: u64, now: Millis) -> Vec<String> {
         let is_gone = |peer: &&Peer| {
             matches!(peer.reported, Some(NodeState::Down | NodeState::Left))

@@ -3,8 +3,12 @@
 //!
 //! The list decides which nodes a write must reach to become stable. Whether a node is alive is a
 //! separate question, which [`Liveness`](crate::Liveness) answers. A node that is down stays in the
-//! list until it leaves cleanly, is superseded by a newer process of its name, or is *forgotten*.
-//! It is then a *former node*.
+//! list until it leaves cleanly, is *superseded* (replaced) by a newer process of its name, or is
+//! *forgotten*, after a timeout or by an operator. A node that has left or was forgotten is then a
+//! *former node*.
+//!
+//! In this module, a *report* is a [`NodeInfo`] that some node has sent, and not a report of
+//! `seen`.
 //!
 //! Nodes merge their lists in any order, so every field has a rule that says which report wins. For
 //! example, node A forgets node C, which raises C's counter [`NodeInfo::forgotten`] from 0 to 1.
@@ -34,16 +38,18 @@ pub const LATEST_START: u64 = 253_402_300_800_000_000;
 /// The number of nodes that are accepted from gossip. Beyond it, only a direct link adds a node.
 const MAX_GOSSIPED_NODES: usize = 2_000;
 
-/// The maximum number of deferred reports for a linked node. Each is about a restart that this node
-/// has not noticed yet, or is false.
+/// The maximum number of gossiped entries about a linked node that are put aside until its link is
+/// gone. There is one for each process of that name. So each further entry is about a restart that
+/// this node has not noticed yet, or is false.
 const MAX_DEFERRED_REPORTS: usize = 8;
 
-/// The number of the latest former nodes that are gossiped. An older former node is announced again
-/// if a peer sends stale information about that node.
+/// Of the nodes that have left or were forgotten, only this many are gossiped, the latest first. An
+/// older one is gossiped again if a peer sends outdated information about that node.
 const MAX_ANNOUNCED_FORMER: usize = 64;
 
-/// The number of former nodes that are remembered. Stale gossip can bring an older former node back
-/// into the list, where it counts as down until it is forgotten again.
+/// The number of nodes that are remembered after they have left or were forgotten. Outdated gossip
+/// can bring an older such node back into the list, where it counts as down until it is forgotten
+/// again.
 const MAX_FORMER_NODES: usize = 10_000;
 
 /// One entry of the membership list, as nodes send it to each other.
@@ -55,8 +61,9 @@ pub struct NodeInfo {
     pub address: String,
     /// True if the node has left the cluster cleanly.
     pub left: bool,
-    /// A counter that grows each time the node is forgotten or comes back. It is odd while the node
-    /// is forgotten.
+    /// A counter that grows each time the node is *forgotten* (removed from the list after being
+    /// down for long, or by an operator) or comes back. It is odd while the node is forgotten. When
+    /// two entries disagree, the larger count wins.
     pub forgotten: u32,
     /// Processes that the node was linked with, by its last report.
     pub linked_to: Vec<Incarnation>,
@@ -70,17 +77,20 @@ impl NodeInfo {
         NodeInfo { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 0 }
     }
 
-    /// Returns true while the node is forgotten. A live node refutes this as soon as it finds out.
+    /// Returns true while the node is forgotten, so that the cluster no longer waits for it. A node
+    /// that is still running raises its own `forgotten` count as soon as it finds out, and so
+    /// returns.
     pub fn is_forgotten(&self) -> bool {
         self.forgotten % 2 == 1
     }
 }
 
-/// Returns the latest start time of a process that a node accepts at the cluster time `now`.
+/// Returns the latest start time of a process, in microseconds, that a node accepts from gossip
+/// when the cluster time is `now`.
 ///
-/// A new process that finds a later start time under its own name takes a start time just after
-/// that time, in order to supersede the other process. The limit moves with the clock, so that such
-/// a start time is always accepted.
+/// Among the processes of one name, the latest start time wins. So if a new process finds a later
+/// start time under its own name, it takes a start time just after that one. A fixed limit could
+/// leave no such time. This limit moves with the clock, so there always is one.
 pub fn latest_accepted_start(now: Millis) -> u64 {
     const MILLENNIUM: u64 = 1_000 * 365 * 24 * 3_600_000;
     now.plus(MILLENNIUM).0.saturating_mul(1_000)
@@ -94,8 +104,8 @@ pub struct MembershipList {
     me: NodeEntry,
     others: BTreeMap<String, NodeEntry>,
     former: FormerNodes,
-    /// Processes that a newer process of the same name has replaced. They are never forgotten, like
-    /// their dots.
+    /// Processes that a newer process of the same name has replaced. They stay in this set for
+    /// ever, as their origins do in `seen`.
     superseded: BTreeSet<Incarnation>,
     /// The newest process that has this node's name and started later, as other nodes report.
     own_successor: Option<NodeId>,
@@ -140,7 +150,8 @@ impl MembershipList {
         self.version
     }
 
-    /// Returns the entries to send to other nodes, including this node and the latest former nodes.
+    /// Returns the entries to send to other nodes. They include this node, and the latest nodes
+    /// that have left or were forgotten.
     pub fn to_gossip(&self) -> Vec<NodeInfo> {
         let all = core::iter::once(&self.me).chain(self.others.values());
         all.map(|entry| entry.node.clone()).chain(self.former.to_gossip()).collect()
@@ -167,7 +178,8 @@ impl MembershipList {
         self.predecessor.as_ref()
     }
 
-    /// The node with this incarnation, unless the incarnation is superseded.
+    /// The entry of the process `incarnation`, which may be this node. `None` if the process is not
+    /// in the list, for example because a newer process of its name has replaced it.
     pub fn find(&self, incarnation: Incarnation) -> Option<&NodeEntry> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
         all.find(|entry| entry.node.id.incarnation() == incarnation)
@@ -178,21 +190,24 @@ impl MembershipList {
         self.others.get(name)
     }
 
-    /// Returns true if this node, another node or a former node is called `name`.
+    /// Returns true if `name` is this node, another node in the list, or a node that has left or
+    /// was forgotten.
     pub fn knows_name(&self, name: &str) -> bool {
         let is_node = self.me.node.id.name == name || self.others.contains_key(name);
         is_node || self.former.find(name).is_some()
     }
 
-    /// The newer process that superseded `id`, if one is known.
+    /// The newer process of the same name that has replaced `id`, if one is known.
     pub fn successor(&self, id: &NodeId) -> Option<NodeId> {
         let node = self.others.get(&id.name).map(|entry| entry.node.id.clone());
         node.or_else(|| self.former.find(&id.name)).filter(|newest| newest.supersedes(id))
     }
 
-    /// The newer process that has superseded this one, provided that most peers are linked with the
-    /// newer process. A single peer's report may be wrong, or may refer to a process that started
-    /// while its clock was ahead and ended long ago.
+    /// The newer process that has taken over this node's name, so that this process must stop.
+    ///
+    /// It counts only if most peers are linked with the newer process. A single peer's gossip may
+    /// be wrong, or may refer to a process that started while its clock was ahead and ended long
+    /// ago.
     pub fn superseded_by(&self) -> Option<&NodeId> {
         let own_successor = self.own_successor.as_ref()?;
         let peers = self.others.values().filter(|entry| entry.linked);
@@ -201,11 +216,12 @@ impl MembershipList {
         (meet.len() > others.len()).then_some(own_successor)
     }
 
-    /// Merges another node's report about `node`. Returns true if the report had new information.
+    /// Merges what a third node has gossiped about `node`. Returns true if that report had new
+    /// information.
     ///
-    /// Other nodes may be wrong about a node that is linked here. A report that the node was
-    /// forgotten is refuted at once. A report that the node has left, or a newer list of its links,
-    /// is deferred until the link is gone.
+    /// If `node` is linked with this node, the link is better evidence than gossip. A report that
+    /// `node` was forgotten is contradicted at once, by raising its `forgotten` count. A report
+    /// that `node` has left, or a newer list of its links, is put aside until the link is gone.
     ///
     /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
     /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
@@ -244,9 +260,12 @@ impl MembershipList {
         self.others.len() >= MAX_GOSSIPED_NODES
     }
 
-    /// Returns false if a report must not be applied now, because the list is full or because it
-    /// names a successor of a linked process. A link is better evidence than gossip, which may be
-    /// false. Such a report is deferred until the link is gone, because no node repeats it.
+    /// Returns false if the gossiped entry `node` must not be applied now. There are two cases:
+    ///
+    /// - The name is unknown, and the list is full.
+    /// - The entry names a newer process of a node whose older process is still linked. A link is
+    ///   better evidence than gossip, which may be false. The entry is put aside until the link is
+    ///   gone, because no node would send it again.
     fn accepts_report_of(&mut self, node: &NodeInfo) -> bool {
         let Some(entry) = self.others.get_mut(&node.id.name) else {
             return !self.is_full() || node.id.name == self.me.node.id.name;
@@ -267,8 +286,8 @@ impl MembershipList {
                 self.superseded.insert(node.id.incarnation());
                 return false;
             }
-            // The report is about the former node itself: only a higher `forgotten` count brings it
-            // back.
+            // The report is about the very process that has left or was forgotten. Only a higher
+            // `forgotten` count brings that process back.
             if newest == node.id {
                 match self.former.check_report(node) {
                     ReportCheck::Confirmed => return false,
@@ -289,7 +308,8 @@ impl MembershipList {
             self.others.remove(&node.id.name);
             return self.add_process(node);
         }
-        // A stale report still names a superseded process, which this node may not have known.
+        // The report is about an older process of this name. It is outdated, but still tells this
+        // node of a replaced process that it may not have known.
         if entry.node.id.supersedes(&node.id) {
             self.superseded.insert(node.id.incarnation());
         }
@@ -306,7 +326,8 @@ impl MembershipList {
     fn learn_of_own_name(&mut self, node: &NodeInfo) -> bool {
         let me = &mut self.me.node;
         if node.id == me.id && node.forgotten > me.forgotten {
-            // This process is alive, so it refutes the report with the next even count.
+            // Other nodes have forgotten this process, which is alive. An even `forgotten` count
+            // means "not forgotten", and the larger count wins. So take the next even count.
             me.forgotten = node.forgotten.checked_next_multiple_of(2).unwrap_or(u32::MAX - 1);
             return true;
         }
@@ -315,7 +336,8 @@ impl MembershipList {
             self.predecessor = self.predecessor.take().max(Some(node.id.clone()));
         }
         let newest = self.own_successor.as_ref().unwrap_or(&me.id);
-        // A successor that has left or was forgotten is no reason for this process to stop.
+        // A newer process of this name is no reason for this process to stop if that process has
+        // already left or was forgotten.
         if node.id.supersedes(newest) && !node.left && !node.is_forgotten() {
             self.own_successor = Some(node.id.clone());
         }
@@ -334,7 +356,7 @@ impl MembershipList {
         true
     }
 
-    /// Moves a node to the list of former nodes.
+    /// Moves a node that was forgotten from `others` to `former`.
     fn retire(&mut self, name: &str) {
         if let Some(entry) = self.others.remove(name) {
             self.former.add(&entry.node);
@@ -359,9 +381,10 @@ impl MembershipList {
             entry.linked = true;
             // Trust the node itself: a report of others that it has left may be false.
             entry.node.left = node.left;
-            // A false list of links with a high version would hide the node's own lists, so the
-            // handshake's list replaces the stored list. But the stored list may also be true, and
-            // have overtaken the handshake. So if it is newer, keep it as a deferred report.
+            // Replace the stored list of the peer's links by the list from the handshake. Otherwise
+            // false gossip with a high `links_version` would make this node ignore the peer's own
+            // lists. But a stored list with a higher version may also be true, and have overtaken
+            // the handshake. So put that list aside until the link is gone.
             if entry.node.links_version > node.links_version {
                 let relayed = entry.node.clone();
                 entry.defer_report(&relayed);
@@ -372,8 +395,9 @@ impl MembershipList {
         self.update_my_links();
     }
 
-    /// Records that the link to `id` went down. Returns true if deferred reports, such as that of a
-    /// successor, have changed the list.
+    /// Records that the link to `id` went down, and applies the gossip about that node which was
+    /// put aside while it was linked, such as news of its restart. Returns true if that gossip has
+    /// changed the list.
     pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
         if let Some(entry) = self.others.get_mut(&id.name).filter(|entry| entry.node.id == *id) {
@@ -392,8 +416,8 @@ impl MembershipList {
         self.version += 1;
     }
 
-    /// Forgets the node `name` in the entire cluster. Its writes stay, and `seen` keeps its
-    /// component, because the node may return.
+    /// Forgets the node `name` in the entire cluster, so that writes can become stable without it.
+    /// The node's writes stay, and `seen` keeps its sequence number, because the node may return.
     ///
     /// # Errors
     ///
@@ -430,7 +454,9 @@ impl MembershipList {
         self.version += 1;
     }
 
-    /// Returns the roster of the cluster. Takes time in proportion to the former nodes.
+    /// Returns the [`Roster`]: the processes that may still be running, and the size of the
+    /// cluster. Tables need it to compact counter shards. The cost grows with the number of nodes
+    /// that have left or were forgotten.
     pub fn roster(&self) -> Roster {
         let mut may_run = self.awaited();
         let nodes = may_run.len() + 1;
@@ -443,7 +469,8 @@ impl MembershipList {
     }
 }
 
-/// An entry of the membership list, with the reports about it that are deferred.
+/// An entry of the membership list. While its node is linked, the entry also keeps what third nodes
+/// gossip about that node, to be applied when the link is gone.
 #[derive(Clone, Debug)]
 pub struct NodeEntry {
     /// The information about this entry's node that is gossiped.
@@ -469,8 +496,8 @@ impl NodeEntry {
             changed = true;
         }
         if news.forgotten > self.node.forgotten {
-            // A link proves that the process is alive, so a report that it was forgotten is
-            // refuted.
+            // Another node has forgotten this process, but the link proves that it is alive. So
+            // raise the odd count ("forgotten") to the next even count, which wins on every node.
             let objects = self.linked && news.is_forgotten();
             self.node.forgotten = news.forgotten.saturating_add(u32::from(objects));
             changed = true;
@@ -485,8 +512,8 @@ impl NodeEntry {
         changed
     }
 
-    /// Defers a report about a process of this name until the link is gone. Reports are merged,
-    /// because each may be partial and a stale one may arrive last.
+    /// Puts gossip about a process of this name aside until the link is gone. Several reports about
+    /// one process are merged, because each may be partial, and an outdated report may arrive last.
     fn defer_report(&mut self, report: &NodeInfo) {
         let started = report.id.started;
         let fresh = || NodeEntry::new(report.clone());
@@ -496,7 +523,8 @@ impl NodeEntry {
         }
     }
 
-    /// The known processes of this name that `newer` supersedes.
+    /// The known processes of this name that started before `newer`, and that it therefore
+    /// replaces.
     fn superseded_by(&self, newer: &NodeId) -> impl Iterator<Item = Incarnation> {
         let all = core::iter::once(self).chain(self.deferred.values());
         let older = all.filter(|entry| newer.supersedes(&entry.node.id));
@@ -590,7 +618,7 @@ impl FormerNodes {
         let Some(end) = self.nodes.get_mut(&announced.id.name) else {
             return ReportCheck::Returned;
         };
-        // A clean exit is final, whatever the `forgotten` count says.
+        // A process that has left cleanly never comes back, whatever its `forgotten` count says.
         if end.left || announced.left {
             let outdated = !announced.left || announced.forgotten > end.forgotten;
             end.left = true;
@@ -609,7 +637,8 @@ impl FormerNodes {
         if announced.is_forgotten() { ReportCheck::Confirmed } else { ReportCheck::Returned }
     }
 
-    /// Forgets a process that has left. Returns false if this name has no such process.
+    /// Marks a process that has left cleanly as forgotten too, so that `MembershipList::departed`
+    /// no longer lists it. Returns false if this name has no such process, or it is marked already.
     fn forget(&mut self, name: &str) -> bool {
         let end =
             self.nodes.get_mut(name).filter(|end| end.left && end.forgotten.is_multiple_of(2));
@@ -639,7 +668,8 @@ impl FormerNodes {
     }
 }
 
-/// The result of comparing a node's report with the entry of a former node.
+/// The result of comparing gossip about a process with this node's record that the process has left
+/// or was forgotten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReportCheck {
     /// The report confirms that the process is a former node.
@@ -647,7 +677,8 @@ enum ReportCheck {
     /// The reporting node has not learned yet that the process is gone. Or this node had not
     /// learned that the process was forgotten after it left.
     Outdated,
-    /// The process has refuted being forgotten, and belongs to the cluster again.
+    /// The process was forgotten, but has since raised its `forgotten` count to show that it is
+    /// alive. It belongs to the cluster again.
     Returned,
 }
 
